@@ -43,8 +43,9 @@
 //! # Publishing and consuming
 //!
 //! [`Client::publish`] is one message and its confirm. [`Client::publish_all`]
-//! is several as one. A [`Publisher`] keeps up to 1,000 publishes under way over
-//! a connection of its own.
+//! is several as one. A [`Publisher`] keeps up to 1,000 publishes under way.
+//! All of a client goes over one connection to the leader, which makes many small
+//! messages cheap.
 //!
 //! [`Client::lease`] fetches messages; a [`Consumer`] has them pushed. Either
 //! way a [`Delivery`] is a lease: it is settled by its holder, or runs out and

@@ -25,6 +25,12 @@ const GRACE: Duration = Duration::from_millis(30);
 /// The most members that are remembered beside the given endpoints.
 const LEARNED_MAX: usize = 64;
 
+/// Streams that are opened on one connection, before another takes its place. A node allows 1,000 at a time, calls included.
+const STREAMS_MAX: usize = 500;
+
+/// HTTP/2's largest: each stream has its own window, and one that is not read holds up no other.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
 #[derive(Debug)]
 pub(crate) struct Links {
     config: Config,
@@ -37,7 +43,14 @@ pub(crate) struct Links {
 struct State {
     leader: Option<String>,
     learned: BTreeSet<String>,
-    channels: BTreeMap<String, Channel>,
+    connections: BTreeMap<String, Connection>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    channel: Channel,
+    /// How many were ever opened on it.
+    streams: usize,
 }
 
 /// A node, and a connection to it.
@@ -64,17 +77,19 @@ impl Links {
         link.map_err(|cause| format!("{address}: {cause}"))
     }
 
-    /// A connection to the leader for one stream alone, so that back-pressure
-    /// on one stream cannot hold up another.
-    pub(crate) async fn leader_apart(&self) -> Result<Link, String> {
-        let address = self.leader_address().await?;
-        match self.dial(&address).await {
-            Ok(channel) => Ok(Link { address, channel }),
-            Err(cause) => {
-                self.lost(&address);
-                Err(format!("{address}: {cause}"))
+    /// The same, for one more stream that is to last. Streams share it, because what is sent on several at a time then
+    /// wakes either end once.
+    pub(crate) async fn leader_for_stream(&self) -> Result<Link, String> {
+        let link = self.leader().await?;
+        let mut state = self.lock();
+        if let Some(connection) = state.connections.get_mut(&link.address) {
+            connection.streams += 1;
+            if connection.streams == STREAMS_MAX {
+                state.connections.remove(&link.address);
             }
         }
+        drop(state);
+        Ok(link)
     }
 
     /// The shared connection to a node.
@@ -103,7 +118,7 @@ impl Links {
             return;
         }
         let mut state = self.lock();
-        state.channels.remove(address);
+        state.connections.remove(address);
         if state.leader.as_deref() == Some(address) {
             state.leader = None;
         }
@@ -133,7 +148,7 @@ impl Links {
             Err(_) => Err(format!("no answer within {:?}", self.config.probe_timeout)),
         };
         if answer.is_err() {
-            self.lock().channels.remove(address);
+            self.lock().connections.remove(address);
         }
         answer
     }
@@ -219,16 +234,16 @@ impl Links {
     }
 
     async fn channel(&self, address: &str) -> Result<Channel, String> {
-        if let Some(channel) = self.lock().channels.get(address) {
-            return Ok(channel.clone());
+        if let Some(connection) = self.lock().connections.get(address) {
+            return Ok(connection.channel.clone());
         }
         let channel = self.dial(address).await?;
-        Ok(self
-            .lock()
-            .channels
+        let mut state = self.lock();
+        let connection = state
+            .connections
             .entry(address.to_owned())
-            .or_insert(channel)
-            .clone())
+            .or_insert(Connection { channel, streams: 0 });
+        Ok(connection.channel.clone())
     }
 
     async fn dial(&self, address: &str) -> Result<Channel, String> {
@@ -238,6 +253,7 @@ impl Links {
             .connect_timeout(config.connect_timeout)
             .http2_keep_alive_interval(config.keepalive_interval)
             .keep_alive_timeout(config.keepalive_timeout)
+            .initial_connection_window_size(CONNECTION_WINDOW)
             .tcp_nodelay(true);
         match timeout(
             config.connect_timeout,

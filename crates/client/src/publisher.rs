@@ -341,7 +341,7 @@ impl Task {
     async fn open(&mut self) -> Result<Stream, (String, Failure)> {
         let links = &self.client.caller.links;
         let link = links
-            .leader_apart()
+            .leader_for_stream()
             .await
             .map_err(|cause| (String::new(), Failure::lost(cause, false)))?;
         self.pipeline.rewind();

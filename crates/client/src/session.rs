@@ -106,7 +106,7 @@ impl Session {
     /// Opens or resumes the session on the leader.
     pub(crate) async fn connect(&mut self, deadline: Instant) -> Result<Link> {
         loop {
-            let link = timeout_at(deadline, self.client.caller.links.leader_apart()).await;
+            let link = timeout_at(deadline, self.client.caller.links.leader_for_stream()).await;
             let (pause, cause) = match link {
                 Ok(Ok(link)) => {
                     let address = link.address.clone();

@@ -55,6 +55,10 @@ use tonic_health::ServingStatus;
 /// a publish of the most bytes, and what surrounds them.
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
 
+/// HTTP/2's largest: each stream has its own window, and a publisher that has to wait does not hold up a consumer's acks on the
+/// same connection.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
 /// Why the gateway stopped.
 #[derive(Debug)]
 pub struct Error(Box<dyn std::error::Error + Send + Sync>);
@@ -111,7 +115,7 @@ where
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .initial_stream_window_size(1024 * 1024)
-        .initial_connection_window_size(4 * 1024 * 1024)
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(1_000)
         .add_service(
             BrokerServer::new(service::Service {
