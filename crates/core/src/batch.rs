@@ -27,6 +27,7 @@ use crate::broker::Meta;
 use crate::command::Request;
 use crate::hash::encode_into;
 use crate::ids::Timestamp;
+use crate::limits::REQUESTS_PER_ENTRY_MAX;
 use crate::outcome::Outcome;
 
 const VERSION: u8 = 1;
@@ -168,7 +169,9 @@ impl Batch {
         head.check_contents(&bytes, &contents)?;
 
         let mut encoded = &bytes[head.requests_at()..head.contents_at()];
-        let mut requests: Vec<Request> = Vec::new();
+        // The count is not trusted yet.
+        let mut requests: Vec<Request> =
+            Vec::with_capacity((head.requests as usize).min(REQUESTS_PER_ENTRY_MAX));
         for number in 0..head.requests {
             let (request, rest) = postcard::take_from_bytes(encoded)
                 .map_err(|error| BatchError::Malformed(format!("request {number}: {error}")))?;

@@ -134,6 +134,7 @@ impl Broker {
         self.copies = 0;
         self.ended_early = 0;
         self.events.reserve(self.events_before);
+        self.effects.reserve(contents.len());
         self.process_due();
 
         let mut outcomes = Vec::with_capacity(requests.len());

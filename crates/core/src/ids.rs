@@ -1,10 +1,11 @@
 //! Names, ids and times: every one a type of its own, parsed once at the door.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and
 /// kept monotone by the state machine.
@@ -15,12 +16,15 @@ pub struct Timestamp(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Millis(pub u64);
 
+/// Decoded without a copy where the format allows it: every publish names its queue.
+#[derive(Deserialize)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
 /// A name of one kind of thing. Checked also where it is decoded.
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-        #[serde(try_from = "String")]
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
         pub struct $name(Arc<str>);
 
         impl $name {
@@ -46,6 +50,12 @@ macro_rules! name {
 
             fn try_from(name: String) -> Result<Self, ParseError> {
                 Self::new(&name)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                Self::new(&Text::deserialize(from)?.0).map_err(serde::de::Error::custom)
             }
         }
 

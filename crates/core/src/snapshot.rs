@@ -368,6 +368,12 @@ impl Snapshot {
             .map(|(_, record)| (record.id, record.content_bytes))
     }
 
+    /// How many messages its queues hold: there are no more [`contents`](Self::contents).
+    #[must_use]
+    pub fn message_count(&self) -> usize {
+        self.queues.iter().map(|queue| queue.records.count()).sum()
+    }
+
     /// About how many bytes [`write`](Self::write) gives.
     #[must_use]
     pub fn approximate_bytes(&self) -> u64 {

@@ -79,6 +79,11 @@ impl<T: Clone> Pages<T> {
         self.iter().next().map(|(position, _)| position)
     }
 
+    /// How many items there are. Walks the pages.
+    pub(crate) fn count(&self) -> usize {
+        self.pages().map(|(_, page)| page.items.len()).sum()
+    }
+
     /// All items, by position.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &T)> {
         self.iter_from(0)
