@@ -40,6 +40,7 @@ mod volume;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -104,6 +105,8 @@ struct Inner {
     dir: PathBuf,
     /// In ascending order of their numbers, and never empty: the last one is the newest.
     volumes: Mutex<Vec<Arc<Volume>>>,
+    /// Where among them the last search ended, and the next begins: a deep queue has hundreds, and is read in order.
+    found_last: AtomicUsize,
     shelf: Arc<Shelf>,
     /// Held by whoever adds contents, or begins or drops a volume, all the while. Taken before the others.
     writing: Mutex<()>,
@@ -218,6 +221,7 @@ impl Contents {
             inner: Arc::new(Inner {
                 dir,
                 volumes: Mutex::new(volumes),
+                found_last: AtomicUsize::new(0),
                 shelf,
                 writing: Mutex::new(()),
                 flushes: Mutex::new(Flushes { sequence, progress }),
@@ -558,8 +562,12 @@ impl Contents {
     pub fn get_cached(&self, index: u64, number: u32) -> Option<Bytes> {
         let id = (index, number);
         let volumes = self.inner.volumes.lock();
-        let mut newest_first = volumes.iter().rev().filter(|volume| volume.spans(id));
-        newest_first.find_map(|volume| volume.find_cached(id))
+        let last = self.inner.found_last.load(Ordering::Relaxed).min(volumes.len());
+        (last..volumes.len()).chain((0..last).rev()).find_map(|place| {
+            let content = volumes[place].find_cached(id)?;
+            self.inner.found_last.store(place, Ordering::Relaxed);
+            Some(content)
+        })
     }
 
     /// Walks the contents in order, from a name on. One that a crash cut short while it was written is left
