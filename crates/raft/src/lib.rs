@@ -70,6 +70,7 @@ mod codec;
 mod compaction;
 mod config;
 mod consensus;
+mod duty_cycle;
 mod error;
 mod failover;
 mod identity;

@@ -40,6 +40,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::blocking;
 use crate::codec;
+use crate::duty_cycle::DutyCycle;
 use crate::identity::Identity;
 use crate::log_store::entry_of;
 use crate::network::convert;
@@ -76,27 +77,29 @@ struct Live {
 }
 
 impl Live {
-    fn of(view: &quorate_core::Snapshot, covered: u64) -> Self {
+    fn of(view: &quorate_core::Snapshot, covered: u64, duty: &mut DutyCycle<'_>) -> Self {
+        const STEP: usize = 1024;
         let mut bytes = BTreeMap::new();
-        let mut ids: Vec<_> = view
-            .contents()
-            .map(|(id, len)| {
-                if id.index > covered {
-                    *bytes.entry(id.index).or_default() += u64::from(len);
-                }
-                (id.index, id.number)
-            })
-            .collect();
-        ids.sort_unstable();
+        let mut ids = Vec::with_capacity(view.message_count());
+        for (id, len) in view.contents() {
+            if id.index > covered {
+                *bytes.entry(id.index).or_default() += u64::from(len);
+            }
+            ids.push((id.index, id.number));
+            if ids.len() % STEP == 0 {
+                duty.step(0);
+            }
+        }
+        // Those of one queue are mostly in order, which this sort makes use of.
+        ids.sort();
         ids.dedup();
-        ids.shrink_to_fit();
         Live { ids, bytes }
     }
 }
 
 /// Sees to it that contents of log entries after `covered` stay when the log is purged: keeps segments of the log, and copies
 /// what is in others.
-fn save_contents(store: &Store, live: &Live, covered: u64) -> io::Result<()> {
+fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<'_>) -> io::Result<()> {
     const READ_BYTES: usize = 4 << 20;
     let later = &live.ids[live.ids.partition_point(|(index, _)| *index <= covered)..];
     let ids = store
@@ -133,7 +136,10 @@ fn save_contents(store: &Store, live: &Live, covered: u64) -> io::Result<()> {
             }
         })();
         match content {
-            Ok(content) => Some((index, number, content)),
+            Ok(content) => {
+                duty.step(content.len());
+                Some((index, number, content))
+            }
             Err(error) => {
                 failed = Some(error);
                 None
@@ -204,11 +210,15 @@ fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
 
     let started = std::time::Instant::now();
     store.log.flush().map_err(io::Error::other)?;
-    let live = Live::of(&state, covered);
-    save_contents(store, &live, covered)?;
+    let mut duty = DutyCycle::new(&store.log, index);
+    let live = Live::of(&state, covered, &mut duty);
+    save_contents(store, &live, covered, &mut duty)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
     state
-        .write(&mut |piece: &[u8]| writer.write(piece))
+        .write(&mut |piece: &[u8]| {
+            duty.step(piece.len());
+            writer.write(piece)
+        })
         .map_err(io::Error::other)?;
     shared.let_keep(index);
     let info = writer

@@ -11,8 +11,8 @@ use crate::error::StorageError;
 use crate::meta::META_LEN_MAX;
 use crate::throttle::Throttle;
 
-/// So many bytes are written together, and flushed, so that the final flush is short.
-const FLUSH_EVERY: u64 = 1 << 20;
+/// So many bytes are written together, and flushed, so that a flush of the log never waits behind much.
+const FLUSH_EVERY: u64 = 256 << 10;
 
 /// An image being written. Dropped unfinished, it removes what it wrote.
 pub struct SnapshotWriter {

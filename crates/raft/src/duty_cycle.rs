@@ -1,0 +1,84 @@
+//! Spreads the writing of a snapshot over time, so that clients do not notice it.
+//!
+//! A confirm wakes a dozen threads, one after the other, and on a busy machine each would wait for the time slice of a snapshot
+//! to end. So its writer works in short bursts and rests between them. It does not rest while the log stands still, because then
+//! nobody gains; nor when the log outgrows the image, because a restart has to replay that log. A thread of low priority
+//! would do the opposite, and starve when the log grows fastest. PostgreSQL spreads its checkpoints in a like way.
+
+use std::time::{Duration, Instant};
+
+use quorate_storage::Log;
+
+/// Work between two rests, unless one step is longer.
+const BURST: Duration = Duration::from_micros(500);
+/// A rest is so many times as long as the burst before it,
+const REST: u32 = 7;
+/// up to this: a longer burst has mostly waited, for the disk or for a core.
+const REST_MAX: Duration = Duration::from_millis(40);
+/// A log that has not grown for so long stands still.
+const QUIET: Duration = Duration::from_millis(100);
+/// By so many bytes may the log behind a snapshot be ahead of what is written of it.
+const LEAD_BYTES: u64 = 64 << 20;
+
+/// The pace of one snapshot. For a thread that may block.
+pub(crate) struct DutyCycle<'a> {
+    log: &'a Log,
+    /// The last entry that the snapshot covers.
+    index: u64,
+    written_bytes: u64,
+    /// Of the log behind it, and when they were last seen to grow.
+    log_bytes: u64,
+    grown_at: Instant,
+    burst_began: Instant,
+}
+
+impl<'a> DutyCycle<'a> {
+    pub(crate) fn new(log: &'a Log, index: u64) -> Self {
+        let now = Instant::now();
+        Self {
+            log,
+            index,
+            written_bytes: 0,
+            log_bytes: 0,
+            grown_at: now,
+            burst_began: now,
+        }
+    }
+
+    /// Takes note of a small step that writes so many bytes, and sleeps if it is time to; never in a simulation.
+    pub(crate) fn step(&mut self, bytes: usize) {
+        self.written_bytes += bytes as u64;
+        let burst = self.burst_began.elapsed();
+        if burst < BURST || !self.log.blocks() {
+            return;
+        }
+        let log_bytes = self.log.log_bytes(self.index + 1);
+        if log_bytes != self.log_bytes {
+            (self.log_bytes, self.grown_at) = (log_bytes, Instant::now());
+        }
+        let lead_bytes = log_bytes.saturating_sub(self.written_bytes);
+        std::thread::sleep(rest(burst, self.grown_at.elapsed(), lead_bytes));
+        self.burst_began = Instant::now();
+    }
+}
+
+fn rest(burst: Duration, quiet: Duration, lead_bytes: u64) -> Duration {
+    if quiet >= QUIET || lead_bytes > LEAD_BYTES {
+        return Duration::ZERO;
+    }
+    (burst * REST).min(REST_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_rests_only_beside_a_log_that_grows_and_does_not_run_away() {
+        let ms = Duration::from_millis;
+        assert_eq!(rest(ms(1), ms(2), 1 << 20), ms(7));
+        assert_eq!(rest(ms(5_000), ms(2), 1 << 20), REST_MAX, "the disk hung");
+        assert_eq!(rest(ms(1), ms(500), 1 << 20), ms(0), "idle, or stopping");
+        assert_eq!(rest(ms(1), ms(2), 1 << 30), ms(0), "overloaded");
+    }
+}
