@@ -231,12 +231,8 @@ impl<T> Pipeline<T> {
     /// Goes on under another client id once no request under the forgotten one
     /// can be answered any more: answers name the sequence alone.
     fn renumber_if_forgotten(&mut self) {
-        let under_way = self
-            .slots
-            .iter()
-            .flatten()
-            .any(|w| (w.sent || w.maybe) && !w.forgotten);
-        if self.forgotten == 0 || under_way {
+        let mut waiting = self.slots.iter().flatten();
+        if self.forgotten == 0 || waiting.any(|w| (w.sent || w.maybe) && !w.forgotten) {
             return;
         }
         tracing::debug!("the broker has forgotten this client id; going on under another");

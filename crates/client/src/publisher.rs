@@ -30,9 +30,9 @@ use crate::steering::{Stall, Steering};
 use crate::target::Target;
 
 /// A frame is closed when it holds this many bytes of messages.
-const FRAME_BYTES: usize = 1 << 20;
-/// The most publishes that are taken up at a time.
-const FRAME_PUBLISHES: usize = 512;
+const FRAME_BYTES: usize = 256 << 10;
+/// The most publishes that are taken up at a time. A frame goes into one log entry, and acks wait for the entries before theirs.
+const FRAME_PUBLISHES: usize = 80;
 /// Frames that wait for the connection. More would only age there.
 const FRAMES_WAITING: usize = 2;
 /// How often deadlines and silence are looked at.

@@ -1,11 +1,12 @@
 //! Merges the requests of all clients into log entries.
 //!
-//! One task owns the order: of each kind, what is submitted first is in the log first. While
-//! fewer than [`Limits::entries_in_flight`] entries are under way, whatever
-//! waits becomes the next one at once; while that many are under way, requests
-//! gather. So a single caller pays one round, and many callers share one. Before an
-//! entry is made, other tasks that are ready get a few turns: requests that
-//! have just arrived share the round as well, which costs the same for one as for ten.
+//! One task owns the order: of each kind, what is submitted first is in the log first. A round of consensus costs much the same for
+//! one small request as for twenty, so this is a group commit:
+//!
+//! - while nothing is under way, what comes is the next entry at once: a single caller pays one round;
+//! - what comes meanwhile, if it is little, *lingers* until that entry is applied and its publishers have sent their next, but no longer
+//!   than [`LINGER`] after it was made;
+//! - if it is much, it goes at once, up to [`Limits::entries_in_flight`] entries.
 //!
 //! Requests that carry messages wait in one line, all others in another that is served first. So acks, leases and questions do not
 //! stand behind megabytes of publishes when there are more of those than the cluster can take, and consumers go on.
@@ -21,6 +22,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -196,8 +198,8 @@ impl Caller {
 
 struct Waiting {
     proposal: Proposal,
-    /// See [`Proposal::bytes`].
-    bytes: usize,
+    /// [`Proposal::bytes`], and [`MESSAGE_BYTES`] for each message.
+    weight: usize,
     deadline: Instant,
     caller: Caller,
 }
@@ -241,11 +243,16 @@ impl Room {
     }
 }
 
-/// What a message counts for beside its bytes where an entry is measured while it is crowded, about what it costs: entries of small messages
+/// What a message counts for beside its bytes where an entry is measured, about what it costs: entries of small messages
 /// should not take longer than others.
-const MESSAGE_BYTES: usize = 4 << 10;
-/// It is crowded when the publishes of so many full entries wait.
-const CROWD: usize = 8;
+const MESSAGE_BYTES: usize = 2 << 10;
+/// A round of consensus costs about as much as messages of this weight do.
+const ROUND_WEIGHT: usize = 64 << 10;
+/// Nothing lingers for longer after an entry was made, but for the grain of the timer. Where a round takes longer than this, it is
+/// the disk or the network that takes the time, and several at once pay.
+const LINGER: Duration = Duration::from_micros(1_500);
+/// It is crowded when the weight of so many full entries waits.
+const CROWD: usize = 16;
 /// Requests without messages have room of their own, of one part in so many of what the others have.
 const LIGHT_SHARE: usize = 4;
 /// What a request costs beside its contents, for the bound on what waits.
@@ -255,7 +262,7 @@ const QUEUE_CALLS: usize = 65_536;
 /// Calls taken from the queue at a time.
 const CALLS_AT_ONCE: usize = 1024;
 /// Turns that other tasks get before requests become an entry. Each takes some microseconds if there is nothing to do.
-const TURNS: usize = 8;
+const TURNS: usize = 2;
 
 impl Batcher {
     /// Starts the task. It ends when the last handle is dropped.
@@ -279,6 +286,7 @@ impl Batcher {
             waiting: Lines::default(),
             in_flight: FuturesUnordered::new(),
             entries: 0,
+            last_entry_at: Instant::now(),
             undecided: Undecided::default(),
             appended,
         };
@@ -304,8 +312,8 @@ impl Batcher {
         let room = room.take(held, deadline).await?;
         let (reply, answer) = oneshot::channel();
         let waiting = Waiting {
+            weight: bytes + proposal.contents.len() * MESSAGE_BYTES,
             proposal,
-            bytes,
             deadline,
             caller: Caller {
                 order: order.clone(),
@@ -367,38 +375,48 @@ struct Lines {
     light: VecDeque<Waiting>,
     /// With messages.
     cargo: VecDeque<Waiting>,
-    /// Bytes of those.
-    cargo_bytes: usize,
+    /// Of all that wait.
+    weight: usize,
+    /// So many with messages are likely to wait in a moment.
+    expected: usize,
 }
 
 impl Lines {
     fn join(&mut self, waiting: Waiting) {
+        self.weight += waiting.weight;
         if waiting.proposal.contents.is_empty() {
             self.light.push_back(waiting);
         } else {
-            self.cargo_bytes += waiting.bytes;
             self.cargo.push_back(waiting);
         }
     }
 
     fn drain(&mut self) -> impl Iterator<Item = Waiting> {
-        self.cargo_bytes = 0;
+        (self.weight, self.expected) = (0, 0);
         self.light.drain(..).chain(self.cargo.drain(..))
     }
 
-    /// Whether far more waits than the next entries can hold. Then the cluster is as busy with fewer and smaller entries under way, and
-    /// whoever acks is through sooner.
-    fn are_crowded(&self, limits: &Limits) -> bool {
-        self.cargo_bytes > limits.entry_bytes * CROWD
+    /// What may be used of a limit on entries: half, while far more waits than the next ones can hold. The cluster is as busy
+    /// with fewer and smaller entries under way, and whoever acks is through sooner.
+    fn share_of(&self, limit: usize, limits: &Limits) -> usize {
+        if self.weight > limits.entry_bytes * CROWD {
+            limit.div_ceil(2)
+        } else {
+            limit
+        }
     }
 
-    /// How many entries should be under way.
-    fn entries_in_flight(&self, limits: &Limits) -> usize {
-        if self.are_crowded(limits) {
-            limits.entries_in_flight.div_ceil(2)
-        } else {
-            limits.entries_in_flight
+    /// So many publishers have just been answered. If others wait, the two groups would go on taking turns, with a round each.
+    fn expect_back(&mut self, answered: usize) {
+        if !self.cargo.is_empty() {
+            self.expected = self.cargo.len() + answered;
         }
+    }
+
+    /// Whether those that wait had better wait for more, while so many entries are under way.
+    fn should_linger(&self, in_flight: usize) -> bool {
+        let is_little = self.weight + self.light.len() * MESSAGE_BYTES < ROUND_WEIGHT;
+        is_little && (in_flight > 0 || self.cargo.len() < self.expected)
     }
 
     /// Whether somebody need not wait for what is undecided.
@@ -418,10 +436,11 @@ struct Task {
     limits: Limits,
     role: Role,
     waiting: Lines,
-    /// Each gives its number.
-    in_flight: FuturesUnordered<BoxFuture<'static, u64>>,
+    /// Each gives its number, and how many of its callers had messages.
+    in_flight: FuturesUnordered<BoxFuture<'static, (u64, usize)>>,
     /// How many entries were ever handed over.
     entries: u64,
+    last_entry_at: Instant,
     undecided: Undecided,
     appended: watch::Receiver<Appended>,
 }
@@ -480,6 +499,7 @@ impl Task {
         mut leadership: tokio::sync::watch::Receiver<Leadership>,
     ) {
         let mut arrived = Vec::new();
+        let mut lingers_until = None;
         let current = leadership.borrow_and_update().clone();
         self.take_role(current);
         loop {
@@ -492,8 +512,9 @@ impl Task {
                     let current = leadership.borrow_and_update().clone();
                     self.take_role(current);
                 }
-                Some(number) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                Some((number, publishers)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.undecided.end(number);
+                    self.waiting.expect_back(publishers);
                 }
                 Ok(()) = self.appended.changed(), if !self.undecided.is_empty() => {}
                 sample = starting(&mut self.role) => self.start_clock(sample),
@@ -501,16 +522,19 @@ impl Task {
                     if count == 0 {
                         return;
                     }
-                    for _ in 0..TURNS {
-                        tokio::task::yield_now().await;
-                        if !queue.is_empty() {
-                            queue.recv_many(&mut arrived, CALLS_AT_ONCE).await;
+                    if self.in_flight.is_empty() {
+                        for _ in 0..TURNS {
+                            tokio::task::yield_now().await;
                         }
                     }
-                    arrived.drain(..).for_each(|waiting| self.waiting.join(waiting));
                 }
+                () = sleep_until(lingers_until) => {}
             }
-            self.submit();
+            if !queue.is_empty() {
+                queue.recv_many(&mut arrived, CALLS_AT_ONCE).await;
+            }
+            arrived.drain(..).for_each(|waiting| self.waiting.join(waiting));
+            lingers_until = self.submit();
         }
     }
 
@@ -550,7 +574,8 @@ impl Task {
         self.role = Role::Leading(leadership);
     }
 
-    fn submit(&mut self) {
+    /// Makes entries of what waits. If some of it lingers, says until when.
+    fn submit(&mut self) -> Option<Instant> {
         match &self.role {
             Role::Starting(..) => {}
             Role::Following(leader) => {
@@ -567,13 +592,19 @@ impl Task {
             Role::Leading(leadership) => {
                 let leadership = leadership.clone();
                 self.undecided.look_at(*self.appended.borrow_and_update());
-                while self.in_flight.len() < self.waiting.entries_in_flight(&self.limits)
+                while self.in_flight.len()
+                    < self.waiting.share_of(self.limits.entries_in_flight, &self.limits)
                     && self.waiting.has_next(&self.undecided)
                 {
+                    let until = self.last_entry_at + LINGER;
+                    if self.waiting.should_linger(self.in_flight.len()) && Instant::now() < until {
+                        return Some(until);
+                    }
                     self.submit_entry(&leadership);
                 }
             }
         }
+        None
     }
 
     fn submit_entry(&mut self, leadership: &Leadership) {
@@ -583,6 +614,7 @@ impl Task {
             requests,
             contents,
             mut callers,
+            publishers,
         } = merge(&mut self.waiting, &self.undecided, &self.limits, now);
         if requests.is_empty() {
             return;
@@ -606,6 +638,7 @@ impl Task {
         let entry = batch::encode(at, &requests, &contents);
         drop((requests, contents));
         self.entries += 1;
+        self.last_entry_at = now;
         let number = self.entries;
         for (_, caller) in &callers {
             caller.order.hand_over(number);
@@ -619,7 +652,7 @@ impl Task {
                 guess::replace(proposed, &requests);
             }
             distribute(callers, at, proposed);
-            number
+            (number, publishers)
         }));
     }
 }
@@ -630,6 +663,8 @@ struct Merged {
     contents: Vec<Bytes>,
     /// Each with the number of its requests.
     callers: Vec<(usize, Caller)>,
+    /// How many of them have messages.
+    publishers: usize,
 }
 
 /// Takes from those that wait as many as one entry may hold: first those without messages, of which no more than half of
@@ -641,34 +676,28 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         requests: Vec::new(),
         contents: Vec::new(),
         callers: Vec::new(),
+        publishers: 0,
     };
-    let mut bytes = 0;
+    lines.expected = 0;
+    let mut weight = 0;
+    let weight_max = lines.share_of(limits.entry_bytes, limits);
     let light_max = if lines.cargo.is_empty() {
         limits.entry_requests
     } else {
         limits.entry_requests / 2
     };
-    let message_bytes = if lines.are_crowded(limits) {
-        MESSAGE_BYTES
-    } else {
-        0
-    };
-    let mut cargo_bytes = 0;
     for (queue, requests_max) in [
         (&mut lines.light, light_max),
         (&mut lines.cargo, limits.entry_requests),
     ] {
         while let Some(waiting) = queue.front() {
-            let weight = waiting.bytes + waiting.proposal.contents.len() * message_bytes;
-            let fits = bytes + weight <= limits.entry_bytes
+            let fits = weight + waiting.weight <= weight_max
                 && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
             if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.order) {
                 break;
             }
             let waiting = queue.pop_front().expect("there is a front");
-            if !waiting.proposal.contents.is_empty() {
-                cargo_bytes += waiting.bytes;
-            }
+            lines.weight -= waiting.weight;
             if waiting.caller.order.is_broken() {
                 waiting.caller.fail(BrokerError::NoLeader);
                 continue;
@@ -677,7 +706,8 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
                 waiting.caller.fail(BrokerError::Overloaded);
                 continue;
             }
-            bytes += weight;
+            weight += waiting.weight;
+            merged.publishers += usize::from(!waiting.proposal.contents.is_empty());
             merged
                 .callers
                 .push((waiting.proposal.requests.len(), waiting.caller));
@@ -685,7 +715,6 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
             merged.contents.extend(waiting.proposal.contents);
         }
     }
-    lines.cargo_bytes -= cargo_bytes;
     merged
 }
 
@@ -694,6 +723,14 @@ async fn starting(role: &mut Role) -> Option<Timestamp> {
     match role {
         Role::Starting(_, sample) => sample.await,
         _ => std::future::pending().await,
+    }
+}
+
+/// Never ready without a moment.
+async fn sleep_until(moment: Option<Instant>) {
+    match moment {
+        Some(moment) => tokio::time::sleep_until(moment).await,
+        None => std::future::pending().await,
     }
 }
 
@@ -765,7 +802,7 @@ mod tests {
             },
         };
         let waiting = Waiting {
-            bytes: contents.iter().map(Bytes::len).sum(),
+            weight: contents.iter().map(Bytes::len).sum(),
             proposal: Proposal {
                 requests: vec![request],
                 contents,
@@ -796,7 +833,48 @@ mod tests {
         assert_eq!(entry(), (2_050, 2), "half of them, and as many bytes as fit");
         assert_eq!(entry(), (953, 1));
         assert_eq!(entry(), (0, 0));
-        assert_eq!(lines.cargo_bytes, 0);
+        assert_eq!(lines.weight, 0);
+    }
+
+    fn publish(lines: &mut Lines, bytes: usize) {
+        let later = Instant::now() + Limits::default().request_timeout;
+        lines.join(waiting(&Order::default(), vec![vec![0; bytes].into()], later).0);
+    }
+
+    fn next_entry(lines: &mut Lines) -> Merged {
+        merge(lines, &Undecided::default(), &Limits::default(), Instant::now())
+    }
+
+    #[test]
+    fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
+        let mut lines = Lines::default();
+        lines.expect_back(1);
+        publish(&mut lines, 100);
+        assert!(!lines.should_linger(0));
+        let first = next_entry(&mut lines);
+
+        publish(&mut lines, 100);
+        assert!(lines.should_linger(1), "for the entry under way");
+        lines.expect_back(first.publishers);
+        assert!(lines.should_linger(0), "for its publisher");
+        publish(&mut lines, 100);
+        assert!(!lines.should_linger(0));
+        assert_eq!(next_entry(&mut lines).publishers, 2);
+
+        publish(&mut lines, 100);
+        assert!(!lines.should_linger(0), "nobody is expected any more");
+        publish(&mut lines, ROUND_WEIGHT);
+        assert!(!lines.should_linger(1), "it is worth a round");
+    }
+
+    #[test]
+    fn entries_are_smaller_while_it_is_crowded() {
+        let mut lines = Lines::default();
+        for _ in 0..=4 * CROWD {
+            publish(&mut lines, Limits::default().entry_bytes / 4);
+        }
+        assert_eq!(next_entry(&mut lines).publishers, 2);
+        assert_eq!(next_entry(&mut lines).publishers, 4);
     }
 
     fn caller(room: &Arc<Semaphore>, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {

@@ -81,8 +81,8 @@ pub struct Limits {
     /// Most bytes of requests and contents that wait for their entry to commit.
     /// Callers beyond wait, up to their deadline.
     pub proposal_bytes: usize,
-    /// Most bytes of contents in one log entry; a single larger request has an
-    /// entry of its own.
+    /// Most bytes of contents in one log entry, each counted with 2 KiB more for the work that it makes;
+    /// a single larger request has an entry of its own.
     pub entry_bytes: usize,
     /// Most requests in one log entry.
     pub entry_requests: usize,
