@@ -13,7 +13,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
+use quorate_http2::Cork;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
@@ -43,16 +45,19 @@ impl Connector {
 
     /// A connection to a node, `host:port`.
     pub(crate) async fn connect(&self, address: &str, endpoint: Endpoint) -> Result<Channel, Error> {
-        match &self.0 {
-            None => endpoint.connect().await,
-            Some(connect) => {
-                let (connect, address) = (Arc::clone(connect), address.to_owned());
-                endpoint
-                    .connect_with_connector(Dial(Box::new(move || connect(address.clone()))))
-                    .await
-            }
-        }
+        let (given, address) = (self.0.clone(), address.to_owned());
+        let dial = move || match &given {
+            Some(connect) => connect(address.clone()),
+            None => Box::pin(tcp(address.clone())),
+        };
+        endpoint.connect_with_connector(Dial(Box::new(dial))).await
     }
+}
+
+async fn tcp(address: String) -> io::Result<Box<dyn Duplex>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(Box::new(stream))
 }
 
 impl fmt::Debug for Connector {
@@ -65,7 +70,7 @@ impl fmt::Debug for Connector {
 struct Dial(Box<dyn Fn() -> Connecting + Send>);
 
 impl Service<Uri> for Dial {
-    type Response = TokioIo<Box<dyn Duplex>>;
+    type Response = TokioIo<Cork<Box<dyn Duplex>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -75,7 +80,7 @@ impl Service<Uri> for Dial {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let connecting = (self.0)();
-        Box::pin(async move { connecting.await.map(TokioIo::new) })
+        Box::pin(async move { connecting.await.map(Cork::new).map(TokioIo::new) })
     }
 }
 

@@ -28,9 +28,6 @@ const LEARNED_MAX: usize = 64;
 /// Streams that are opened on one connection, before another takes its place. A node allows 1,000 at a time, calls included.
 const STREAMS_MAX: usize = 500;
 
-/// HTTP/2's largest: each stream has its own window, and one that is not read holds up no other.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-
 #[derive(Debug)]
 pub(crate) struct Links {
     config: Config,
@@ -253,8 +250,8 @@ impl Links {
             .connect_timeout(config.connect_timeout)
             .http2_keep_alive_interval(config.keepalive_interval)
             .keep_alive_timeout(config.keepalive_timeout)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .tcp_nodelay(true);
+            .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
+            .max_frame_size(quorate_http2::FRAME_BYTES_MAX);
         match timeout(
             config.connect_timeout,
             config.connector.connect(address, endpoint),

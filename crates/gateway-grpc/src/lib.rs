@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt as _};
 
+use quorate_http2::Cork;
 use quorate_node::Broker;
 use quorate_node::environment::Connection;
 use quorate_proto::v1;
@@ -54,10 +55,6 @@ use tonic_health::ServingStatus;
 /// Largest request: a message of the largest body with the largest headers, or
 /// a publish of the most bytes, and what surrounds them.
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
-
-/// HTTP/2's largest: each stream has its own window, and a publisher that has to wait does not hold up a consumer's acks on the
-/// same connection.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// Why the gateway stopped.
 #[derive(Debug)]
@@ -115,7 +112,8 @@ where
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
         .initial_stream_window_size(1024 * 1024)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
+        .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .max_concurrent_streams(1_000)
         .add_service(
             BrokerServer::new(service::Service {
@@ -127,7 +125,7 @@ where
         .add_service(ClusterServer::new(cluster::Service { broker }))
         .add_service(health)
         .add_service(reflection)
-        .serve_with_incoming_shutdown(incoming.map_ok(Connection::new), shutdown)
+        .serve_with_incoming_shutdown(incoming.map_ok(|io| Connection::new(Cork::new(io))), shutdown)
         .await;
     reporting.abort();
     result.map_err(|error| wrap(error.into()))

@@ -570,6 +570,7 @@ async fn serve(listener: Listener, service: PeerService, extra: Routes, mut stop
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(16 << 20)
+        .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .add_routes(extra.add_service(service))
         .serve_with_incoming_shutdown(listener.incoming, async move {
             let _ = stopped.wait_for(|stopped| *stopped).await;
@@ -582,18 +583,14 @@ async fn serve(listener: Listener, service: PeerService, extra: Routes, mut stop
 
 /// Notices when openraft's core stops by itself.
 async fn watch_failures(inner: std::sync::Weak<Inner>) {
-    let Some(mut metrics) = inner.upgrade().map(|inner| inner.raft.metrics()) else {
+    // These close with the core like all its metrics, and do not change with every entry.
+    let Some(mut metrics) = inner.upgrade().map(|inner| inner.raft.server_metrics()) else {
         return;
     };
-    loop {
-        let failed = metrics.borrow_and_update().running_state.as_ref().err().cloned();
-        let ended = metrics.changed().await.is_err();
-        if failed.is_some() || ended {
-            if let Some(inner) = inner.upgrade() {
-                inner.fail(inner.kind_of(failed));
-            }
-            return;
-        }
+    while metrics.changed().await.is_ok() {}
+    if let Some(inner) = inner.upgrade() {
+        let state = inner.raft.metrics().borrow_watched().running_state.clone();
+        inner.fail(inner.kind_of(state.err()));
     }
 }
 

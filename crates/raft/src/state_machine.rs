@@ -34,6 +34,9 @@ use crate::blocking;
 use crate::snapshot::{self, Builder, SnapshotData, View};
 use crate::types::{Answer, Batch, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 
+/// After so many bytes of entries other tasks get a turn: a node that is far behind answers heartbeats while it catches up.
+const BYTES_PER_TURN: usize = 64 << 10;
+
 /// Is told what the state machine does, in log order, also for entries that are
 /// applied again after a restart. Called by the task that applies: must not
 /// block, and should return at once.
@@ -285,7 +288,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let mut in_turn = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
+            if in_turn >= BYTES_PER_TURN {
+                in_turn = 0;
+                tokio::task::yield_now().await;
+            }
             let id = entry.log_id;
             let mut observed = None;
             let answer = match entry.payload {
@@ -303,6 +311,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     Answer::default()
                 }
                 EntryPayload::Normal(Batch(bytes)) => {
+                    in_turn += bytes.len();
                     let (requests, applied) = self.shared.apply_batch(id, bytes)?;
                     let payload = Payload::Batch {
                         requests: &requests,

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use quorate_node::audit::{Audit, AuditFile};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Fatal;
+use crate::runtime;
 use crate::span::Span;
 use crate::telemetry::LogFormat;
 
@@ -187,6 +189,10 @@ pub(crate) struct Settings {
     )]
     journal_age: Option<Span>,
 
+    /// Threads that serve clients and run consensus, 1 to 255; the disk has its own
+    /// [default: half the cores]
+    #[arg(long, env = "QUORATE_THREADS", hide_env_values = true, value_name = "N")]
+    threads: Option<NonZeroU8>,
     /// After SIGTERM, time for handing over and letting calls finish [default: 20s]
     #[arg(
         long,
@@ -321,6 +327,7 @@ impl Settings {
             log_keep_bytes: self.log_keep_bytes.or(other.log_keep_bytes),
             journal_bytes: self.journal_bytes.or(other.journal_bytes),
             journal_age: self.journal_age.or(other.journal_age),
+            threads: self.threads.or(other.threads),
             drain_timeout: self.drain_timeout.or(other.drain_timeout),
             audit_file: self.audit_file.or(other.audit_file),
             ready_file: self.ready_file.or(other.ready_file),
@@ -353,6 +360,7 @@ impl Settings {
             log_keep_bytes: Some(Size(node.log_keep_bytes)),
             journal_bytes: Some(Size(node.journal_bytes)),
             journal_age: Some(Span(node.journal_age)),
+            threads: Some(runtime::default_threads()),
             drain_timeout: Some(Span(Duration::from_secs(20))),
             audit_file: None,
             ready_file: None,
@@ -370,6 +378,7 @@ pub(crate) struct Config {
     pub(crate) bind: IpAddr,
     pub(crate) client_port: u16,
     pub(crate) http_port: u16,
+    pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
     pub(crate) log: String,
@@ -475,6 +484,7 @@ impl Config {
             bind,
             client_port: known(settings.client_port, "client-port")?,
             http_port: known(settings.http_port, "http-port")?,
+            threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),
             log: known(settings.log.clone(), "log")?,

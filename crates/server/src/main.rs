@@ -7,12 +7,12 @@
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 
+use std::num::NonZeroU8;
 use std::process::ExitCode;
 
 use quorate_node::Node;
 use tracing::info;
 
-mod arenas;
 mod build_info;
 mod commands;
 mod config;
@@ -21,31 +21,37 @@ mod dev;
 mod exit;
 mod gateways;
 mod ready_file;
+mod runtime;
 mod signals;
 mod span;
 mod telemetry;
 
 use commands::{Cli, Command};
-use config::ServeArgs;
+use config::{Config, ServeArgs};
 use exit::{Exit, Fatal};
 use gateways::Listeners;
 use ready_file::Ready;
 use signals::Signals;
 
-#[tokio::main]
-async fn main() -> ExitCode {
+/// See `docs/adr/0027-mimalloc.md`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// A command may wait for its terminal or a pipe, and its connections have to live meanwhile.
+const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
+
+fn main() -> ExitCode {
+    let threads = runtime::default_threads();
     match Cli::from_command_line().command {
-        Command::Serve(args) => exit::report(serve(*args).await),
-        Command::Dev(args) => exit::report(dev::run(args).await),
-        Command::Demo(args) => exit::report(demo::run(args).await),
-        Command::Bench(args) => exit::report(commands::bench(args).await),
-        Command::Operator(command) => quorate_cli::run(command).await,
+        Command::Serve(args) => start(*args).unwrap_or_else(|fatal| exit::report(Err(fatal))),
+        Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
+        Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
+        Command::Bench(args) => runtime::run(threads, async { exit::report(commands::bench(args).await) }),
+        Command::Operator(command) => runtime::run(OPERATOR_THREADS, quorate_cli::run(command)),
     }
 }
 
-async fn serve(args: ServeArgs) -> Result<(), Fatal> {
-    arenas::limit();
-
+fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     // Settings, and somebody to tell.
     if let Some(parent) = args.die_with_parent {
         signals::die_with_parent(parent)?;
@@ -54,9 +60,15 @@ async fn serve(args: ServeArgs) -> Result<(), Fatal> {
     let config = args.load()?;
     if print_config {
         print!("{}", config.to_toml());
-        return Ok(());
+        return Ok(ExitCode::SUCCESS);
     }
     telemetry::start(&config.log, config.log_format)?;
+    Ok(runtime::run(config.threads, async {
+        exit::report(serve(config).await)
+    }))
+}
+
+async fn serve(config: Config) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     info!(version = build_info::VERSION, data = %config.data().display(), "starting");
 

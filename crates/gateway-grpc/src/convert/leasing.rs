@@ -60,9 +60,9 @@ pub(crate) fn settled_result(settled: Settled) -> v1::SettleResult {
 
 pub(crate) fn delivery(leased: Leased, content: Content, position: Position) -> v1::Delivery {
     v1::Delivery {
-        message_id: leased.message.to_string(),
+        message_id: super::text(leased.message),
         queue: leased.queue.to_string(),
-        token: leased.token.to_string(),
+        token: super::text(leased.token),
         fence: leased.token.grant,
         attempt: leased.token.attempt,
         redelivered: leased.redelivered,

@@ -142,3 +142,11 @@ pub(crate) fn log_index(index: u64) -> Option<u64> {
 fn at_ms(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
 }
+
+/// An id or a token as text, in one allocation: `to_string` grows to it in several.
+fn text(id: impl std::fmt::Display) -> String {
+    use std::fmt::Write as _;
+    let mut text = String::with_capacity(48);
+    write!(text, "{id}").expect("memory takes all that is written");
+    text
+}

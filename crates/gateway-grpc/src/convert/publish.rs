@@ -63,7 +63,7 @@ pub(crate) fn published(position: Position, published: Published) -> v1::Publish
     };
     v1::PublishResponse {
         commit: Some(commit(position)),
-        message_ids: published.ids.iter().map(ToString::to_string).collect(),
+        message_ids: published.ids.iter().map(super::text).collect(),
         unroutable: published.unroutable,
         duplicates: published.duplicates.into_iter().map(duplicate).collect(),
     }
