@@ -4,9 +4,10 @@
 //! cargo run --release -p quorate-tests --example depth -- --messages 1000000 --size 1024
 //! ```
 //!
-//! Fills a queue. Has all nodes write a snapshot, and then replaces a follower by an empty node, while a paced load goes on.
-//! Kills all nodes and starts them again. Empties the queue, each message once, and waits for the disk to be given back.
-//! `--no-wipe` leaves out the replacing.
+//! Fills a queue. Kills all nodes at once, when they have most to replay, and starts them again.
+//! Has all nodes write a snapshot, and then replaces a follower by an empty node, while a paced load goes on.
+//! Empties the queue, each message once, and waits for the disk to be given back.
+//! `--no-wipe` leaves out the replacing. Refuses to begin if the disk has too little room.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 
@@ -15,9 +16,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use quorate_client::Client;
-use quorate_load::{Shape, Workload};
+use quorate_load::{Shape, Workload, room};
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::{disk, peak_memory};
+use quorate_tests::costs::{disk, usage};
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -39,13 +40,14 @@ const LIMIT: Duration = Duration::from_secs(30 * 60);
 /// The disk is looked at until it has not shrunk for so long.
 const SETTLED: Duration = Duration::from_secs(20);
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let Arguments {
         messages,
         size,
         no_wipe,
     } = Arguments::parse();
+    room::check(&std::env::temp_dir(), room::needed(3, messages, size as u64))?;
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;
     let mut deep = workload(&client, "deep", size, None, Some(messages)).await?;
@@ -55,34 +57,34 @@ async fn main() -> Result<()> {
     while !deep.has_published() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    report("filled", &cluster, began, Some(messages));
-
-    let load = Beside::begin(&client, size).await?;
-    let began = Instant::now();
-    let endpoints: Vec<_> = (0..3)
-        .map(|node| format!("127.0.0.1:{}", cluster.ports(node).client))
-        .collect();
-    let cluster_of = client.cluster();
-    let snapshots = endpoints.iter().map(|endpoint| cluster_of.snapshot(endpoint));
-    futures_util::future::try_join_all(snapshots).await?;
-    report("snapshots written", &cluster, began, None);
-    load.end().await?;
-
-    if !no_wipe {
-        replace_follower(&mut cluster, &client, size).await?;
-    }
+    report("filled", &cluster, began, Some(messages)).await?;
 
     cluster.kill_together(&[0, 1, 2]).await?;
     let began = Instant::now();
     let failed = cluster.start_together(&[0, 1, 2]).await?;
     ensure!(failed.is_empty(), "not all nodes start: {failed:?}");
     cluster.ready().await?;
-    report("ready after kill -9 of all", &cluster, began, None);
+    report("ready after kill -9 of all", &cluster, began, None).await?;
+
+    let load = Beside::begin(&client, size).await?;
+    let began = Instant::now();
+    let endpoints: Vec<_> = (0..3)
+        .map(|node| format!("127.0.0.1:{}", cluster.ports(node).client))
+        .collect();
+    let cluster_of = client.with_timeout(LIMIT).cluster();
+    let snapshots = endpoints.iter().map(|endpoint| cluster_of.snapshot(endpoint));
+    futures_util::future::try_join_all(snapshots).await?;
+    report("snapshots written", &cluster, began, None).await?;
+    load.end().await?;
+
+    if !no_wipe {
+        replace_follower(&mut cluster, &client, size).await?;
+    }
 
     let began = Instant::now();
     deep.consume();
     deep.drain(LIMIT).await?;
-    report("drained", &cluster, began, Some(messages));
+    report("drained", &cluster, began, Some(messages)).await?;
     let verdict = deep.finish().await.verdict;
     ensure!(verdict.is_clean(), "messages were lost: {verdict:?}");
     println!(
@@ -99,7 +101,7 @@ async fn main() -> Result<()> {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    report("disk after that", &cluster, began, None);
+    report("disk after that", &cluster, began, None).await?;
     Ok(())
 }
 
@@ -192,22 +194,22 @@ async fn replace_follower(cluster: &mut Cluster, client: &Client, size: usize) -
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    report("emptied follower caught up", cluster, began, None);
+    report("emptied follower caught up", cluster, began, None).await?;
     load.end().await
 }
 
 /// One line: how long it took, and what each node takes now.
-fn report(what: &str, cluster: &Cluster, began: Instant, messages: Option<u64>) {
+async fn report(what: &str, cluster: &Cluster, began: Instant, messages: Option<u64>) -> Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     let rate = messages.map_or_else(String::new, |messages| {
         format!(" {:.0}/s", messages as f64 / seconds)
     });
-    let nodes = (0..3).map(|node| {
-        let memory = peak_memory(cluster, node).unwrap_or(0);
-        format!("{}/{}", memory >> 20, disk(cluster, node) >> 20)
-    });
+    let nodes = (0..)
+        .zip(usage(cluster).await?)
+        .map(|(node, used)| format!("{}/{}", used.resident_peak_bytes >> 20, disk(cluster, node) >> 20));
     println!(
         "{what:28} {seconds:6.1} s{rate}, MiB of peak memory/disk: {}",
         nodes.collect::<Vec<_>>().join(" ")
     );
+    Ok(())
 }

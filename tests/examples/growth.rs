@@ -12,12 +12,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use quorate_client::Client;
+use quorate_load::usage::{Meter, Usage};
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::cpu_seconds;
 use quorate_tests::many_queues;
 
 #[derive(Debug, Parser)]
@@ -37,8 +37,9 @@ struct Arguments {
 }
 
 const SIZE: usize = 256;
+const BACKLOG: u64 = 400_000;
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let seconds = Duration::from_secs(arguments.seconds);
@@ -49,10 +50,7 @@ async fn main() -> Result<()> {
         let cluster = Cluster::start(3).await?;
         let client = cluster.client().await?;
         let queue = fill(&client, depth).await?;
-        println!(
-            "{depth:>12}  {}",
-            load(&cluster, &client, &queue, 16, seconds).await?
-        );
+        println!("{depth:>12}  {}", load(&client, &queue, 16, seconds).await?);
     }
 
     println!("queues, each with nothing to do");
@@ -61,21 +59,22 @@ async fn main() -> Result<()> {
         let client = cluster.client().await?;
         many_queues::declare(&client, usize::try_from(queues)?).await?;
         let queue = fill(&client, 0).await?;
-        println!(
-            "{queues:>12}  {}",
-            load(&cluster, &client, &queue, 16, seconds).await?
-        );
+        println!("{queues:>12}  {}", load(&client, &queue, 16, seconds).await?);
     }
 
-    println!("consumers");
-    for consumers in [4, 16, 64, 256] {
-        let cluster = Cluster::start(3).await?;
-        let client = cluster.client().await?;
-        let queue = fill(&client, 0).await?;
-        println!(
-            "{consumers:>12}  {}",
-            load(&cluster, &client, &queue, consumers, seconds).await?
-        );
+    // Behind a backlog each consumer is sent what it has room for. Without one they take turns, message by message.
+    for (what, depth) in [("behind a backlog", BACKLOG), ("that wait for messages", 0)] {
+        println!("consumers {what}");
+        for consumers in [16, 64, 256, 1_024] {
+            let cluster = Cluster::start(3).await?;
+            let client = cluster.client().await?;
+            let queue = fill(&client, depth).await?;
+            let cost = match depth {
+                0 => load(&client, &queue, consumers, seconds).await?,
+                _ => drain(&client, &queue, consumers).await?,
+            };
+            println!("{consumers:>12}  {cost}");
+        }
     }
 
     println!("rounds on one cluster");
@@ -83,10 +82,7 @@ async fn main() -> Result<()> {
     let client = cluster.client().await?;
     for round in 1..=arguments.rounds {
         let queue = fill(&client, 0).await?;
-        println!(
-            "{round:>12}  {}",
-            load(&cluster, &client, &queue, 16, seconds).await?
-        );
+        println!("{round:>12}  {}", load(&client, &queue, 16, seconds).await?);
     }
     Ok(())
 }
@@ -112,30 +108,38 @@ async fn fill(client: &Client, messages: u64) -> Result<String> {
 }
 
 /// What a message costs under load.
-async fn load(
-    cluster: &Cluster,
-    client: &Client,
-    queue: &str,
-    consumers: usize,
-    length: Duration,
-) -> Result<String> {
-    let cpu = || (0..3).map(|node| cpu_seconds(cluster, node)).sum::<Result<f64>>();
+async fn load(client: &Client, queue: &str, consumers: usize, length: Duration) -> Result<String> {
     let mut workload = Workload::new(client.clone(), queue, shape(consumers, None));
     workload.consume();
     workload.publish();
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let (before, from, began) = (cpu()?, workload.counts(), Instant::now());
+    let (meter, from, began) = (Meter::start(client).await, workload.counts(), Instant::now());
     tokio::time::sleep(length).await;
-    let (after, to, took) = (cpu()?, workload.counts(), began.elapsed());
+    let usage = meter.usage().await.context("a node does not tell what it used")?;
+    let (to, took) = (workload.counts(), began.elapsed());
     let messages = (to.confirmed - from.confirmed) as f64;
     ensure!(messages > 0.0, "nothing was confirmed: {:?}", workload.problem());
     workload.stop_publishing().await;
     workload.finish().await;
-    Ok(format!(
+    Ok(cost(usage, messages, took))
+}
+
+/// What it costs to consume a message of the backlog.
+async fn drain(client: &Client, queue: &str, consumers: usize) -> Result<String> {
+    let mut workload = Workload::new(client.clone(), queue, shape(consumers, None));
+    let (meter, began) = (Meter::start(client).await, Instant::now());
+    workload.consume();
+    workload.drain(Duration::from_secs(600)).await?;
+    let usage = meter.usage().await.context("a node does not tell what it used")?;
+    Ok(cost(usage, BACKLOG as f64, began.elapsed()))
+}
+
+fn cost(usage: Usage, messages: f64, took: Duration) -> String {
+    format!(
         "{:6.1} s of processor time for a million, {:6.0} a second",
-        (after - before) / messages * 1e6,
+        usage.cpu_seconds / messages * 1e6,
         messages / took.as_secs_f64()
-    ))
+    )
 }
 
 fn shape(consumers: usize, count: Option<u64>) -> Shape {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Parser;
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::cpu_seconds;
+use quorate_tests::costs::usage;
 use quorate_tests::many_queues;
 
 #[derive(Debug, Parser)]
@@ -70,16 +70,10 @@ async fn idle_cpu(cluster: &Cluster, span: Duration) -> Result<()> {
     let leader = cluster.leader().await?;
     // What the last requests have left to do is not idling.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let all = || {
-        let nodes = 0..cluster.node_count();
-        nodes
-            .map(|node| cpu_seconds(cluster, node))
-            .collect::<Result<Vec<_>>>()
-    };
-    let before = all()?;
+    let before = usage(cluster).await?;
     tokio::time::sleep(span).await;
-    for (node, (before, after)) in before.into_iter().zip(all()?).enumerate() {
-        let percent = 100.0 * (after - before) / span.as_secs_f64();
+    for (node, (before, after)) in before.into_iter().zip(usage(cluster).await?).enumerate() {
+        let percent = 100.0 * (after.cpu - before.cpu).as_secs_f64() / span.as_secs_f64();
         let role = if node == leader { "leader" } else { "follower" };
         println!("          node {node}  {percent:5.2} %  {role}");
     }

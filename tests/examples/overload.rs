@@ -6,7 +6,8 @@
 //!
 //! First as many messages as 16 publishers get through with windows of 64: that is the peak. Then `--times` as many a second are due,
 //! from so many publishers that far more wait than a node lets in, and the same 16 consumers. Each line has what was confirmed
-//! and acked a second since the last one, the most memory of each node, and the publishes that were not confirmed.
+//! and acked a second since the last one, the most memory of each node, and the publishes that were not confirmed. A machine
+//! changes in two minutes, so the peak is measured again afterwards, and the shares are of the mean of both.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 
@@ -14,10 +15,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Parser;
-use quorate_client::Client;
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::peak_memory;
+use quorate_tests::costs::usage;
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -37,7 +37,7 @@ const STEP: Duration = Duration::from_secs(10);
 /// How long consumers may take for what is left.
 const LIMIT: Duration = Duration::from_secs(10 * 60);
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let Arguments {
         seconds,
@@ -48,20 +48,14 @@ async fn main() -> Result<()> {
     let client = cluster.client().await?;
     let term = client.cluster().status().await?.term;
 
-    let mut calm = begin(&client, "calm", 16, 64, None).await?;
-    let peak = rates(&calm, STEP).await;
-    calm.stop_publishing().await;
-    calm.drain(LIMIT).await?;
-    ensure!(calm.finish().await.verdict.is_clean(), "messages were lost");
-    line(&cluster, "peak", peak, 0);
-
-    let mut load = begin(&client, "busy", publishers, 1_000, Some(peak.0 * times)).await?;
+    let before = peak(&cluster).await?;
+    let mut load = begin(&cluster, "busy", publishers, 1_000, Some(before * times)).await?;
     let began = Instant::now();
     let from = load.counts();
     while began.elapsed() < Duration::from_secs(seconds) {
         let now = rates(&load, STEP).await;
         let what = format!("{times} times that, {:.0} s", began.elapsed().as_secs_f64());
-        line(&cluster, &what, now, load.counts().not_confirmed);
+        line(&cluster, &what, now, load.counts().not_confirmed).await?;
     }
     let (to, took) = (load.counts(), began.elapsed().as_secs_f64());
     let confirmed = (to.confirmed - from.confirmed) as f64 / took;
@@ -71,27 +65,40 @@ async fn main() -> Result<()> {
     load.drain(LIMIT).await?;
     let verdict = load.finish().await.verdict;
     ensure!(verdict.is_clean(), "messages were lost: {verdict:?}");
+    let peak = f64::midpoint(before, peak(&cluster).await?);
     println!(
         "{:.0} % of the peak confirmed, {:.0} % acked; {} refused, {} unknown; elections: {}",
-        100.0 * confirmed / peak.0,
-        100.0 * acked / peak.1,
+        100.0 * confirmed / peak,
+        100.0 * acked / peak,
         verdict.refused,
         verdict.unknown,
         client.cluster().status().await?.term - term,
     );
     if let Some(problem) = problem {
-        println!("the last refusal: {problem}");
+        println!("the first refusal: {problem}");
     }
     Ok(())
 }
 
+/// Confirmed a second under a load that the cluster can take.
+async fn peak(cluster: &Cluster) -> Result<f64> {
+    let mut calm = begin(cluster, "calm", 16, 64, None).await?;
+    let peak = rates(&calm, STEP).await;
+    calm.stop_publishing().await;
+    calm.drain(LIMIT).await?;
+    ensure!(calm.finish().await.verdict.is_clean(), "messages were lost");
+    line(cluster, "peak", peak, 0).await?;
+    Ok(peak.0)
+}
+
 async fn begin(
-    client: &Client,
+    cluster: &Cluster,
     queue: &str,
     publishers: usize,
     window: usize,
     rate: Option<f64>,
 ) -> Result<Workload> {
+    let client = cluster.client().await?;
     client.declare_queue(queue).max_deliveries(0).send().await?;
     let shape = Shape {
         publishers,
@@ -102,7 +109,12 @@ async fn begin(
         rate,
         count: None,
     };
-    let mut workload = Workload::new(client.clone(), queue, shape);
+    // Those who consume are another program, with a connection of its own.
+    let clients = [
+        vec![client; publishers],
+        vec![cluster.client().await?; shape.consumers],
+    ];
+    let mut workload = Workload::spread(clients.concat(), queue, shape);
     workload.consume();
     workload.publish();
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -120,10 +132,19 @@ async fn rates(workload: &Workload, length: Duration) -> (f64, f64) {
     )
 }
 
-fn line(cluster: &Cluster, what: &str, (confirmed, acked): (f64, f64), not_confirmed: u64) {
-    let memory = (0..3).map(|node| (peak_memory(cluster, node).unwrap_or(0) >> 20).to_string());
+async fn line(
+    cluster: &Cluster,
+    what: &str,
+    (confirmed, acked): (f64, f64),
+    not_confirmed: u64,
+) -> Result<()> {
+    let memory = usage(cluster)
+        .await?
+        .into_iter()
+        .map(|used| (used.resident_peak_bytes >> 20).to_string());
     println!(
         "{what:24} {confirmed:7.0} confirmed/s {acked:7.0} acked/s, MiB of peak memory: {}, not confirmed: {not_confirmed}",
         memory.collect::<Vec<_>>().join(" ")
     );
+    Ok(())
 }

@@ -1,44 +1,24 @@
-//! What the nodes of a cluster take: processor time, memory, disk. Linux only.
+//! What the nodes of a cluster take: processor time, memory, disk.
 
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use quorate_client::Usage;
 use quorate_test_cluster::Cluster;
 
-/// Of `/proc/PID/stat`: fixed on Linux, whatever the kernel's own clock is.
-const TICKS_PER_SECOND: f64 = 100.0;
-
-/// Seconds of processor time of a node's process up to now, in user and system mode.
+/// What each node's process has used since it began.
 ///
 /// # Errors
 ///
-/// If the node does not run, or `/proc` is not that of Linux.
-pub fn cpu_seconds(cluster: &Cluster, node: usize) -> Result<f64> {
-    let process = cluster.process_id(node).context("the node does not run")?;
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).context("read its CPU time")?;
-    // The name of the program, in parentheses, may have spaces in it.
-    let (_, fields) = stat.rsplit_once(')').context("no CPU time")?;
-    let ticks: Vec<u64> = fields
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .map(str::parse)
-        .collect::<Result<_, _>>()?;
-    Ok(ticks.iter().sum::<u64>() as f64 / TICKS_PER_SECOND)
-}
-
-/// Bytes of the largest resident set that a node's process has had since it began.
-///
-/// # Errors
-///
-/// As [`cpu_seconds`].
-pub fn peak_memory(cluster: &Cluster, node: usize) -> Result<u64> {
-    let process = cluster.process_id(node).context("the node does not run")?;
-    let status = fs::read_to_string(format!("/proc/{process}/status")).context("read its memory")?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
-    Ok(kilobytes.context("no memory")?.parse::<u64>()? << 10)
+/// If a node does not answer.
+pub async fn usage(cluster: &Cluster) -> Result<Vec<Usage>> {
+    let nodes = cluster.client().await?.cluster();
+    let mut all = Vec::new();
+    for endpoint in cluster.endpoints() {
+        all.push(nodes.usage_of(&endpoint).await?);
+    }
+    Ok(all)
 }
 
 /// Bytes of all files of a node.

@@ -369,6 +369,7 @@ cluster_calls! {
     RemoveNodeRequest => RemoveNodeResponse, remove_node, "remove node", Once;
     TransferLeaderRequest => TransferLeaderResponse, transfer_leader, "transfer leader", Once;
     SnapshotRequest => SnapshotResponse, snapshot, "snapshot", None;
+    UsageRequest => UsageResponse, usage, "usage", None;
 }
 
 #[cfg(test)]

@@ -73,6 +73,19 @@ pub struct DiskUse {
     pub live_bytes: Option<u64>,
 }
 
+/// What the process of a node has used of its machine since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Processor time of all threads, in user and system mode; in steps of 10 ms.
+    pub cpu: Duration,
+    /// Written to disks, in whole pages; 0 if its kernel does not count them.
+    pub written_bytes: u64,
+    /// Resident memory now.
+    pub resident_bytes: u64,
+    /// The most of it there ever was.
+    pub resident_peak_bytes: u64,
+}
+
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
@@ -218,6 +231,24 @@ impl Cluster {
             .call_node(bare(endpoint), v1::SnapshotRequest {}, self.client.timeout())
             .await?;
         Ok(answer.snapshot_index)
+    }
+
+    /// What the node at `endpoint` (`host:port`) has used of its machine.
+    ///
+    /// # Errors
+    ///
+    /// Refused by a node that cannot tell; unreachable if it does not answer within the client's timeout.
+    pub async fn usage_of(&self, endpoint: &str) -> Result<Usage> {
+        let caller = &self.client.caller;
+        let answer = caller
+            .call_node(bare(endpoint), v1::UsageRequest {}, self.client.timeout())
+            .await?;
+        Ok(Usage {
+            cpu: Duration::from_millis(answer.cpu_ms),
+            written_bytes: answer.written_bytes,
+            resident_bytes: answer.resident_bytes,
+            resident_peak_bytes: answer.resident_peak_bytes,
+        })
     }
 }
 

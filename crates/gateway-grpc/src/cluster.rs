@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_node::metrics::Usage;
 use quorate_node::types::NodeId;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -113,6 +114,17 @@ impl v1::cluster_server::Cluster for Service {
             .await
             .map_err(|error| error::status(&error))?;
         Ok(Response::new(v1::SnapshotResponse { snapshot_index }))
+    }
+
+    async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
+        let usage = Usage::read()
+            .map_err(|error| Status::unimplemented(format!("this node cannot read /proc: {error}")))?;
+        Ok(Response::new(v1::UsageResponse {
+            cpu_ms: u64::try_from(usage.cpu.as_millis()).unwrap_or(u64::MAX),
+            written_bytes: usage.written_bytes,
+            resident_bytes: usage.resident_bytes,
+            resident_peak_bytes: usage.resident_peak_bytes,
+        }))
     }
 }
 

@@ -10,21 +10,14 @@ use anyhow::{Context, Result, ensure};
 use clap::Args;
 use quorate_client::Client;
 
-use crate::Size;
-use crate::procstat::Meter;
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
+use crate::usage::Meter;
 use crate::workload::{Counts, Shape, WINDOW_MAX, Workload};
+use crate::{Size, room};
 
 /// Between two looks at the counts.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-
-/// Bytes on the disk of a node for each byte of a message that it is filled with. Measured, at the worst moment of a
-/// fill: 2.6 with 300,000 messages of 1 KiB, 2.1 with a million. The log has a message, the contents have it again
-/// once its log entry is purged, and files do not shrink.
-pub const ROOM_FACTOR: u64 = 3;
-/// What a message has besides its body, in bytes. With 500,000 bodies of 64 bytes each took 203 on a node's disk.
-const ENVELOPE_BYTES: u64 = 64;
 
 /// Options of `quorate bench`.
 #[derive(Clone, Debug, Args)]
@@ -38,6 +31,10 @@ pub struct BenchArgs {
     /// Consumers, each with a stream of its own
     #[arg(long, default_value_t = 4)]
     consumers: usize,
+    /// Connections that the publishers and consumers are spread over, as if they were
+    /// in so many programs
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    connections: u16,
     /// Publishes of one publisher that wait for their confirm
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=WINDOW_MAX as i64))]
     window: u16,
@@ -88,20 +85,27 @@ pub struct BenchArgs {
 /// Puts the load on the cluster at `endpoints`, and prints the report. Says
 /// whether the cluster kept its promises.
 ///
-/// `processes` are those of its nodes, as far as they run on this machine: their
-/// costs are reported.
-///
 /// # Errors
 ///
 /// When the cluster cannot be reached, or the queue is not emptied in time.
-pub async fn run(args: &BenchArgs, endpoints: Vec<String>, processes: &[u32]) -> Result<bool> {
+pub async fn run(args: &BenchArgs, endpoints: Vec<String>) -> Result<bool> {
     // What cannot be written is better known before than after.
     let plot = args.plot.as_ref().map(|path| {
         let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         anyhow::Ok((path, file))
     });
     let plot = plot.transpose()?;
-    let client = Client::connect(endpoints).await.context("find the leader")?;
+    let client = Client::connect(endpoints.clone())
+        .await
+        .context("find the leader")?;
+    let mut clients = vec![client.clone()];
+    for _ in 1..args.connections {
+        clients.push(
+            Client::connect(endpoints.clone())
+                .await
+                .context("open another connection")?,
+        );
+    }
     let keeps_queue = args.queue.is_some() || args.fill.is_some() || args.drain;
     let queue = args.queue.clone().unwrap_or_else(|| {
         if keeps_queue {
@@ -130,9 +134,9 @@ pub async fn run(args: &BenchArgs, endpoints: Vec<String>, processes: &[u32]) ->
     let ready_before = ready().await?;
 
     let mut bench = Bench {
-        workload: Workload::new(client.clone(), queue.as_str(), args.shape()),
+        workload: Workload::spread(clients, queue.as_str(), args.shape()),
         progress: Progress::new(args.json),
-        processes,
+        client: &client,
         body_bytes: usize::try_from(args.size.0)?,
         phases: Vec::new(),
     };
@@ -195,12 +199,7 @@ impl BenchArgs {
     #[must_use]
     pub fn room_needed(&self, nodes: u64) -> Option<u64> {
         let messages = self.fill.filter(|_| !self.force)?;
-        Some(
-            nodes
-                .saturating_mul(messages)
-                .saturating_mul(self.size.0.saturating_add(ENVELOPE_BYTES))
-                .saturating_mul(ROOM_FACTOR),
-        )
+        Some(room::needed(nodes, messages, self.size.0))
     }
 
     fn shape(&self) -> Shape {
@@ -219,7 +218,7 @@ impl BenchArgs {
 struct Bench<'a> {
     workload: Workload,
     progress: Progress,
-    processes: &'a [u32],
+    client: &'a Client,
     body_bytes: usize,
     phases: Vec<Phase>,
 }
@@ -241,21 +240,21 @@ impl Bench<'_> {
         self.workload.consume();
         self.workload.publish();
         let phase = if args.count.is_some() {
-            let mark = self.begin();
+            let mark = self.begin().await;
             while !self.workload.has_published() {
                 self.look("publishing", &mark).await;
             }
-            self.end("steady", &mark)
+            self.end("steady", &mark).await
         } else {
-            let warm_up = self.mark();
+            let warm_up = self.mark().await;
             while warm_up.at.elapsed() < args.warm_up {
                 self.look("warming up", &warm_up).await;
             }
-            let mark = self.begin();
+            let mark = self.begin().await;
             while mark.at.elapsed() < args.duration {
                 self.look("measuring", &mark).await;
             }
-            self.end("steady", &mark)
+            self.end("steady", &mark).await
         };
         self.phases.push(phase);
         self.progress.show("waiting for the last messages");
@@ -264,17 +263,17 @@ impl Bench<'_> {
     }
 
     async fn fill(&mut self) {
-        let mark = self.begin();
+        let mark = self.begin().await;
         self.workload.publish();
         while !self.workload.has_published() {
             self.look("filling", &mark).await;
         }
-        let phase = self.end("fill", &mark);
+        let phase = self.end("fill", &mark).await;
         self.phases.push(phase);
     }
 
     async fn drain(&mut self, limit: Duration) -> Result<()> {
-        let mark = self.begin();
+        let mark = self.begin().await;
         self.workload.consume();
         let drained = {
             let drain = self.workload.drain(limit);
@@ -289,21 +288,23 @@ impl Bench<'_> {
                 }
             }
         };
-        let phase = self.end("drain", &mark);
+        let phase = self.end("drain", &mark).await;
         self.phases.push(phase);
         drained
     }
 
-    fn begin(&self) -> Mark {
+    async fn begin(&self) -> Mark {
+        let mark = self.mark().await;
         self.workload.begin_measuring();
-        self.mark()
+        mark
     }
 
-    fn mark(&self) -> Mark {
+    async fn mark(&self) -> Mark {
+        let meter = Meter::start(self.client).await;
         Mark {
             at: Instant::now(),
             counts: self.workload.counts(),
-            meter: Meter::start(self.processes),
+            meter,
         }
     }
 
@@ -317,7 +318,7 @@ impl Bench<'_> {
         ));
     }
 
-    fn end(&self, name: &'static str, mark: &Mark) -> Phase {
+    async fn end(&self, name: &'static str, mark: &Mark) -> Phase {
         let seconds = mark.at.elapsed().as_secs_f64();
         let counts = self.workload.counts();
         let per_second = self.workload.end_measuring();
@@ -328,7 +329,7 @@ impl Bench<'_> {
             mark.counts,
             counts,
             gap,
-            mark.meter.usage(),
+            mark.meter.usage().await,
             self.body_bytes,
             per_second,
         )

@@ -11,8 +11,9 @@
 //! | [`ledger`] | what is known of each message, and the verdict |
 //! | `alarm` | waking up on time |
 //! | `stamp` | the number and the time inside a body |
-//! | `procstat` | CPU, memory and written bytes of the nodes |
+//! | [`usage`] | CPU, memory and written bytes of the nodes |
 //! | [`mod@bench`] | the command: phases and options |
+//! | [`room`] | whether a disk can take a fill |
 //! | `report` | its table and its JSON |
 //! | `series` | what each second was like |
 //! | `plot` | that as a picture |
@@ -28,12 +29,13 @@ mod alarm;
 pub mod bench;
 pub mod ledger;
 mod plot;
-mod procstat;
 pub mod progress;
 mod report;
+pub mod room;
 mod series;
 pub mod size;
 mod stamp;
+pub mod usage;
 pub mod workload;
 
 pub use ledger::{Ledger, Verdict};

@@ -8,9 +8,9 @@ use serde::Serialize;
 
 use crate::ledger::Verdict;
 use crate::plot::{self, Part};
-use crate::procstat::Usage;
 use crate::progress::{grouped, short};
 use crate::series::Second;
+use crate::usage::Usage;
 use crate::workload::{Counts, Shape};
 
 #[derive(Debug, Serialize)]

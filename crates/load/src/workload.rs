@@ -98,7 +98,8 @@ enum Stop {
 
 #[derive(Debug)]
 struct Shared {
-    client: Client,
+    /// At least one.
+    clients: Vec<Client>,
     queue: String,
     shape: Shape,
     /// Tells this run's messages from others in the queue.
@@ -128,8 +129,19 @@ impl Workload {
     /// Prepares a load for a queue that exists. Nothing happens yet.
     #[must_use]
     pub fn new(client: Client, queue: impl Into<String>, shape: Shape) -> Self {
+        Self::spread(vec![client], queue, shape)
+    }
+
+    /// The same, with the publishers and then the consumers dealt out to several clients in turn.
+    ///
+    /// # Panics
+    ///
+    /// Without a client.
+    #[must_use]
+    pub fn spread(clients: Vec<Client>, queue: impl Into<String>, shape: Shape) -> Self {
+        assert!(!clients.is_empty(), "a workload needs a client");
         let shared = Shared {
-            client,
+            clients,
             queue: queue.into(),
             run: rand::random(),
             began: Instant::now(),
@@ -265,7 +277,7 @@ impl Workload {
     async fn left(&self) -> Result<u64, Error> {
         let counts = self
             .shared
-            .client
+            .client(0)
             .describe_queue(self.shared.queue.as_str())
             .await?
             .counts;
@@ -286,6 +298,10 @@ impl Workload {
 }
 
 impl Shared {
+    fn client(&self, number: usize) -> &Client {
+        &self.clients[number % self.clients.len()]
+    }
+
     fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than 500 years")
     }
@@ -326,7 +342,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
     // The window is kept here, and not by the client, so that a latency does not
     // contain the wait for a place in it.
     let publisher = shared
-        .client
+        .client(index)
         .publisher(shared.queue.as_str())
         .window(WINDOW_MAX)
         .start();
@@ -433,7 +449,7 @@ async fn consume(shared: Arc<Shared>, index: usize, mut stop: watch::Receiver<St
     while *stop.borrow() < Stop::All {
         let name = format!("load-{index}");
         let consumer = shared
-            .client
+            .client(shared.shape.publishers + index)
             .consume(shared.queue.as_str())
             .prefetch(shared.shape.prefetch)
             .name(name);
@@ -453,10 +469,13 @@ async fn consume_from(shared: &Shared, mut consumer: Consumer, stop: &mut watch:
     let (sender, mut acking) = mpsc::unbounded_channel();
     let receive = async {
         let mut latencies = latencies();
+        let mut stopped = std::pin::pin!(async {
+            let _ = stop.wait_for(|stop| *stop == Stop::All).await;
+        });
         loop {
             let next = tokio::select! {
                 next = consumer.next() => next,
-                _ = stop.wait_for(|stop| *stop == Stop::All) => None,
+                () = &mut stopped => None,
             };
             let delivery = match next {
                 None => break,

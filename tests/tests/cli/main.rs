@@ -271,17 +271,31 @@ fn text(value: &Value) -> Result<&str> {
     value.as_str().with_context(|| format!("{value} is not a text"))
 }
 
-/// It executes itself once more for that, as the process that was started.
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_runs_with_few_arenas() -> Result<()> {
-    let cluster = Cluster::start(1).await?;
-    let process = cluster.process_id(0).context("the node runs")?;
-    let environment = std::fs::read_to_string(format!("/proc/{process}/environ"))?;
-    let arenas = environment
-        .split('\0')
-        .find_map(|variable| variable.strip_prefix("MALLOC_ARENA_MAX="));
-    let given = std::env::var("MALLOC_ARENA_MAX");
-    ensure!(arenas == Some(given.as_deref().unwrap_or("4")), "{environment}");
+async fn a_bench_is_told_by_the_nodes_what_they_used_on_one_thread_or_several() -> Result<()> {
+    for threads in ["1", "3"] {
+        let cluster = Cluster::builder(3).setting("threads", threads).start().await?;
+        let told = run(
+            &cluster,
+            &[
+                "bench",
+                "--endpoint",
+                &cluster.endpoints()[0],
+                "--count",
+                "2000",
+                "--connections",
+                threads,
+                "--json",
+            ],
+        )?;
+        let report: Value = serde_json::from_str(&told.exits(DONE)?.output)?;
+        ensure!(report["checked"]["acked"] == 2000, "{report}");
+        for used in ["cpu_seconds", "rss_peak_bytes"] {
+            ensure!(
+                report["phases"][0]["usage"][used].as_f64() > Some(0.0),
+                "{report}"
+            );
+        }
+    }
     Ok(())
 }

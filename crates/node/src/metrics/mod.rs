@@ -2,7 +2,7 @@
 //!
 //! [`METRICS`] is the one table of names, kinds and help; `docs/metrics.md` has
 //! the same with more words, and a test holds the two together. Values come from
-//! three places: the status of consensus and storage, the state (equal on all
+//! four places: the kernel, the status of consensus and storage, the state (equal on all
 //! nodes at one index, so a counter of a queue survives restarts and failover),
 //! and the events of entries as this process applies them (`flow`: histograms,
 //! and counters that begin at zero with the process).
@@ -16,6 +16,7 @@
 mod flow;
 mod histogram;
 mod node;
+mod process;
 mod queues;
 mod table;
 #[cfg(test)]
@@ -25,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use self::flow::Flow;
 pub use self::histogram::Histogram;
+pub use self::process::Usage;
 pub use self::table::METRICS;
 use crate::broker::Broker;
 
@@ -125,6 +127,7 @@ impl Broker {
     pub fn metrics(&self) -> Vec<Family> {
         let mut families = Families::new();
         node::collect(self, &mut families);
+        process::collect(&mut families);
         queues::collect(self, &mut families);
         families.0.retain(|family| !family.samples.is_empty());
         families.0

@@ -78,6 +78,14 @@ metrics! {
         "Messages of all queues by state.";
     MESSAGE_BYTES = Gauge "quorate_messages_bytes":
         "Bytes of the messages of all queues.";
+    PROCESS_CPU = Counter "quorate_process_cpu_seconds_total":
+        "Processor time of this process, in user and system mode.";
+    PROCESS_RESIDENT = Gauge "quorate_process_resident_bytes":
+        "Resident memory of this process.";
+    PROCESS_RESIDENT_PEAK = Gauge "quorate_process_resident_peak_bytes":
+        "The most resident memory that this process ever had.";
+    PROCESS_WRITTEN = Counter "quorate_process_written_bytes_total":
+        "Bytes that this process wrote to disks, in whole pages.";
     PURGED_INDEX = Gauge "quorate_purged_index":
         "Index of the last entry that is gone from this node's log.";
     QUEUE_BYTES = Gauge "quorate_queue_bytes":

@@ -254,4 +254,8 @@ impl Cluster for Node {
     async fn snapshot(&self, _: Request<v1::SnapshotRequest>) -> Answer<v1::SnapshotResponse> {
         Ok(Response::new(v1::SnapshotResponse { snapshot_index: 17 }))
     }
+
+    async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
+        Ok(Response::new(v1::UsageResponse::default()))
+    }
 }

@@ -1,0 +1,61 @@
+//! Whether a disk has room for a fill. One that has not would end with nodes that cannot be started again.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::statvfs::statvfs;
+
+use crate::Size;
+
+/// Bytes on the disk of a node for each byte of a message, at worst: the log has it, the contents may have it again
+/// before its log entry is purged, and two snapshots and the journal tell of it.
+const FACTOR: u64 = 3;
+/// What a message has besides its body, in bytes.
+const ENVELOPE_BYTES: u64 = 64;
+
+/// Bytes that a fill may need on nodes that share one disk, about.
+#[must_use]
+pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
+    nodes
+        .saturating_mul(messages)
+        .saturating_mul(body_bytes.saturating_add(ENVELOPE_BYTES))
+        .saturating_mul(FACTOR)
+}
+
+/// Looks whether so many bytes are free on the disk of a directory, for who is not root.
+///
+/// # Errors
+///
+/// If they are not, or the disk cannot be asked.
+pub fn check(dir: &Path, needed: u64) -> Result<()> {
+    let disk = statvfs(dir).with_context(|| format!("look at the disk of {}", dir.display()))?;
+    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    let about = |bytes: u64| match bytes >> 20 {
+        mib if mib < 10 << 10 => Size(mib << 20),
+        mib => Size(mib >> 10 << 30),
+    };
+    ensure!(
+        needed <= free,
+        "the fill may need {} in {} (nodes × messages × bytes of one × {FACTOR}), and {} are free: fill less, \
+         or let TMPDIR be on another disk",
+        about(needed),
+        dir.display(),
+        about(free),
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fill_that_has_no_room_is_refused_with_what_to_do() {
+        let dir = Path::new(".");
+        check(dir, 1).unwrap();
+        let told = check(dir, 900_000_001 << 30).unwrap_err().to_string();
+        for part in ["900000001GiB in .", "are free", "TMPDIR"] {
+            assert!(told.contains(part), "{part} in {told}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! What a load costs the nodes, as they tell it themselves.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Cluster};
+use serde::Serialize;
+
+/// A node that is away must not hold up a measurement.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// What the nodes used between two points in time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Usage {
+    /// Processor time of all nodes together.
+    pub cpu_seconds: f64,
+    /// Written to disk by all nodes together.
+    pub write_bytes: u64,
+    /// Largest resident set that any one node ever had.
+    pub rss_peak_bytes: u64,
+}
+
+/// Measures all members of a cluster from its creation on.
+#[derive(Debug)]
+pub struct Meter {
+    cluster: Cluster,
+    before: Option<Reading>,
+}
+
+/// Of each member, its id and what it has used.
+type Reading = Vec<(u64, quorate_client::Usage)>;
+
+impl Meter {
+    /// Asks each member what it has used so far.
+    pub async fn start(client: &Client) -> Self {
+        let cluster = client.with_timeout(PATIENCE).cluster();
+        let before = read(&cluster).await;
+        Self { cluster, before }
+    }
+
+    /// What they have used since. None, rather than too little, if one of them does not answer, or has begun to count anew.
+    pub async fn usage(&self) -> Option<Usage> {
+        between(self.before.as_ref()?, &read(&self.cluster).await?)
+    }
+}
+
+async fn read(cluster: &Cluster) -> Option<Reading> {
+    let mut reading = Vec::new();
+    for member in cluster.status().await.ok()?.members {
+        reading.push((
+            member.node_id,
+            cluster.usage_of(&member.client_address).await.ok()?,
+        ));
+    }
+    Some(reading)
+}
+
+fn between(before: &Reading, after: &Reading) -> Option<Usage> {
+    let mut usage = Usage::default();
+    for (node, before) in before {
+        let (_, now) = after.iter().find(|(other, _)| other == node)?;
+        usage.cpu_seconds += now.cpu.checked_sub(before.cpu)?.as_secs_f64();
+        usage.write_bytes += now.written_bytes.checked_sub(before.written_bytes)?;
+        usage.rss_peak_bytes = usage.rss_peak_bytes.max(now.resident_peak_bytes);
+    }
+    Some(usage)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn used(amount: u64) -> quorate_client::Usage {
+        quorate_client::Usage {
+            cpu: Duration::from_secs(amount),
+            written_bytes: amount * 10,
+            resident_bytes: 0,
+            resident_peak_bytes: amount * 100,
+        }
+    }
+
+    #[test]
+    fn usage_is_of_all_nodes_or_not_told() {
+        let before = vec![(1, used(5)), (2, used(2))];
+        let expected = Usage {
+            cpu_seconds: 4.0,
+            write_bytes: 40,
+            rss_peak_bytes: 800,
+        };
+        assert_eq!(
+            between(&before, &vec![(2, used(3)), (1, used(8))]),
+            Some(expected)
+        );
+        assert_eq!(between(&before, &vec![(1, used(8))]), None, "one is gone");
+        assert_eq!(
+            between(&before, &vec![(1, used(1)), (2, used(9))]),
+            None,
+            "one has restarted"
+        );
+    }
+}
