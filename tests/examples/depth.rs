@@ -47,7 +47,8 @@ async fn main() -> Result<()> {
         size,
         no_wipe,
     } = Arguments::parse();
-    room::check(&std::env::temp_dir(), room::needed(3, messages, size as u64))?;
+    let dir = std::env::temp_dir();
+    room::check(&dir, 3, room::needed(3, messages, size as u64), room::free(&dir)?)?;
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;
     let mut deep = workload(&client, "deep", size, None, Some(messages)).await?;

@@ -45,14 +45,6 @@ macro_rules! name {
             }
         }
 
-        impl TryFrom<String> for $name {
-            type Error = ParseError;
-
-            fn try_from(name: String) -> Result<Self, ParseError> {
-                Self::new(&name)
-            }
-        }
-
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
                 Self::new(&Text::deserialize(from)?.0).map_err(serde::de::Error::custom)

@@ -238,15 +238,16 @@ impl Bench<'_> {
             "a steady load needs publishers and consumers"
         );
         self.workload.consume();
-        self.workload.publish();
         let phase = if args.count.is_some() {
             let mark = self.begin().await;
+            self.workload.publish();
             while !self.workload.has_published() {
                 self.look("publishing", &mark).await;
             }
             self.end("steady", &mark).await
         } else {
             let warm_up = self.mark().await;
+            self.workload.publish();
             while warm_up.at.elapsed() < args.warm_up {
                 self.look("warming up", &warm_up).await;
             }

@@ -22,21 +22,29 @@ pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
         .saturating_mul(FACTOR)
 }
 
-/// Looks whether so many bytes are free on the disk of a directory, for who is not root.
+/// Bytes that are left on the disk of a directory for who is not root.
 ///
 /// # Errors
 ///
-/// If they are not, or the disk cannot be asked.
-pub fn check(dir: &Path, needed: u64) -> Result<()> {
+/// If the disk cannot be asked.
+pub fn free(dir: &Path) -> Result<u64> {
     let disk = statvfs(dir).with_context(|| format!("look at the disk of {}", dir.display()))?;
-    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+}
+
+/// Compares the bytes [`needed`] by so many nodes with those [`free`] in their directory.
+///
+/// # Errors
+///
+/// If they are more; it says what to do.
+pub fn check(dir: &Path, nodes: u64, needed: u64, free: u64) -> Result<()> {
     let about = |bytes: u64| match bytes >> 20 {
         mib if mib < 10 << 10 => Size(mib << 20),
         mib => Size(mib >> 10 << 30),
     };
     ensure!(
         needed <= free,
-        "the fill may need {} in {} (nodes × messages × bytes of one × {FACTOR}), and {} are free: fill less, \
+        "the fill may need {} in {} ({nodes} nodes × messages × bytes of one × {FACTOR}), and {} are free: fill less, \
          or let TMPDIR be on another disk",
         about(needed),
         dir.display(),
@@ -52,8 +60,9 @@ mod tests {
     #[test]
     fn a_fill_that_has_no_room_is_refused_with_what_to_do() {
         let dir = Path::new(".");
-        check(dir, 1).unwrap();
-        let told = check(dir, 900_000_001 << 30).unwrap_err().to_string();
+        let free = free(dir).unwrap();
+        check(dir, 3, 1, free).unwrap();
+        let told = check(dir, 3, 900_000_001 << 30, free).unwrap_err().to_string();
         for part in ["900000001GiB in .", "are free", "TMPDIR"] {
             assert!(told.contains(part), "{part} in {told}");
         }

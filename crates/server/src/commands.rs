@@ -1,5 +1,7 @@
 //! What can be typed.
 
+use std::path::Path;
+
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use quorate_load::bench::BenchArgs;
 use quorate_load::room;
@@ -80,8 +82,7 @@ pub(crate) async fn bench(args: BenchArgs) -> Result<(), Fatal> {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
         if let Some(needed) = args.room_needed(BENCH_NODES) {
-            room::check(&dir, needed)
-                .map_err(|error| Fatal::usage(format!("{error:#}; --force fills all the same")))?;
+            check_room(&dir, needed, room::free(&dir)?)?;
         }
         let cluster = Cluster::builder(BENCH_NODES as usize)
             .binary(this_program()?)
@@ -101,6 +102,11 @@ pub(crate) async fn bench(args: BenchArgs) -> Result<(), Fatal> {
     }
 }
 
+fn check_room(dir: &Path, needed: u64, free: u64) -> Result<(), Fatal> {
+    room::check(dir, BENCH_NODES, needed, free)
+        .map_err(|error| Fatal::usage(format!("{error}; --force fills all the same")))
+}
+
 /// The binary that the nodes of `dev`, `demo` and `bench` run.
 pub(crate) fn this_program() -> Result<std::path::PathBuf, Fatal> {
     std::env::current_exe().map_err(|error| Fatal::new(Exit::Failed, format!("find this program: {error}")))
@@ -109,6 +115,23 @@ pub(crate) fn this_program() -> Result<std::path::PathBuf, Fatal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fill_that_has_no_room_is_refused_with_what_to_do() {
+        let dir = Path::new("somewhere");
+        assert!(check_room(dir, 5 << 30, 5 << 30).is_ok());
+        let refused = check_room(dir, 900 << 30, 79 << 30).expect_err("there is no room");
+        let told = refused.to_string();
+        for part in [
+            "900GiB in somewhere",
+            "79GiB are free",
+            "--force",
+            "TMPDIR",
+            "3 nodes",
+        ] {
+            assert!(told.contains(part), "{part} in {told}");
+        }
+    }
 
     #[test]
     fn every_command_is_in_the_help_under_what_it_is_for() {

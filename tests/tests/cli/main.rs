@@ -290,6 +290,7 @@ async fn a_bench_is_told_by_the_nodes_what_they_used_on_one_thread_or_several() 
         )?;
         let report: Value = serde_json::from_str(&told.exits(DONE)?.output)?;
         ensure!(report["checked"]["acked"] == 2000, "{report}");
+        ensure!(report["phases"][0]["confirmed"] == 2000, "{report}");
         for used in ["cpu_seconds", "rss_peak_bytes"] {
             ensure!(
                 report["phases"][0]["usage"][used].as_f64() > Some(0.0),
