@@ -170,7 +170,7 @@ impl Broker {
         if queue.head.settings.single_active_consumer {
             return self.active_taker(id);
         }
-        queue.takers.values().next().copied()
+        queue.takers.first_key_value().map(|(_, taker)| *taker)
     }
 
     /// The first message that can be leased. Those before it whose life is over

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::exchange::ExchangeId;
 use crate::ids::{ClientId, QueueId, SessionId, Timestamp};
+use crate::positions::Positions;
 
 /// What falls due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +27,8 @@ pub(crate) enum Due {
 /// An index: rebuilt on restore, equal to what was there before.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
+    /// Those of messages, which are many. In one order with the next.
+    messages: Positions<(Timestamp, QueueId)>,
     by_time: BTreeSet<(Timestamp, Due)>,
     /// Those that may be late: they come when none of the others is due.
     windows: BTreeSet<(Timestamp, Due)>,
@@ -33,12 +36,18 @@ pub(crate) struct Deadlines {
 
 impl Deadlines {
     pub(crate) fn insert(&mut self, at: Timestamp, due: Due) {
-        let new = self.home(due).insert((at, due));
+        let new = match due {
+            Due::Message { queue, position } => self.messages.insert((at, queue), position),
+            _ => self.home(due).insert((at, due)),
+        };
         debug_assert!(new, "{due:?} is there already");
     }
 
     pub(crate) fn remove(&mut self, at: Timestamp, due: Due) {
-        let found = self.home(due).remove(&(at, due));
+        let found = match due {
+            Due::Message { queue, position } => self.messages.remove((at, queue), position),
+            _ => self.home(due).remove(&(at, due)),
+        };
         debug_assert!(found, "{due:?} is not there");
     }
 
@@ -57,27 +66,38 @@ impl Deadlines {
 
     /// The time of the first.
     pub(crate) fn next(&self) -> Option<Timestamp> {
-        let firsts = [self.by_time.first(), self.windows.first()];
-        firsts.into_iter().flatten().map(|(at, _)| *at).min()
+        self.firsts().map(|(at, _)| at).min()
     }
 
     /// The first whose time has come, if any. It stays until it is removed.
     pub(crate) fn due(&self, now: Timestamp) -> Option<Due> {
-        let firsts = [self.by_time.first(), self.windows.first()];
-        let mut due = firsts.into_iter().flatten().filter(|(at, _)| *at <= now);
-        due.next().map(|(_, due)| *due)
+        self.firsts().find(|(at, _)| *at <= now).map(|(_, due)| due)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Timestamp, Due)> {
-        self.by_time.iter().chain(&self.windows)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Timestamp, Due)> {
+        let others = self.by_time.iter().chain(&self.windows).copied();
+        self.messages.iter().map(of_message).chain(others)
     }
 
+    /// The first that somebody may wait for, then the first that may be late.
+    fn firsts(&self) -> impl Iterator<Item = (Timestamp, Due)> {
+        let awaited = [
+            self.messages.first().map(of_message),
+            self.by_time.first().copied(),
+        ];
+        let awaited = awaited.into_iter().flatten().min();
+        awaited.into_iter().chain(self.windows.first().copied())
+    }
+
+    /// Of what is no message.
     fn home(&mut self, due: Due) -> &mut BTreeSet<(Timestamp, Due)> {
         match due {
             Due::QueueWindow { .. } | Due::ExchangeWindow { .. } => &mut self.windows,
-            Due::Message { .. } | Due::Waiter { .. } | Due::Orphan { .. } | Due::Backlog { .. } => {
-                &mut self.by_time
-            }
+            _ => &mut self.by_time,
         }
     }
+}
+
+fn of_message(((at, queue), position): ((Timestamp, QueueId), u64)) -> (Timestamp, Due) {
+    (at, Due::Message { queue, position })
 }

@@ -75,7 +75,7 @@ struct Checker<'a> {
     /// Consumers and takers by queue.
     wanting: BTreeMap<QueueId, Wanting>,
     /// Leases by what they hang on.
-    held: BTreeMap<SessionId, BTreeSet<(ConsumerId, QueueId, u64)>>,
+    held: BTreeMap<SessionId, BTreeSet<((ConsumerId, QueueId), u64)>>,
 }
 
 /// Who wants the messages of a queue, as sessions and waiters say.
@@ -172,7 +172,7 @@ impl Checker<'_> {
             });
             if let Holder::Consumer { session, consumer } = holder {
                 let held = self.held.entry(session).or_default();
-                held.insert((consumer, *id, position));
+                held.insert(((consumer, *id), position));
             }
         }
         self.ensure(position < queue.head.next_position, || {
@@ -381,13 +381,13 @@ impl Checker<'_> {
         let sessions = &self.broker.sessions;
         for (id, session) in &sessions.by_id {
             let held = self.held.remove(id).unwrap_or_default();
-            self.ensure(held == session.leases, || {
+            self.ensure(session.leases.iter().eq(held.iter().copied()), || {
                 format!("session {}: its leases are not those of the messages", id.0)
             });
             for (consumer_id, consumer) in &session.consumers {
                 let in_flight = held
                     .iter()
-                    .filter(|(c, q, _)| c == consumer_id && *q == consumer.queue)
+                    .filter(|((c, q), _)| c == consumer_id && *q == consumer.queue)
                     .count();
                 self.ensure(consumer.in_flight as usize == in_flight, || {
                     format!(
@@ -464,7 +464,7 @@ impl Checker<'_> {
     fn check_deadlines(&mut self) {
         let mut expected = std::mem::take(&mut self.deadlines);
         expected.sort();
-        let mut kept: Vec<_> = self.broker.deadlines.iter().copied().collect();
+        let mut kept: Vec<_> = self.broker.deadlines.iter().collect();
         kept.sort();
         self.ensure(expected == kept, || {
             format!("deadlines: {} are kept, {} must be", kept.len(), expected.len())

@@ -125,6 +125,7 @@ mod lifecycle;
 pub mod limits;
 mod operate;
 pub mod outcome;
+mod positions;
 mod publish;
 mod queue;
 mod queues;

@@ -13,7 +13,7 @@
 //! not see is a client whose first requests are all unanswered after it was
 //! silent for [`CLIENT_TTL`]: it must not repeat them any more.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -36,8 +36,8 @@ pub(crate) struct Requests {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Client {
     pub(crate) head: ClientHead,
-    /// By sequence, none below the floor.
-    pub(crate) outcomes: BTreeMap<u64, Executed>,
+    /// In the order of their sequences, none below the floor. Most enter at the back, all leave at the front.
+    pub(crate) outcomes: VecDeque<(u64, Executed)>,
 }
 
 /// A request that was executed.
@@ -56,7 +56,7 @@ pub(crate) struct Executed {
 pub(crate) struct ClientHead {
     /// Sequences below are forgotten.
     floor: u64,
-    /// Grows with each use of any client.
+    /// Higher for a client that was used later.
     last_use: u64,
     last_used_at: Timestamp,
 }
@@ -100,8 +100,8 @@ impl Requests {
         client.raise_floor(id.oldest_unanswered, |sequence| {
             given_up.push((id.client, sequence));
         });
-        if let Some(executed) = client.outcomes.get(&id.sequence) {
-            return Admission::Repeated(executed.clone());
+        if let Ok(at) = client.find(id.sequence) {
+            return Admission::Repeated(client.outcomes[at].1.clone());
         }
         if client.outcomes.len() >= OUTCOMES_PER_CLIENT_MAX {
             return Admission::Refused(Rejection::LimitExceeded(format!(
@@ -117,7 +117,7 @@ impl Requests {
             .clients
             .get_mut(&id.client)
             .expect("a request was admitted, so its client is known");
-        Arc::make_mut(client).outcomes.insert(id.sequence, executed);
+        Arc::make_mut(client).remember(id.sequence, executed);
     }
 
     /// A waiting request has its answer.
@@ -125,8 +125,8 @@ impl Requests {
         let Some(client) = self.clients.get_mut(&client) else {
             return;
         };
-        if let Some(waiting) = Arc::make_mut(client).outcomes.get_mut(&sequence) {
-            waiting.outcome = outcome;
+        if let Ok(at) = client.find(sequence) {
+            Arc::make_mut(client).outcomes[at].1.outcome = outcome;
         }
     }
 
@@ -180,25 +180,48 @@ impl Requests {
     }
 
     fn touch(&mut self, id: ClientId, now: Timestamp) -> &mut Client {
-        self.uses += 1;
         let client = Arc::make_mut(self.clients.get_mut(&id).expect("the caller saw or inserted it"));
-        self.by_use.remove(&client.head.last_use);
-        self.by_use.insert(self.uses, id);
-        client.head.last_use = self.uses;
+        // The requests of a client come in runs.
+        if self.by_use.last_key_value().is_none_or(|(_, last)| *last != id) {
+            self.uses += 1;
+            self.by_use.remove(&client.head.last_use);
+            self.by_use.insert(self.uses, id);
+            client.head.last_use = self.uses;
+        }
         client.head.last_used_at = now;
         client
     }
 }
 
 impl Client {
+    /// Where the outcome of a request is, or would be.
+    fn find(&self, sequence: u64) -> Result<usize, usize> {
+        match self.outcomes.back() {
+            Some((last, _)) if *last < sequence => Err(self.outcomes.len()),
+            _ => self.outcomes.binary_search_by_key(&sequence, |(known, _)| *known),
+        }
+    }
+
+    /// False if the request has an outcome already, which stays.
+    pub(crate) fn remember(&mut self, sequence: u64, executed: Executed) -> bool {
+        let Err(at) = self.find(sequence) else {
+            return false;
+        };
+        self.outcomes.insert(at, (sequence, executed));
+        true
+    }
+
     fn raise_floor(&mut self, floor: u64, mut given_up: impl FnMut(u64)) {
-        self.head.floor = self.head.floor.max(floor);
-        while let Some(oldest) = self.outcomes.first_entry() {
-            if *oldest.key() >= self.head.floor {
-                break;
-            }
-            let (sequence, executed) = oldest.remove_entry();
-            if executed.outcome == Ok(Reply::Waiting) {
+        if floor <= self.head.floor {
+            return;
+        }
+        self.head.floor = floor;
+        // Room for a window like the last one stays, that of a burst long ago does not.
+        self.outcomes
+            .shrink_to(4 * self.outcomes.len().next_power_of_two());
+        let (Ok(below) | Err(below)) = self.find(floor);
+        for (sequence, executed) in self.outcomes.drain(..below) {
+            if matches!(executed.outcome, Ok(Reply::Waiting)) {
                 given_up(sequence);
             }
         }
@@ -215,14 +238,16 @@ impl Client {
 
     /// No outcome is below the floor, none too many.
     pub(crate) fn is_bounded(&self) -> bool {
-        self.outcomes.keys().all(|sequence| *sequence >= self.head.floor)
+        self.outcomes
+            .iter()
+            .all(|(sequence, _)| *sequence >= self.head.floor)
             && self.outcomes.len() <= OUTCOMES_PER_CLIENT_MAX
     }
 
     /// Nothing was executed after that entry.
     pub(crate) fn is_no_later_than(&self, index: u64, at: Timestamp) -> bool {
-        let mut executed = self.outcomes.values();
-        executed.all(|executed| executed.index <= index && executed.at <= at)
+        let mut executed = self.outcomes.iter();
+        executed.all(|(_, executed)| executed.index <= index && executed.at <= at)
     }
 }
 
@@ -312,6 +337,20 @@ mod tests {
         assert_eq!(ask(&mut requests, id(2, 2, 2)), Err(Rejection::RequestForgotten));
         assert_eq!(ask(&mut requests, id(1, 3, 3)), Ok("new"));
         assert!(requests.is_consistent());
+    }
+
+    #[test]
+    fn requests_that_overtake_each_other_are_each_done_once() {
+        let mut requests = Requests::default();
+        for answer in ["new", "repeated"] {
+            for sequence in [4, 1, 6, 3, 2] {
+                assert_eq!(ask(&mut requests, id(7, sequence, 1)), Ok(answer));
+            }
+        }
+        assert_eq!(ask(&mut requests, id(7, 5, 4)), Ok("new"));
+        assert_eq!(ask(&mut requests, id(7, 4, 1)), Ok("repeated"));
+        assert_eq!(ask(&mut requests, id(7, 3, 1)), Err(Rejection::RequestForgotten));
+        assert!(requests.clients()[&ClientId(7)].is_bounded());
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::event::Returned;
 use crate::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::positions::Positions;
 use crate::queue::{State, Taker, Turn, check_lease, invalid};
 
 /// All sessions.
@@ -29,7 +30,7 @@ pub(crate) struct Session {
     pub(crate) head: SessionHead,
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
     /// Index: the leases that hang on it, also those of consumers that are gone.
-    pub(crate) leases: BTreeSet<(ConsumerId, QueueId, u64)>,
+    pub(crate) leases: Positions<(ConsumerId, QueueId)>,
 }
 
 /// What is persisted of a session besides its consumers.
@@ -72,20 +73,13 @@ impl Session {
         Self {
             head,
             consumers: BTreeMap::new(),
-            leases: BTreeSet::new(),
+            leases: Positions::default(),
         }
     }
 
     /// Its node's life is not over.
     pub(crate) fn is_attached(&self) -> bool {
         self.head.orphaned_until.is_none()
-    }
-
-    /// Leases that a consumer has of one queue.
-    pub(crate) fn leases_of(&self, consumer: ConsumerId, queue: QueueId) -> usize {
-        self.leases
-            .range((consumer, queue, 0)..=(consumer, queue, u64::MAX))
-            .count()
     }
 }
 
@@ -234,12 +228,12 @@ impl Broker {
             ..
         } = session.head;
         let consumers: Vec<ConsumerId> = session.consumers.keys().copied().collect();
-        let leases: Vec<(ConsumerId, QueueId, u64)> = session.leases.iter().copied().collect();
+        let leases = session.leases.clone();
         // The consumers first, so that none of them is given what another releases.
         for consumer in consumers {
             self.remove_consumer(id, consumer);
         }
-        for (_, queue, position) in leases {
+        for ((_, queue), position) in leases.iter() {
             self.put_back(queue, position, Returned::SessionEnded, Millis(0));
         }
         if let Some(at) = orphaned_until {
@@ -334,7 +328,7 @@ impl Broker {
         target.consumers.insert((session, id));
         let turn = target.next_turn();
         let held = self.sessions.get_mut(session)?;
-        let in_flight = held.leases_of(id, queue_id);
+        let in_flight = held.leases.count_of((id, queue_id));
         let in_flight = u32::try_from(in_flight).expect("no more than were granted with credit");
         let consumer = Consumer {
             queue: queue_id,
@@ -440,7 +434,7 @@ impl Broker {
             .by_id
             .get_mut(&session)
             .expect("leases hang on live sessions only");
-        held.leases.insert((consumer, queue, position));
+        held.leases.insert((consumer, queue), position);
         if let Some(consumer) = held.consumers.get_mut(&consumer).filter(|c| c.queue == queue) {
             consumer.in_flight += 1;
         }
@@ -454,7 +448,7 @@ impl Broker {
             .by_id
             .get_mut(&session)
             .expect("leases hang on live sessions only");
-        held.leases.remove(&(consumer, queue, position));
+        held.leases.remove((consumer, queue), position);
         if let Some(consumer) = held.consumers.get_mut(&consumer).filter(|c| c.queue == queue) {
             consumer.in_flight -= 1;
         }
@@ -471,12 +465,12 @@ impl Broker {
         let mut outstanding: Vec<_> = held
             .leases
             .iter()
-            .filter_map(|(consumer, queue, position)| {
-                let queue = &self.queues[queue];
-                let record = queue.records.get(*position)?;
+            .filter_map(|((consumer, queue), position)| {
+                let queue = &self.queues[&queue];
+                let record = queue.records.get(position)?;
                 match record.state {
                     State::Leased(lease) if lease.until > self.now => {
-                        Some((*consumer, queue.leased(*position, record, lease)))
+                        Some((consumer, queue.leased(position, record, lease)))
                     }
                     _ => None,
                 }

@@ -11,7 +11,7 @@
 //! and then checks the [invariants].
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
 use std::sync::Arc;
 
@@ -31,9 +31,7 @@ use crate::hash::{RollingHash, encode_into};
 use crate::ids::{ClientId, ConsumerId, Incarnation, MessageId, NodeId, QueueId, SessionId, Timestamp};
 use crate::invariants;
 use crate::outcome::Rejection;
-use crate::queue::{
-    GroupHead, Head, Holder, Lease, Page, Pages, Place, Queue, Record, State, Taker, Tally, Turn,
-};
+use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
 
@@ -600,7 +598,7 @@ impl Restoring {
                 self.last_client = Some(id);
                 let client = Client {
                     head,
-                    outcomes: BTreeMap::new(),
+                    outcomes: VecDeque::new(),
                 };
                 self.clients.insert(id, Arc::new(client)).is_none()
             }
@@ -608,7 +606,7 @@ impl Restoring {
                 let client = self.last_client.and_then(|id| self.clients.get_mut(&id));
                 client.is_some_and(|client| {
                     let client = Arc::get_mut(client).expect("nobody else has it yet");
-                    client.outcomes.insert(sequence, executed.into_owned()).is_none()
+                    client.remember(sequence, executed.into_owned())
                 })
             }
             Frame::End { .. } => unreachable!("the caller takes the end"),
@@ -773,21 +771,11 @@ fn build_indexes(broker: &mut Broker) {
         // The handles are shared for a moment: indexing changes no record.
         let records = broker.held(id).records.clone();
         broker.held_mut(id).count_groups();
-        let mut ready = Vec::new();
         for (position, record) in records.iter() {
             broker.held_mut(id).lookup.insert(position, record);
             broker.shared.count(record);
-            // Most are of this kind; their index is built faster as a whole.
-            if record.state == State::Ready && record.group == 0 && record.due().is_none() {
-                let queue = broker.held_mut(id);
-                queue.tallies.ready = queue.tallies.ready.plus(Tally::of(record));
-                ready.push(Place::of(record, position, &queue.head.settings));
-            } else {
-                broker.index_record(id, position);
-            }
+            broker.index_record(id, position);
         }
-        let order = &mut broker.held_mut(id).order;
-        order.ready.append(&mut ready.into_iter().collect());
     }
     for (id, exchange) in &broker.exchanges.by_id {
         if let Some(at) = exchange.window_end() {

@@ -312,7 +312,7 @@ impl Broker {
             epoch: session.head.epoch,
             orphaned_until: session.head.orphaned_until,
             consumers: consumers.collect(),
-            leases: session.leases.len() as u64,
+            leases: session.leases.count() as u64,
         })
     }
 

@@ -292,12 +292,12 @@ impl Groups {
 impl Queue {
     /// The message that is given out next, if there is one that can be.
     pub(crate) fn next_ready(&self) -> Option<u64> {
-        let ungrouped = self.order.ready.first();
+        let ungrouped = self.order.first_ready();
         let Some(turn) = self.groups.open.first() else {
             return ungrouped.map(|place| place.position);
         };
         match ungrouped {
-            Some(place) if self.ungrouped_turn(place) < *turn => Some(place.position),
+            Some(place) if self.ungrouped_turn(&place) < *turn => Some(place.position),
             _ => self.groups.books[&turn.number].first_ready(),
         }
     }

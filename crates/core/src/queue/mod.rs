@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use backoff::backoff;
 pub(crate) use groups::{GroupHead, Groups};
 pub(crate) use lookup::Lookup;
-pub(crate) use order::{Order, Place};
+pub(crate) use order::Order;
 pub(crate) use pages::{Page, Pages};
 pub(crate) use record::{Extra, Holder, Lease, Record, State};
 pub(crate) use settings::{check_label, check_lease, check_span, differences, invalid};

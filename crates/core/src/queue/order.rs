@@ -20,12 +20,13 @@ use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
 use crate::ids::{Millis, Timestamp};
 use crate::limits::PRIORITY_MAX;
+use crate::positions::Positions;
 
 /// The messages of a queue by state and order. An index.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Order {
-    /// The ready messages without a group, in the order in which they are leased.
-    pub(crate) ready: BTreeSet<Place>,
+    /// The ready messages without a group, in the order in which they are leased: by the rank of their [`Place`].
+    pub(crate) ready: Positions<u64>,
     /// The delayed messages, by when they are due.
     pub(crate) delayed: BTreeSet<(Timestamp, u64)>,
     /// Positions of the leased messages, by the number of the grant.
@@ -62,11 +63,19 @@ impl Place {
 }
 
 impl Order {
+    /// The first ready message without a group.
+    pub(super) fn first_ready(&self) -> Option<Place> {
+        self.ready
+            .first()
+            .map(|(rank, position)| Place { rank, position })
+    }
+
     /// Enters a record among those of its state; ready ones of groups are not here.
     pub(crate) fn enlist(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
             State::Ready if record.group == 0 => {
-                self.ready.insert(Place::of(record, position, &head.settings));
+                self.ready
+                    .insert(Place::of(record, position, &head.settings).rank, position);
             }
             State::Delayed { until } => {
                 self.delayed.insert((until, position));
@@ -82,7 +91,8 @@ impl Order {
     pub(crate) fn strike(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
             State::Ready if record.group == 0 => {
-                self.ready.remove(&Place::of(record, position, &head.settings));
+                self.ready
+                    .remove(Place::of(record, position, &head.settings).rank, position);
             }
             State::Delayed { until } => {
                 self.delayed.remove(&(until, position));
@@ -125,12 +135,10 @@ impl Queue {
         let before = std::mem::replace(&mut self.head.settings, settings.into());
         let settings = &self.head.settings;
         if settings.priority_ageing != before.priority_ageing {
-            let ready = std::mem::take(&mut self.order.ready);
-            let places = ready.into_iter().map(|Place { position, .. }| {
+            for (_, position) in std::mem::take(&mut self.order.ready).iter() {
                 let record = self.records.get(position).expect("ready messages are there");
-                Place::of(record, position, settings)
-            });
-            self.order.ready = places.collect();
+                self.order.enlist(position, record, &self.head);
+            }
         }
         if (settings.priority_ageing, settings.group_concurrency)
             != (before.priority_ageing, before.group_concurrency)
@@ -142,18 +150,10 @@ impl Queue {
     /// The order is what the records say.
     pub(crate) fn is_in_order(&self) -> bool {
         let mut recounted = Order::default();
-        // Most are of this kind, and nearly sorted: a set would be slower to build.
-        let mut ready = Vec::new();
         for (position, record) in self.records.iter() {
-            if record.state == State::Ready && record.group == 0 {
-                ready.push(Place::of(record, position, &self.head.settings));
-            } else {
-                recounted.enlist(position, record, &self.head);
-            }
+            recounted.enlist(position, record, &self.head);
         }
-        ready.sort();
-        ready.iter().eq(&self.order.ready)
-            && (&recounted.delayed, &recounted.leased) == (&self.order.delayed, &self.order.leased)
+        recounted == self.order
     }
 
     /// When the message that is given out next was published; if none can be,
