@@ -37,7 +37,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::pool::{Pool, Use};
-use super::{commits, convert};
+use super::{catch_up, commits, convert};
 use crate::codec::Malformed;
 use crate::config::Config;
 use crate::identity::{self, Identity};
@@ -301,7 +301,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let behind = Arc::new(AtomicBool::new(false));
             let (network, noticed) = (self.network.clone(), Arc::clone(&behind));
             let requests = futures_util::stream::iter([first]).chain(input);
-            let requests = commits::with_entries(requests);
+            let requests = catch_up::paced(commits::with_entries(requests), self.network.log.clone());
             let requests = requests.take_while(move |request| {
                 let lacks = network.lacks(request);
                 noticed.fetch_or(lacks, Ordering::Relaxed);

@@ -3,10 +3,12 @@
 //!
 //! - [`client`] has openraft's `Net*` traits and its network factory;
 //! - [`server`] is the `Peer` service, which calls into openraft;
+//! - [`catch_up`] paces the log for a follower that is far behind;
 //! - [`commits`] holds back requests that the next one makes needless;
 //! - [`convert`] turns messages both ways;
 //! - [`pool`] keeps connections.
 
+mod catch_up;
 pub(crate) mod client;
 mod commits;
 pub(crate) mod convert;
