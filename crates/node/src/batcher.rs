@@ -4,8 +4,8 @@
 //! one small request as for twenty, so this is a group commit:
 //!
 //! - while nothing is under way, what comes is the next entry at once: a single caller pays one round;
-//! - what comes meanwhile, if it is little, *lingers* until that entry is applied and its publishers have sent their next, but no longer
-//!   than [`LINGER`] after it was made;
+//! - what comes meanwhile, if it is little, *lingers* until that entry is applied ([`LINGER_FOR_ENTRY`] at most) and its publishers
+//!   have sent their next ([`LINGER_FOR_PUBLISHERS`]);
 //! - if it is much, it goes at once, up to [`Limits::entries_in_flight`] entries.
 //!
 //! Requests that carry messages wait in one line, all others in another that is served first. So acks, leases and questions do not
@@ -247,10 +247,12 @@ impl Room {
 /// should not take longer than others.
 const MESSAGE_BYTES: usize = 2 << 10;
 /// A round of consensus costs about as much as messages of this weight do.
-const ROUND_WEIGHT: usize = 64 << 10;
+const ROUND_WEIGHT: usize = 160 << 10;
 /// Nothing lingers for longer after an entry was made, but for the grain of the timer. Where a round takes longer than this, it is
 /// the disk or the network that takes the time, and several at once pay.
-const LINGER: Duration = Duration::from_micros(1_500);
+const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
+/// So long after an entry was made are its publishers waited for. It is a guess that they come, and a wrong one costs all of this.
+const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(1_500);
 /// It is crowded when the weight of so many full entries waits.
 const CROWD: usize = 16;
 /// Requests without messages have room of their own, of one part in so many of what the others have.
@@ -413,10 +415,15 @@ impl Lines {
         }
     }
 
-    /// Whether those that wait had better wait for more, while so many entries are under way.
-    fn should_linger(&self, in_flight: usize) -> bool {
-        let is_little = self.weight + self.light.len() * MESSAGE_BYTES < ROUND_WEIGHT;
-        is_little && (in_flight > 0 || self.cargo.len() < self.expected)
+    /// For how long after the last entry those that wait had better wait for more, if at all, while so many entries are under way.
+    fn linger(&self, in_flight: usize) -> Option<Duration> {
+        if self.weight + self.light.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
+            None
+        } else if in_flight > 0 {
+            Some(LINGER_FOR_ENTRY)
+        } else {
+            (self.cargo.len() < self.expected).then_some(LINGER_FOR_PUBLISHERS)
+        }
     }
 
     /// Whether somebody need not wait for what is undecided.
@@ -596,9 +603,10 @@ impl Task {
                     < self.waiting.share_of(self.limits.entries_in_flight, &self.limits)
                     && self.waiting.has_next(&self.undecided)
                 {
-                    let until = self.last_entry_at + LINGER;
-                    if self.waiting.should_linger(self.in_flight.len()) && Instant::now() < until {
-                        return Some(until);
+                    if let Some(linger) = self.waiting.linger(self.in_flight.len())
+                        && self.last_entry_at.elapsed() < linger
+                    {
+                        return Some(self.last_entry_at + linger);
                     }
                     self.submit_entry(&leadership);
                 }
@@ -850,21 +858,21 @@ mod tests {
         let mut lines = Lines::default();
         lines.expect_back(1);
         publish(&mut lines, 100);
-        assert!(!lines.should_linger(0));
+        assert_eq!(lines.linger(0), None);
         let first = next_entry(&mut lines);
 
         publish(&mut lines, 100);
-        assert!(lines.should_linger(1), "for the entry under way");
+        assert_eq!(lines.linger(1), Some(LINGER_FOR_ENTRY));
         lines.expect_back(first.publishers);
-        assert!(lines.should_linger(0), "for its publisher");
+        assert_eq!(lines.linger(0), Some(LINGER_FOR_PUBLISHERS));
         publish(&mut lines, 100);
-        assert!(!lines.should_linger(0));
+        assert_eq!(lines.linger(0), None);
         assert_eq!(next_entry(&mut lines).publishers, 2);
 
         publish(&mut lines, 100);
-        assert!(!lines.should_linger(0), "nobody is expected any more");
+        assert_eq!(lines.linger(0), None, "nobody is expected any more");
         publish(&mut lines, ROUND_WEIGHT);
-        assert!(!lines.should_linger(1), "it is worth a round");
+        assert_eq!(lines.linger(1), None, "it is worth a round");
     }
 
     #[test]
