@@ -699,7 +699,9 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         (&mut lines.cargo, limits.entry_requests),
     ] {
         while let Some(waiting) = queue.front() {
-            let fits = weight + waiting.weight <= weight_max
+            // Or a large message would wait for as long as acks keep coming.
+            let is_first_cargo = merged.publishers == 0 && !waiting.proposal.contents.is_empty();
+            let fits = (is_first_cargo || weight + waiting.weight <= weight_max)
                 && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
             if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.order) {
                 break;
@@ -883,6 +885,15 @@ mod tests {
         }
         assert_eq!(next_entry(&mut lines).publishers, 2);
         assert_eq!(next_entry(&mut lines).publishers, 4);
+    }
+
+    #[test]
+    fn a_large_message_does_not_wait_for_acks_to_cease() {
+        let mut lines = Lines::default();
+        publish(&mut lines, 2 * Limits::default().entry_bytes);
+        let later = Instant::now() + Limits::default().request_timeout;
+        lines.join(waiting(&Order::default(), Vec::new(), later).0);
+        assert_eq!(next_entry(&mut lines).requests.len(), 2);
     }
 
     fn caller(room: &Arc<Semaphore>, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {

@@ -82,7 +82,7 @@ pub struct Limits {
     /// Callers beyond wait, up to their deadline.
     pub proposal_bytes: usize,
     /// Most bytes of contents in one log entry, each counted with 2 KiB more for the work that it makes;
-    /// a single larger request has an entry of its own.
+    /// a single larger request shares its entry only with requests without messages.
     pub entry_bytes: usize,
     /// Most requests in one log entry.
     pub entry_requests: usize,
