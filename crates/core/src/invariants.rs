@@ -12,6 +12,7 @@ use crate::contents::SharedContents;
 use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
+use crate::positions::Positions;
 use crate::queue::{Head, Holder, Lease, Lookup, Queue, Record, State, Taker, Tallies, Tally, Turn};
 
 /// One broken invariant, for a person.
@@ -75,7 +76,7 @@ struct Checker<'a> {
     /// Consumers and takers by queue.
     wanting: BTreeMap<QueueId, Wanting>,
     /// Leases by what they hang on.
-    held: BTreeMap<SessionId, BTreeSet<((ConsumerId, QueueId), u64)>>,
+    held: BTreeMap<SessionId, Positions<(ConsumerId, QueueId)>>,
 }
 
 /// Who wants the messages of a queue, as sessions and waiters say.
@@ -172,7 +173,7 @@ impl Checker<'_> {
             });
             if let Holder::Consumer { session, consumer } = holder {
                 let held = self.held.entry(session).or_default();
-                held.insert(((consumer, *id), position));
+                held.insert((consumer, *id), position);
             }
         }
         self.ensure(position < queue.head.next_position, || {
@@ -381,7 +382,7 @@ impl Checker<'_> {
         let sessions = &self.broker.sessions;
         for (id, session) in &sessions.by_id {
             let held = self.held.remove(id).unwrap_or_default();
-            self.ensure(session.leases.iter().eq(held.iter().copied()), || {
+            self.ensure(held == session.leases, || {
                 format!("session {}: its leases are not those of the messages", id.0)
             });
             for (consumer_id, consumer) in &session.consumers {
