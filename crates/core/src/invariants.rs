@@ -386,10 +386,7 @@ impl Checker<'_> {
                 format!("session {}: its leases are not those of the messages", id.0)
             });
             for (consumer_id, consumer) in &session.consumers {
-                let in_flight = held
-                    .iter()
-                    .filter(|((c, q), _)| c == consumer_id && *q == consumer.queue)
-                    .count();
+                let in_flight = held.count_of((*consumer_id, consumer.queue));
                 self.ensure(consumer.in_flight as usize == in_flight, || {
                     format!(
                         "session {}, consumer {}: {in_flight} in flight, counted {}",
