@@ -75,7 +75,7 @@ async fn main() -> Result<()> {
         client.cluster().status().await?.term - term,
     );
     if let Some(problem) = problem {
-        println!("the first refusal: {problem}");
+        println!("the first problem: {problem}");
     }
     Ok(())
 }
