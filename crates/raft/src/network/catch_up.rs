@@ -1,7 +1,7 @@
 //! The pace at which a follower that is far behind is sent the log.
 //!
 //! At full speed, reading and sending old entries takes from the leader what its clients need. So while the others commit without it, a
-//! follower *gains* on them by no more than [`GAIN_BYTES_PER_SECOND`]. A ceiling on what is sent, like Kafka's replication throttle
+//! follower *gains* on them by about [`GAIN_BYTES_PER_SECOND`]. A ceiling on what is sent, like Kafka's replication throttle
 //! (KIP-73), would keep it behind for good under a load above that ceiling; one on what is gained cannot.
 //!
 //! When nothing is committed there is no pause: either nobody would notice, or the quorum waits for this very follower.
