@@ -20,6 +20,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State};
 use crate::requests::{Admission, Executed, Requests};
 use crate::session::{Asked, Sessions};
+use crate::table::Table;
 
 /// What the log says of an entry besides its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,7 +74,7 @@ pub struct Broker {
     pub(crate) grants: u64,
     /// Attaches so far.
     pub(crate) epochs: u64,
-    pub(crate) queues: BTreeMap<QueueId, Queue>,
+    pub(crate) queues: Table<QueueId, Queue>,
     /// Index.
     pub(crate) names: BTreeMap<QueueName, QueueId>,
     pub(crate) exchanges: Exchanges,

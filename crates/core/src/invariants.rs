@@ -37,7 +37,7 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     };
     checker.check_names();
     checker.collect_wanting();
-    for (id, queue) in &broker.queues {
+    for (id, queue) in broker.queues.iter() {
         checker.check_queue(*id, queue);
     }
     checker.check_exchanges();
@@ -352,7 +352,7 @@ impl Checker<'_> {
     }
 
     fn collect_wanting(&mut self) {
-        for (session_id, session) in &self.broker.sessions.by_id {
+        for (session_id, session) in self.broker.sessions.by_id.iter() {
             for (consumer_id, consumer) in &session.consumers {
                 let wanting = self.wanting.entry(consumer.queue).or_default();
                 wanting.consumers.insert((*session_id, *consumer_id));
@@ -380,7 +380,7 @@ impl Checker<'_> {
     /// Invariants 4, 6 and 8.
     fn check_sessions(&mut self) {
         let sessions = &self.broker.sessions;
-        for (id, session) in &sessions.by_id {
+        for (id, session) in sessions.by_id.iter() {
             let held = self.held.remove(id).unwrap_or_default();
             self.ensure(held == session.leases, || {
                 format!("session {}: its leases are not those of the messages", id.0)

@@ -135,6 +135,7 @@ mod session;
 mod settle;
 mod single_active;
 pub mod snapshot;
+mod table;
 mod transact;
 mod view;
 

@@ -15,11 +15,12 @@ use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::positions::Positions;
 use crate::queue::{State, Taker, Turn, check_lease, invalid};
+use crate::table::Table;
 
 /// All sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    pub(crate) by_id: BTreeMap<SessionId, Session>,
+    pub(crate) by_id: Table<SessionId, Session>,
     /// Index.
     pub(crate) by_node: BTreeSet<(NodeId, SessionId)>,
 }

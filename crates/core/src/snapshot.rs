@@ -698,7 +698,7 @@ fn highest_live_grant(broker: &Broker) -> u64 {
 /// What is referred to by id is there, so that indexes can be built.
 fn check_references(broker: &Broker) -> Result<(), RestoreError> {
     let dangling = |what: String| Err(RestoreError::Inconsistent(format!("{what} is not there")));
-    for (id, session) in &broker.sessions.by_id {
+    for (id, session) in broker.sessions.by_id.iter() {
         for consumer in session.consumers.values() {
             if !broker.queues.contains_key(&consumer.queue) {
                 return dangling(format!("queue {} of session {}", consumer.queue.0, id.0));
