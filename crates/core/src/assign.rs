@@ -4,7 +4,7 @@
 //! every queue that gained a ready message or a free taker is gone through:
 //! the [next message](Queue::next_ready) goes to the taker whose turn it is,
 //! until one of the two is used up. Takers of the highest priority come first
-//! and take turns: a consumer takes one message and goes to the back; a lease
+//! and take turns: a consumer takes one message, or its [quantum](crate::quantum), and goes to the back; a lease
 //! that waits, whose priority is 0, takes its share in the same rounds, and is
 //! answered at the end of the command with what it has, if it has anything.
 
@@ -190,9 +190,9 @@ impl Broker {
         }
     }
 
-    /// The consumer whose turn it is takes a message, and goes to the back.
+    /// The consumer whose turn it is takes a message, and goes to the back if that ends its turn.
     fn deliver(&mut self, queue: QueueId, position: u64, session: SessionId, id: ConsumerId) {
-        let turn = self.held_mut(queue).next_turn();
+        let from = self.queues.get_mut(&queue).expect("the caller saw it");
         let held = self
             .sessions
             .by_id
@@ -201,9 +201,13 @@ impl Broker {
         let (node, epoch) = (held.head.node, held.head.epoch);
         let consumer = held.consumers.get_mut(&id).expect("takers are live consumers");
         let lease = consumer.lease;
-        let before = consumer.turn();
-        consumer.turn = turn;
-        self.held_mut(queue).takers.remove(&before);
+        let has_credit = consumer.in_flight + 1 < consumer.credit;
+        let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
+            && consumer.quantum.take(from.burst.add(self.index), has_credit);
+        if !goes_on {
+            from.takers.remove(&consumer.turn());
+            consumer.turn = from.next_turn();
+        }
         // Holding the lease puts the consumer back in line if it can take more.
         let holder = LeasedBy::Consumer {
             session,

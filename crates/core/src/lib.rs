@@ -127,6 +127,7 @@ mod operate;
 pub mod outcome;
 mod positions;
 mod publish;
+mod quantum;
 mod queue;
 mod queues;
 mod requests;

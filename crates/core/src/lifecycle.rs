@@ -15,6 +15,7 @@ use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::outcome::Exit;
+use crate::quantum::Quantum;
 use crate::queue::{Holder, Lease, Queue, Record, State, backoff};
 use crate::room::Displacing;
 
@@ -29,6 +30,11 @@ impl Broker {
         error: &str,
         delay: Option<Millis>,
     ) {
+        if let Some(record) = self.queues[&queue].records.get(position)
+            && let Some(consumer) = self.sessions.holder(queue, record)
+        {
+            consumer.quantum = Quantum::default();
+        }
         self.change(queue, position, |record| record.failed(error));
         let settings = self.held(queue).head.settings.clone();
         let record = self.record(queue, position);
@@ -99,6 +105,11 @@ impl Broker {
         };
         let record = self.leave(queue, position, exit, left);
         self.drop_content(&record);
+        if let Some(held) = held
+            && let Some(consumer) = self.sessions.holder(queue, &record)
+        {
+            consumer.quantum.acked(held, consumer.in_flight == 0);
+        }
     }
 
     /// A message leaves a queue, and is counted and told of as one that did.

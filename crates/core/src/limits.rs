@@ -74,6 +74,14 @@ pub const SESSIONS_MAX: usize = 100_000;
 pub const CONSUMERS_PER_SESSION_MAX: usize = 4_096;
 /// Most consumers on one queue.
 pub const CONSUMERS_PER_QUEUE_MAX: usize = 10_000;
+/// Up to so many consumers of a queue always take one message in a turn.
+pub const FEW_CONSUMERS: usize = 16;
+/// Most messages that a consumer takes in one turn.
+pub const QUANTUM_MAX: u32 = 32;
+/// A turn ends when it has one in so many of the messages that its queue has delivered in this entry.
+pub const BURST_PER_TURN: u32 = 4;
+/// A consumer that acks all it holds in less than this may take twice as many in a turn; one that holds a message for so long, one.
+pub const QUICK_ACK: Millis = Millis(100);
 /// Most lease commands that wait at one time.
 pub const WAITERS_MAX: usize = 100_000;
 /// Most nodes that were ever seen.

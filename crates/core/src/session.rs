@@ -14,7 +14,8 @@ use crate::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, Se
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::positions::Positions;
-use crate::queue::{State, Taker, Turn, check_lease, invalid};
+use crate::quantum::Quantum;
+use crate::queue::{Holder, Lease, Record, State, Taker, Turn, check_lease, invalid};
 use crate::table::Table;
 
 /// All sessions.
@@ -67,6 +68,9 @@ pub(crate) struct Consumer {
     /// lowered.
     #[serde(skip)]
     pub(crate) in_flight: u32,
+    /// Persisted by itself, since few have any.
+    #[serde(skip)]
+    pub(crate) quantum: Quantum,
 }
 
 impl Session {
@@ -102,6 +106,19 @@ impl Sessions {
         self.by_node
             .range((node, SessionId(0))..=(node, SessionId(u64::MAX)))
             .map(|(_, session)| *session)
+    }
+
+    /// The consumer that holds a message of a queue, if one does and is still there.
+    pub(crate) fn holder(&mut self, queue: QueueId, record: &Record) -> Option<&mut Consumer> {
+        let State::Leased(Lease {
+            holder: Holder::Consumer { session, consumer },
+            ..
+        }) = record.state
+        else {
+            return None;
+        };
+        let consumer = self.by_id.get_mut(&session)?.consumers.get_mut(&consumer);
+        consumer.filter(|consumer| consumer.queue == queue)
     }
 
     fn insert(&mut self, id: SessionId, session: Session) {
@@ -339,6 +356,7 @@ impl Broker {
             priority,
             turn,
             in_flight,
+            quantum: Quantum::default(),
         };
         held.consumers.insert(id, consumer);
         self.refresh_taker(session, id);

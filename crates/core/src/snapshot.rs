@@ -31,6 +31,7 @@ use crate::hash::{RollingHash, encode_into};
 use crate::ids::{ClientId, ConsumerId, Incarnation, MessageId, NodeId, QueueId, SessionId, Timestamp};
 use crate::invariants;
 use crate::outcome::Rejection;
+use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
@@ -106,8 +107,8 @@ pub enum RestoreError {
     Inconsistent(String),
 }
 
-/// What a snapshot says, piece by piece, in this order. Persisted: a change
-/// needs a new version.
+/// What a snapshot says, piece by piece, in this order. Persisted: new kinds are
+/// added last, and any other change needs a new version.
 #[derive(Serialize, Deserialize)]
 enum Frame<'a> {
     Root(Cow<'a, Root>),
@@ -151,6 +152,8 @@ enum Frame<'a> {
     End {
         checksum: u64,
     },
+    /// Behind its session, unless it is that of a new consumer.
+    Quantum(SessionId, ConsumerId, Quantum),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -329,12 +332,16 @@ impl Snapshot {
             writer.frame(&Frame::Binding(Cow::Borrowed(binding)))?;
         }
         for SavedSession { id, head, consumers } in &self.sessions {
-            let consumers = Cow::Borrowed(&consumers[..]);
             writer.frame(&Frame::Session {
                 id: *id,
                 head: *head,
-                consumers,
+                consumers: Cow::Borrowed(consumers),
             })?;
+            for (consumer, Consumer { quantum, .. }) in consumers {
+                if *quantum != Quantum::default() {
+                    writer.frame(&Frame::Quantum(*id, *consumer, *quantum))?;
+                }
+            }
         }
         for waiter in &self.waiters {
             writer.frame(&Frame::Waiter(Cow::Borrowed(waiter)))?;
@@ -582,6 +589,13 @@ impl Restoring {
                 session.consumers = consumers.into_owned().into_iter().collect();
                 self.broker.sessions.by_node.insert((head.node, id));
                 self.broker.sessions.by_id.insert(id, session).is_none()
+            }
+            Frame::Quantum(session, id, quantum) => {
+                let session = self.broker.sessions.by_id.get_mut(&session);
+                let consumer = session.and_then(|session| session.consumers.get_mut(&id));
+                consumer.is_some_and(|consumer| {
+                    std::mem::replace(&mut consumer.quantum, quantum) == Quantum::default()
+                })
             }
             Frame::Exchange(head) => {
                 self.owner = Owner::Exchange(head.id);

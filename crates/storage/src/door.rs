@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 4
+//! format 5
 //! node 1f6d07c5a4b3e298
 //! check 4c6a4f27
 //! ```
@@ -21,8 +21,9 @@ use nix::fcntl::{Flock, FlockArg};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 
-/// The format this program writes and reads. In formats 1 to 3, which no release wrote, log or contents were kept in other ways.
-pub(crate) const FORMAT: u32 = 4;
+/// The format this program writes and reads. No release wrote the earlier ones: in 1 to 3, log or contents were kept in other ways,
+/// and a log of 4 was applied by other rules.
+pub(crate) const FORMAT: u32 = 5;
 
 const TITLE: &str = "quorate data directory";
 /// Names that do not make a directory foreign: what an interrupted creation leaves, and a file system's own.
@@ -208,12 +209,12 @@ mod tests {
         }
         fs::write(&path, &text[..text.len() / 2]).unwrap();
         assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
-        fs::write(&path, identity_text(5, 77)).unwrap();
+        fs::write(&path, identity_text(6, 77)).unwrap();
         assert!(matches!(
             read_identity(&path),
             Err(OpenError::NewerFormat {
-                found: 5,
-                known: 4,
+                found: 6,
+                known: 5,
                 ..
             })
         ));
@@ -222,7 +223,7 @@ mod tests {
             read_identity(&path),
             Err(OpenError::OlderFormat {
                 found: 2,
-                known: 4,
+                known: 5,
                 ..
             })
         ));

@@ -84,7 +84,7 @@ fn foreign_directories() {
 #[test]
 fn a_newer_format() {
     let dir = filled();
-    let body = "quorate data directory\nformat 5\nnode 0000000000000001\nsomething new\n";
+    let body = "quorate data directory\nformat 6\nnode 0000000000000001\nsomething new\n";
     let text = format!("{body}check {:08x}\n", crc32fast::hash(body.as_bytes()));
     fs::write(dir.path().join("IDENTITY"), text).unwrap();
     let error = refused_untouched(dir.path(), "IDENTITY");
@@ -92,8 +92,8 @@ fn a_newer_format() {
         matches!(
             error,
             OpenError::NewerFormat {
-                found: 5,
-                known: 4,
+                found: 6,
+                known: 5,
                 ..
             }
         ),

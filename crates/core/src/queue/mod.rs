@@ -32,6 +32,7 @@ use crate::dead_letter::Retry;
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::outcome::Exit;
+use crate::quantum::Burst;
 
 /// A queue. `head`, `records`, `dedup` and the heads of groups are its state; the rest are indexes that are
 /// rebuilt from the state of the broker.
@@ -54,6 +55,7 @@ pub(crate) struct Queue {
     pub(crate) consumers: BTreeSet<(SessionId, ConsumerId)>,
     /// With a single active consumer: those that could become active.
     pub(crate) standby: BTreeMap<Turn, (SessionId, ConsumerId)>,
+    pub(crate) burst: Burst,
 }
 
 /// What is persisted of a queue besides its messages; cheap to clone.
@@ -139,6 +141,7 @@ impl Queue {
             takers: BTreeMap::new(),
             consumers: BTreeSet::new(),
             standby: BTreeMap::new(),
+            burst: Burst::default(),
         }
     }
 

@@ -1,0 +1,61 @@
+//! How many messages a consumer takes in one turn.
+//!
+//! Mostly one. But a burst that is dealt out singly to a thousand consumers makes a frame and an ack of its own of every message,
+//! which doubles what it costs. So where there are many consumers, those that have shown to be quick take several. The quantum grows as
+//! TCP's window does in slow start, and only by what was really used (RFC 5681 §3.1, RFC 7661): a worker whose jobs take long
+//! never has one wait for it while other workers are idle.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::Millis;
+use crate::limits::{BURST_PER_TURN, QUANTUM_MAX, QUICK_ACK};
+
+/// Of one consumer. Persisted in snapshots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Quantum {
+    /// Most messages of a turn; it has one in any case.
+    earned: u32,
+    /// Messages of the turn that is not over.
+    taken: u32,
+    /// Messages of the last turn that is.
+    last: u32,
+}
+
+impl Quantum {
+    /// The consumer takes message number `burst` of a burst, and has credit for more or not. True if it is still its turn.
+    pub(crate) fn take(&mut self, burst: u32, has_credit: bool) -> bool {
+        self.taken = self.taken.saturating_add(1);
+        let goes_on = has_credit && self.taken < self.earned.min(burst / BURST_PER_TURN);
+        if !goes_on {
+            self.last = std::mem::take(&mut self.taken);
+        }
+        goes_on
+    }
+
+    /// The consumer acks a message after so long, and holds no other or does.
+    pub(crate) fn acked(&mut self, held: Millis, is_idle: bool) {
+        if held >= QUICK_ACK {
+            *self = Self::default();
+        } else if is_idle {
+            self.earned = self.earned.max(self.last.saturating_mul(2)).min(QUANTUM_MAX);
+        }
+    }
+}
+
+/// The deliveries of one queue in one entry. Means nothing after that entry, so it is in no snapshot.
+#[derive(Debug, Default)]
+pub(crate) struct Burst {
+    index: u64,
+    count: u32,
+}
+
+impl Burst {
+    /// One more in the entry of that index: its number, from 1.
+    pub(crate) fn add(&mut self, index: u64) -> u32 {
+        if self.index != index {
+            *self = Self { index, count: 0 };
+        }
+        self.count = self.count.saturating_add(1);
+        self.count
+    }
+}
