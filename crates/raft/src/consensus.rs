@@ -1,6 +1,5 @@
 //! [`Consensus`]: the handle on a running node's consensus layer.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -14,16 +13,16 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
-use openraft::{EntryPayload, ReadPolicy, ServerState};
+use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use quorate_core::ids::{Incarnation, MessageId, NodeId, Timestamp};
 use quorate_core::outcome::Outcome;
-use quorate_core::{Broker, Repeated, batch};
+use quorate_core::{Broker, Repeated};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::PeerServer;
 use quorate_storage::{DiskUse, Store};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::transport::Channel;
@@ -33,11 +32,12 @@ use crate::bootstrap::{Bootstrap, Seen};
 use crate::clock::Clock;
 use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
+use crate::contents::Reader;
 use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadError, StartError};
 use crate::failover::{self, Contact};
 use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Epoch, Leadership, describe};
-use crate::log_store::{Appended, LogStore, contents_of, entry_of};
+use crate::log_store::{Appended, LogStore, contents_of};
 use crate::membership::Membership;
 use crate::network::client::Network;
 use crate::network::pool::{Pool, Use};
@@ -69,10 +69,7 @@ struct Inner {
     started: tokio::time::Instant,
     disk: Arc<Mutex<Vec<DiskUse>>>,
     leader_changes: Arc<AtomicU64>,
-    entries: Mutex<Entries>,
-    /// Room for reads of contents from the disk. Whoever waited for it may find that the read before brought its content
-    /// as well; and each thread that reads keeps memory for it.
-    reads: Semaphore,
+    contents: Arc<Reader>,
     failure: watch::Sender<Option<Failure>>,
     stopping: AtomicBool,
     stop_serving: watch::Sender<bool>,
@@ -179,8 +176,10 @@ impl Consensus {
             started: tokio::time::Instant::now(),
             disk: Arc::default(),
             leader_changes: Arc::default(),
-            entries: Mutex::default(),
-            reads: Semaphore::new(READS_MAX),
+            contents: Reader::new(Arc::clone(&store), {
+                let shared = Arc::clone(&shared);
+                move || shared.applied().map_or(0, |id| id.index)
+            }),
             failure: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
             stop_serving,
@@ -368,12 +367,7 @@ impl Consensus {
 
     /// The content of a message, which has that many bytes.
     pub async fn content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
-        let content = self.inner.find_content(id, bytes).await?;
-        if content.len() != bytes as usize {
-            let problem = format!("{} bytes instead of {bytes}", content.len());
-            return Err(ContentError::Damaged { id, problem });
-        }
-        Ok(content)
+        self.inner.contents.content(id, bytes).await
     }
 
     /// The wall clocks of a quorum of voters, this node's among them if it is
@@ -526,9 +520,6 @@ impl Consensus {
     }
 }
 
-/// Reads of contents from the disk at one time.
-const READS_MAX: usize = 4;
-
 /// A lease that outlives an election, as one does on a clock that was put back.
 const LEASE_OF_MUTANT: Duration = Duration::from_secs(5);
 
@@ -666,6 +657,7 @@ impl Inner {
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "stop the core");
         }
+        self.contents.rest().await;
     }
 
     fn status(&self) -> Status {
@@ -739,114 +731,6 @@ impl Inner {
             },
             leader_changes: self.leader_changes.load(Ordering::Relaxed),
             quorum_ack_age: metrics.last_quorum_acked.map(|at| at.elapsed()),
-        }
-    }
-
-    async fn find_content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
-        if let Some(content) = self.find_cached(id)? {
-            return Ok(content);
-        }
-        let _room = self.reads.acquire().await;
-        if let Some(content) = self.find_cached(id)? {
-            return Ok(content);
-        }
-        let store = Arc::clone(&self.store);
-        let read = move || {
-            let storage = |source| ContentError::Storage { id, source };
-            let records = store.log.read(id.index, id.index + 1, 0).map_err(storage)?;
-            if let Some(record) = records.first() {
-                return Ok((Some(batch_of(id, record)?), None));
-            }
-            let content = store
-                .contents
-                .get(id.index, id.number, bytes as usize)
-                .map_err(storage)?;
-            Ok((None, content))
-        };
-        match blocking::run(&self.store.log, read).await {
-            Ok(Ok((Some(entry), _))) => {
-                self.entries.lock().put(id.index, entry.clone());
-                content_of(id, &entry)
-            }
-            Ok(Ok((None, Some(content)))) => Ok(content),
-            Ok(Ok((None, None))) => Err(ContentError::Gone(id)),
-            Ok(Err(error)) => Err(error),
-            Err(error) => Err(ContentError::Damaged {
-                id,
-                problem: error.to_string(),
-            }),
-        }
-    }
-
-    /// Looks for a content where no disk is needed.
-    fn find_cached(&self, id: MessageId) -> Result<Option<Bytes>, ContentError> {
-        let read_before = self.entries.lock().get(id.index);
-        let entry = match read_before {
-            Some(entry) => Some(entry),
-            None => match self.store.log.read_cached(id.index, id.index + 1, 0) {
-                Some(records) => records.first().map(|record| batch_of(id, record)).transpose()?,
-                None => None,
-            },
-        };
-        match entry {
-            Some(entry) => content_of(id, &entry).map(Some),
-            None => Ok(self.store.contents.get_cached(id.index, id.number)),
-        }
-    }
-}
-
-fn batch_of(id: MessageId, record: &quorate_storage::Record) -> Result<Bytes, ContentError> {
-    let entry = entry_of(record).map_err(|e| ContentError::Damaged {
-        id,
-        problem: e.to_string(),
-    })?;
-    match entry.payload {
-        EntryPayload::Normal(Batch(bytes)) => Ok(bytes),
-        EntryPayload::Blank | EntryPayload::Membership(_) => Err(ContentError::Damaged {
-            id,
-            problem: "its entry holds no messages".to_owned(),
-        }),
-    }
-}
-
-fn content_of(id: MessageId, entry: &Bytes) -> Result<Bytes, ContentError> {
-    batch::content(entry, id.number).map_err(|e| ContentError::Damaged {
-        id,
-        problem: e.to_string(),
-    })
-}
-
-/// The last few entries that were read from disk: the messages of one entry
-/// are often delivered one after the other.
-#[derive(Default)]
-struct Entries {
-    recent: VecDeque<(u64, Bytes)>,
-    bytes: usize,
-}
-
-impl Entries {
-    const BYTES_MAX: usize = 32 << 20;
-    const COUNT_MAX: usize = 64;
-
-    fn get(&mut self, index: u64) -> Option<Bytes> {
-        let at = self.recent.iter().position(|(known, _)| *known == index)?;
-        let entry = self.recent.remove(at)?;
-        let bytes = entry.1.clone();
-        self.recent.push_back(entry);
-        Some(bytes)
-    }
-
-    fn put(&mut self, index: u64, entry: Bytes) {
-        if self.recent.iter().any(|(known, _)| *known == index) {
-            return;
-        }
-        self.bytes += entry.len();
-        self.recent.push_back((index, entry));
-        while self.recent.len() > Self::COUNT_MAX || (self.bytes > Self::BYTES_MAX && self.recent.len() > 1) {
-            let Some((_, oldest)) = self.recent.pop_front() else {
-                return;
-            };
-            self.bytes -= oldest.len();
         }
     }
 }

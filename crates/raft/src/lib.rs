@@ -28,7 +28,7 @@
 //! Beside them: `bootstrap` forms a cluster, `membership` changes it,
 //! `leadership` tells who leads, `failover` shortens an election, `compaction`
 //! decides when to write a snapshot and what to purge, `identity` checks every
-//! request, `codec` is every byte we write to disk.
+//! request, `contents` finds the bodies of messages, `codec` is every byte we write to disk.
 //!
 //! # What is outside
 //!
@@ -70,6 +70,7 @@ mod codec;
 mod compaction;
 mod config;
 mod consensus;
+mod contents;
 mod duty_cycle;
 mod error;
 mod failover;

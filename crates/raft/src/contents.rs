@@ -1,0 +1,366 @@
+//! Finds the content of a message: in the tail of the log, in the log on disk, or in a volume.
+//!
+//! A consumer has so many messages under way and no more, so each wait for the disk, or just for the thread that reads it, slows
+//! it down. Queues are mostly consumed in the order of the log, so this reads ahead, the way a kernel does (Wu, Xi and Xu, *On the
+//! design of a new Linux readahead framework*, 2008): two misses close to each other begin it, and the first use of a stretch that was read
+//! ahead has the next one read. A lone read costs nothing more than itself.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use parking_lot::Mutex;
+use quorate_core::batch;
+use quorate_core::ids::MessageId;
+use quorate_storage::{Record, Store};
+use tokio::sync::Semaphore;
+
+use crate::blocking;
+use crate::error::ContentError;
+use crate::log_store::{contents_of, entry_of};
+use crate::types::Batch;
+
+/// Reads from the disk at one time, besides one that reads ahead.
+const READS_MAX: usize = 4;
+/// So much is read ahead at a time.
+const AHEAD_BYTES: usize = 2 << 20;
+/// A miss follows another if it is no more than so many entries behind it.
+const NEAR: u64 = 16;
+/// So many misses are remembered: several queues may be consumed side by side.
+const MISSES_MAX: usize = 8;
+/// Stretches in memory, and their bytes. The one that was used longest ago goes first.
+const STRETCHES_MAX: usize = 64;
+const CACHE_BYTES: usize = 32 << 20;
+
+/// Reads the contents of one store.
+pub(crate) struct Reader {
+    store: Arc<Store>,
+    /// Tells how far the log is applied. What stands behind may yet be replaced, and is never read ahead.
+    applied: Box<dyn Fn() -> u64 + Send + Sync>,
+    cache: Mutex<Cache>,
+    /// Each thread that reads keeps memory for it, so there are few.
+    reads: Semaphore,
+    /// Held while something is read ahead.
+    ahead: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Reader {
+    pub(crate) fn new(store: Arc<Store>, applied: impl Fn() -> u64 + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            applied: Box::new(applied),
+            cache: Mutex::default(),
+            reads: Semaphore::new(READS_MAX),
+            ahead: Arc::default(),
+        })
+    }
+
+    /// The content of a message of an applied entry, which has that many bytes.
+    pub(crate) async fn content(self: &Arc<Self>, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+        let content = match self.find_cached(id)? {
+            Some(content) => content,
+            None => self.fetch(id, bytes).await?,
+        };
+        if content.len() != bytes as usize {
+            return Err(damaged(
+                id,
+                &format!("{} bytes instead of {bytes}", content.len()),
+            ));
+        }
+        Ok(content)
+    }
+
+    /// Waits for what is being read ahead.
+    pub(crate) async fn rest(&self) {
+        drop(self.ahead.lock().await);
+    }
+
+    /// Looks where no disk is needed.
+    fn find_cached(self: &Arc<Self>, id: MessageId) -> Result<Option<Bytes>, ContentError> {
+        if let Some([record]) = self.store.log.read_cached(id.index, id.index + 1, 0).as_deref() {
+            return content_of(id, record).map(Some);
+        }
+        if let Some((content, stretch)) = self.cache.lock().find(id) {
+            stretch.next.take_if(|next| self.read_ahead(*next));
+            return Ok(Some(content));
+        }
+        Ok(self.store.contents.get_cached(id.index, id.number))
+    }
+
+    async fn fetch(self: &Arc<Self>, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+        let _room = self.reads.acquire().await;
+        self.rest().await;
+        // The reads that were waited for may have brought it.
+        if let Some(content) = self.find_cached(id)? {
+            return Ok(content);
+        }
+        if self.cache.lock().miss(id.index) {
+            self.read_ahead(first_of(id.index + 1));
+        }
+        let reader = Arc::clone(self);
+        let read = blocking::run(&self.store.log, move || reader.read(id, bytes));
+        read.await.map_err(|error| damaged(id, &error))?
+    }
+
+    /// Blocks on the disk.
+    fn read(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+        let storage = |source| ContentError::Storage { id, source };
+        let records = self.store.log.read(id.index, id.index + 1, 0).map_err(storage)?;
+        let Some(record) = records.first() else {
+            let content = self.store.contents.get(id.index, id.number, bytes as usize);
+            return content.map_err(storage)?.ok_or(ContentError::Gone(id));
+        };
+        let stretch = Stretch::of_entries(&records);
+        self.cache.lock().keep(stretch);
+        content_of(id, record)
+    }
+
+    /// Has a stretch read in the background. False if another is being read.
+    fn read_ahead(self: &Arc<Self>, from: MessageId) -> bool {
+        let Ok(turn) = Arc::clone(&self.ahead).try_lock_owned() else {
+            return false;
+        };
+        let reader = Arc::clone(self);
+        tokio::spawn(async move {
+            let _turn = turn;
+            let log = reader.store.log.clone();
+            // An error means that the runtime stops.
+            let _ = blocking::run(&log, move || {
+                let stretch = reader.read_stretch(from);
+                reader.cache.lock().keep(stretch);
+            })
+            .await;
+        });
+        true
+    }
+
+    /// Blocks on the disk. What cannot be read is left out: whoever needs it reads it again, and is told why.
+    fn read_stretch(&self, from: MessageId) -> Stretch {
+        let Store { log, contents, .. } = &*self.store;
+        if log.purged().is_none_or(|(purged, _)| purged < from.index) {
+            let records = log
+                .read(from.index, (self.applied)() + 1, AHEAD_BYTES)
+                .unwrap_or_default();
+            return Stretch {
+                next: records.last().map(|last| first_of(last.index + 1)),
+                ..Stretch::of_entries(&records)
+            };
+        }
+        let mut stretch = Stretch::default();
+        for content in contents.range((from.index, from.number)).map_while(Result::ok) {
+            let (index, number) = (content.index, content.number);
+            stretch.bytes += content.bytes.len() + size_of_val(&content);
+            stretch
+                .contents
+                .push((MessageId { index, number }, content.bytes));
+            if stretch.bytes >= AHEAD_BYTES {
+                stretch.next = Some(MessageId {
+                    index,
+                    number: number + 1,
+                });
+                break;
+            }
+        }
+        stretch
+    }
+}
+
+/// Contents that were read together.
+#[derive(Default)]
+struct Stretch {
+    /// In order.
+    contents: Vec<(MessageId, Bytes)>,
+    /// Of the memory that they hold, about.
+    bytes: usize,
+    /// From where to read ahead when this is used.
+    next: Option<MessageId>,
+}
+
+impl Stretch {
+    fn of_entries(records: &[Record]) -> Self {
+        let mut stretch = Self::default();
+        for record @ &Record { index, .. } in records {
+            let ids = (0..).map(|number| MessageId { index, number });
+            stretch
+                .contents
+                .extend(ids.zip(contents_of(record).unwrap_or_default()));
+            stretch.bytes += record.bytes.len();
+        }
+        stretch.bytes += size_of_val(&stretch.contents[..]);
+        stretch
+    }
+
+    fn find(&self, id: MessageId) -> Option<Bytes> {
+        let at = self
+            .contents
+            .binary_search_by_key(&id, |(known, _)| *known)
+            .ok()?;
+        Some(self.contents[at].1.clone())
+    }
+}
+
+/// What was read lately; the latest first.
+#[derive(Default)]
+struct Cache {
+    stretches: VecDeque<Stretch>,
+    /// Indexes of entries.
+    misses: VecDeque<u64>,
+}
+
+impl Cache {
+    fn find(&mut self, id: MessageId) -> Option<(Bytes, &mut Stretch)> {
+        let mut stretches = self.stretches.iter().enumerate();
+        let (at, content) = stretches.find_map(|(at, stretch)| Some((at, stretch.find(id)?)))?;
+        let stretch = self.stretches.remove(at)?;
+        self.stretches.push_front(stretch);
+        Some((content, &mut self.stretches[0]))
+    }
+
+    fn keep(&mut self, stretch: Stretch) {
+        let mut bytes = stretch.bytes;
+        self.stretches.truncate(STRETCHES_MAX - 1);
+        self.stretches.retain(|older| {
+            bytes += older.bytes;
+            bytes <= CACHE_BYTES
+        });
+        self.stretches.push_front(stretch);
+    }
+
+    /// Takes note of a miss. True if it follows an earlier one, and is the first in its entry.
+    fn miss(&mut self, index: u64) -> bool {
+        if self.misses.contains(&index) {
+            return false;
+        }
+        let near = index.saturating_sub(NEAR)..index;
+        let follows = self.misses.iter().any(|earlier| near.contains(earlier));
+        self.misses.truncate(MISSES_MAX - 1);
+        self.misses.push_front(index);
+        follows
+    }
+}
+
+fn first_of(index: u64) -> MessageId {
+    MessageId { index, number: 0 }
+}
+
+fn content_of(id: MessageId, record: &Record) -> Result<Bytes, ContentError> {
+    match entry_of(record).map_err(|error| damaged(id, &error))?.payload {
+        EntryPayload::Normal(Batch(bytes)) => {
+            batch::content(&bytes, id.number).map_err(|error| damaged(id, &error))
+        }
+        EntryPayload::Blank | EntryPayload::Membership(_) => Err(damaged(id, &"its entry holds no messages")),
+    }
+}
+
+fn damaged(id: MessageId, problem: &impl ToString) -> ContentError {
+    let problem = problem.to_string();
+    ContentError::Damaged { id, problem }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+
+    use quorate_core::ids::Timestamp;
+    use quorate_storage::Options;
+
+    use super::*;
+    use crate::codec::encode_record;
+    use crate::types::{Entry, LeaderId, LogId};
+
+    const BYTES: u32 = 10_000;
+    /// With three contents each: several stretches.
+    const ENTRIES: u64 = 300;
+
+    fn ids(entries: RangeInclusive<u64>) -> impl Iterator<Item = MessageId> {
+        entries.flat_map(|index| (0..3).map(move |number| MessageId { index, number }))
+    }
+
+    fn body(id: MessageId) -> Bytes {
+        format!("{:>1$}", id.to_string(), BYTES as usize).into()
+    }
+
+    /// Of a log of which nothing is in memory, and that is applied so far.
+    fn reader(applied: u64) -> (tempfile::TempDir, Arc<Reader>) {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options {
+            tail_bytes: 0,
+            ..Options::default()
+        };
+        let store = Store::open(dir.path(), options).unwrap();
+        let records = (0..=ENTRIES).map(|index| {
+            let contents: Vec<_> = ids(index..=index).map(body).collect();
+            let bytes = encode_record(&Entry {
+                log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index),
+                payload: EntryPayload::Normal(Batch(batch::encode(Timestamp(1), &[], &contents))),
+            });
+            Record { index, bytes }
+        });
+        store.log.append(records.collect(), Box::new(Result::unwrap));
+        store.log.flush().unwrap();
+        (dir, Reader::new(Arc::new(store), move || applied))
+    }
+
+    /// Reads the contents of entries in order. Those entries for which it had to wait.
+    async fn consume(reader: &Arc<Reader>, entries: RangeInclusive<u64>) -> Vec<u64> {
+        let mut missed = Vec::new();
+        for id in ids(entries) {
+            missed.extend(reader.find_cached(id).unwrap().is_none().then_some(id.index));
+            assert_eq!(reader.content(id, BYTES).await.unwrap(), body(id));
+            reader.rest().await;
+        }
+        missed
+    }
+
+    #[tokio::test]
+    async fn who_reads_the_log_in_order_waits_for_the_disk_twice() {
+        let (_dir, reader) = reader(ENTRIES);
+        assert_eq!(consume(&reader, 1..=ENTRIES).await, [1, 2]);
+    }
+
+    #[tokio::test]
+    async fn volumes_are_read_ahead_as_well() {
+        let (_dir, reader) = reader(ENTRIES);
+        let Store { log, contents, .. } = &*reader.store;
+        contents
+            .put_all(&mut ids(1..=ENTRIES).map(|id| (id.index, id.number, body(id))))
+            .unwrap();
+        log.purge_to(ENTRIES, Bytes::new(), Box::new(Result::unwrap));
+        log.flush().unwrap();
+        let missed = consume(&reader, 1..=ENTRIES).await;
+        assert!(matches!(missed.last(), Some(..10)), "{missed:?}");
+        assert!(matches!(
+            reader.content(first_of(0), BYTES).await,
+            Err(ContentError::Gone(_))
+        ));
+    }
+
+    #[tokio::test]
+    async fn reads_far_from_each_other_bring_nothing_else() {
+        let (_dir, reader) = reader(ENTRIES);
+        for index in [1, 100, 200, 101] {
+            assert_eq!(consume(&reader, index..=index).await, [index]);
+        }
+    }
+
+    #[tokio::test]
+    async fn an_entry_that_may_yet_be_replaced_is_not_read_ahead() {
+        let (_dir, reader) = reader(5);
+        assert_eq!(consume(&reader, 1..=6).await, [1, 2, 6]);
+    }
+
+    #[test]
+    fn the_cache_is_bounded_by_count_and_by_bytes() {
+        for (bytes, kept) in [(1, STRETCHES_MAX), (CACHE_BYTES / 3, 3), (2 * CACHE_BYTES, 1)] {
+            let mut cache = Cache::default();
+            for _ in 0..2 * STRETCHES_MAX {
+                cache.keep(Stretch {
+                    bytes,
+                    ..Stretch::default()
+                });
+            }
+            assert_eq!(cache.stretches.len(), kept);
+        }
+    }
+}
