@@ -27,6 +27,8 @@ pub(crate) struct Pipeline<T> {
     count: usize,
     /// Those of them whose client id the broker has forgotten.
     forgotten: usize,
+    /// So many slots may be under way. Cut when the broker is overloaded; grows with every answer.
+    window: u64,
 }
 
 #[derive(Debug)]
@@ -64,6 +66,7 @@ impl<T> Pipeline<T> {
             sent: 0,
             count: 0,
             forgotten: 0,
+            window: SPREAD_MAX,
         }
     }
 
@@ -124,7 +127,7 @@ impl<T> Pipeline<T> {
         let slot = self.sent + offset;
         // Nothing new goes out under a client id that the broker has forgotten,
         // nor so far ahead of the oldest that it would forget.
-        let may_go = waiting.maybe || (self.forgotten == 0 && (slot as u64) < SPREAD_MAX);
+        let may_go = waiting.maybe || (self.forgotten == 0 && (slot as u64) < self.window);
         may_go.then_some(slot)
     }
 
@@ -141,6 +144,7 @@ impl<T> Pipeline<T> {
     /// The request was answered.
     pub(crate) fn answer(&mut self, sequence: u64) -> Option<T> {
         let taken = self.take(self.slot(sequence)?);
+        self.window = SPREAD_MAX.min(self.window + 1);
         self.renumber_if_forgotten();
         taken
     }
@@ -183,6 +187,24 @@ impl<T> Pipeline<T> {
     /// Takes out the requests whose time has passed, each with its error.
     pub(crate) fn expire(&mut self, now: Instant, cause: &str) -> Vec<(T, Error)> {
         self.take_out(cause, |waiting| waiting.deadline <= now)
+    }
+
+    /// The stream has ended, and the broker had no room for anything that it left unanswered. Takes out the requests whose
+    /// time passes by `soon`, each with its error; of the others no more than `window` go out at first.
+    pub(crate) fn shed(&mut self, refusal: &Refusal, soon: Instant, window: u64) -> Vec<(T, Error)> {
+        self.window = window;
+        for waiting in self.slots.iter_mut().flatten() {
+            waiting.sent = false;
+        }
+        // One that an earlier stream may have carried keeps all its time to find out.
+        let which = |waiting: &Waiting<T>| !waiting.maybe && waiting.deadline <= soon;
+        let mut taken = Vec::new();
+        while self.slots.front().and_then(Option::as_ref).is_some_and(which) {
+            let error = Error::from(refusal.clone()).of(self.id(self.first));
+            taken.extend(self.take(0).map(|item| (item, error)));
+        }
+        self.renumber_if_forgotten();
+        taken
     }
 
     /// Takes out all requests, each with its error.
@@ -326,6 +348,37 @@ mod tests {
         let verdict = pipeline.fail(1, Failure::Forgotten(refusal(Reason::RequestForgotten)));
         assert!(matches!(verdict, Some(Fate::Tell(10, Error::Unknown { .. }))));
         assert!(pipeline.is_empty());
+    }
+
+    #[test]
+    fn an_overload_refuses_only_what_no_earlier_stream_carried() {
+        let (overloaded, soon) = (
+            refusal(Reason::Overloaded),
+            Instant::now() + Duration::from_secs(3_600),
+        );
+        let mut pipeline = pipeline(&[10]);
+        send_all(&mut pipeline);
+        pipeline.rewind();
+        pipeline.push(20, soon);
+        send_all(&mut pipeline);
+        assert!(pipeline.shed(&overloaded, soon, 1).is_empty());
+        pipeline.answer(1);
+        assert!(matches!(
+            pipeline.shed(&overloaded, soon, 1)[..],
+            [(20, Error::Refused(_))]
+        ));
+    }
+
+    #[test]
+    fn after_an_overload_little_goes_out_and_then_more() {
+        let before = Instant::now();
+        let mut pipeline = pipeline(&[10, 20, 30, 40]);
+        send_all(&mut pipeline);
+        pipeline.shed(&refusal(Reason::Overloaded), before, 1);
+        pipeline.rewind();
+        assert_eq!(send_all(&mut pipeline).len(), 1);
+        pipeline.answer(1);
+        assert_eq!(send_all(&mut pipeline).len(), 2);
     }
 
     #[test]

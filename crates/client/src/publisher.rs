@@ -5,6 +5,9 @@
 //! one. When the stream breaks, the task finds the leader and sends all that
 //! is not confirmed again: in order, under the same request ids, so that
 //! nothing is published twice.
+//!
+//! A broker that is overloaded ends the stream. What has used up half its time is then refused, while that is certain; the rest
+//! is sent again after a pause, a little at first.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use crate::call::broker;
 use crate::client::Client;
@@ -403,7 +406,7 @@ impl Task {
                     let failed = match answer {
                         Ok(Some(answer)) => self.confirm(answer),
                         Ok(None) => Some(Failure::lost("the broker ended the stream", true)),
-                        Err(status) => Some(Failure::from_status(&status)),
+                        Err(status) => Some(self.ended(&status)),
                     };
                     self.give_back();
                     if let Some(failure) = failed {
@@ -411,19 +414,8 @@ impl Task {
                     }
                     self.steering.reset();
                 }
-                permit = stream.frames.reserve(), if self.pipeline.has_unsent() => {
-                    match permit {
-                        Ok(permit) => permit.send(self.frame()),
-                        // The connection let go of the stream; its answer says why.
-                        Err(_) => {
-                            let failure = match stream.confirms.message().await {
-                                Err(status) => Failure::from_status(&status),
-                                Ok(_) => Failure::lost("the broker ended the stream", true),
-                            };
-                            return End::Failed(stream.address, failure);
-                        }
-                    }
-                }
+                // An error means that the stream is over, which its answers tell.
+                Ok(permit) = stream.frames.reserve(), if self.pipeline.has_unsent() => permit.send(self.frame()),
                 count = self.requests.recv_many(&mut taken, FRAME_PUBLISHES),
                     if open && !self.pipeline.has_unsent() =>
                 {
@@ -439,6 +431,23 @@ impl Task {
                 }
             }
         }
+    }
+
+    /// The broker has ended the stream, and all its confirms were read.
+    fn ended(&mut self, status: &Status) -> Failure {
+        let failure = Failure::from_status(status);
+        if let Failure::Again(Again {
+            overload: Some(refusal),
+            maybe: false,
+            ..
+        }) = &failure
+        {
+            let soon = Instant::now() + self.client.timeout() / 2;
+            for (outgoing, error) in self.pipeline.shed(refusal, soon, FRAME_PUBLISHES as u64) {
+                self.tell(outgoing, Err(error));
+            }
+        }
+        failure
     }
 
     /// Passes confirms on. Some = the stream is over.

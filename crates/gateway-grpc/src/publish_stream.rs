@@ -4,11 +4,14 @@
 //! is applied. When another node leads, the stream ends with its address. A failure that concerns a whole frame ends the stream, and the
 //! frames of one stream have one [`Order`], so that no later frame overtakes it: the client repeats what is not
 //! confirmed, under the same request ids, on a new stream.
+//!
+//! A stream ends as overloaded only when all that was applied is confirmed, so its client knows that the rest was refused.
 
 use std::time::Duration;
 
+use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use quorate_node::{Broker, BrokerError, Order};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
@@ -49,32 +52,47 @@ async fn serve(
 ) -> Result<(), Status> {
     let order = Order::default();
     let mut in_flight = FuturesUnordered::new();
-    let mut reading = true;
-    let mut end = Ok(());
+    // The frame that waits for room. Confirms go on meanwhile.
+    let mut entering = std::pin::pin!(Fuse::terminated());
+    // Once there is one, nothing more is handed in.
+    let mut end: Option<Result<(), BrokerError>> = None;
     let mut gone = std::pin::pin!(broker.gone());
-    while reading || !in_flight.is_empty() {
+    loop {
+        if let Some(end) = end.take_if(|_| in_flight.is_empty()) {
+            return end.map_err(|error| error::status(&error));
+        }
+        if end.is_some() {
+            entering.set(Fuse::terminated());
+        }
+        let reads = end.is_none() && entering.is_terminated() && in_flight.len() < FRAMES_IN_FLIGHT;
         tokio::select! {
             biased;
             () = answers.closed() => return Ok(()),
-            Some(confirms) = in_flight.next(), if !in_flight.is_empty() => {
-                let response = v1::PublishStreamResponse { confirms: confirms? };
-                match tokio::time::timeout(STALL, answers.send(Ok(response))).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(_)) => return Ok(()),
-                    Err(_) => return Err(Status::cancelled("the client does not read its confirms")),
+            Some(confirms) = in_flight.next(), if !in_flight.is_empty() => match confirms {
+                Ok(confirms) => {
+                    let response = v1::PublishStreamResponse { confirms };
+                    match tokio::time::timeout(STALL, answers.send(Ok(response))).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(_)) => return Ok(()),
+                        Err(_) => return Err(Status::cancelled("the client does not read its confirms")),
+                    }
                 }
-            }
-            moved = &mut gone, if reading => {
-                reading = false;
-                end = Err(error::status(&moved));
-            }
-            frame = frames.next(), if reading && in_flight.len() < FRAMES_IN_FLIGHT => match frame {
-                None => reading = false,
-                Some(frame) => in_flight.push(submit(broker, frame?, &order).await?),
+                Err(BrokerError::Overloaded) => end = Some(Err(BrokerError::Overloaded)),
+                // Refused because a frame before it was.
+                Err(BrokerError::NoLeader) if matches!(end, Some(Err(BrokerError::Overloaded))) => {}
+                Err(error) => return Err(error::status(&error)),
+            },
+            moved = &mut gone, if end.is_none() => end = Some(Err(moved)),
+            entered = &mut entering => match entered {
+                Ok(confirms) => in_flight.push(confirms),
+                Err(error) => end = Some(Err(error)),
+            },
+            frame = frames.next(), if reads => match frame {
+                None => end = Some(Ok(())),
+                Some(frame) => entering.set(submit(broker, frame?, &order).fuse()),
             },
         }
     }
-    end
 }
 
 /// Hands a frame in; the future gives its confirms.
@@ -82,21 +100,20 @@ async fn submit(
     broker: &Broker,
     frame: v1::PublishStreamRequest,
     order: &Order,
-) -> Result<impl Future<Output = Result<Vec<v1::Confirm>, Status>> + use<>, Status> {
+) -> Result<impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<>, BrokerError> {
     if frame.publishes.len() > PUBLISHES_PER_FRAME_MAX {
         let problem = format!(
             "at most {PUBLISHES_PER_FRAME_MAX} in a frame, not {}",
             frame.publishes.len()
         );
-        return Err(error::status(&error::invalid("publishes", problem)));
+        return Err(error::invalid("publishes", problem));
     }
     let mut sequences = Vec::with_capacity(frame.publishes.len());
     let mut publishes = Vec::with_capacity(frame.publishes.len());
     let mut confirms = Vec::new();
     for request in frame.publishes {
         let Some(sequence) = request.request_id.map(|id| id.sequence) else {
-            let error = error::invalid("request_id", "is needed on a stream");
-            return Err(error::status(&error));
+            return Err(error::invalid("request_id", "is needed on a stream"));
         };
         match convert::publish(request) {
             Ok(publish) => {
@@ -106,12 +123,9 @@ async fn submit(
             Err(error) => confirms.push(refused(sequence, &error)),
         }
     }
-    let submitted = broker
-        .submit_publishes(publishes, order)
-        .await
-        .map_err(|error| error::status(&error))?;
+    let submitted = broker.submit_publishes(publishes, order).await?;
     Ok(async move {
-        let answers = submitted.answer().await.map_err(|error| error::status(&error))?;
+        let answers = submitted.answer().await?;
         for (sequence, answer) in sequences.into_iter().zip(answers) {
             confirms.push(match answer {
                 Ok((position, published)) => v1::Confirm {

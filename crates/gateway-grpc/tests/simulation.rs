@@ -12,7 +12,7 @@ use futures_util::stream::BoxStream;
 use quorate_client::Client;
 use quorate_node::audit::{Audit, AuditSink, Record};
 use quorate_node::environment::{Clock, Connection, Disk, Listener, Transport, run_disk};
-use quorate_node::{Config, Node};
+use quorate_node::{Config, Limits, Node};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
@@ -89,7 +89,7 @@ struct Cluster {
 }
 
 impl Cluster {
-    async fn start(count: u8) -> Self {
+    async fn start(count: u8, flush: Duration, limits: Limits) -> Self {
         let network = Network::default();
         let peer = |number| SocketAddr::from(([10, 0, 0, number], 7401));
         let mut cluster = Self {
@@ -100,7 +100,7 @@ impl Cluster {
         };
         for number in 1..=count {
             let disk = Disk::new();
-            tokio::spawn(run_disk(disk.clone(), || Duration::from_millis(2)));
+            tokio::spawn(run_disk(disk.clone(), move || flush));
             let client = SocketAddr::from(([10, 0, 0, number], 7400));
             let audit = Arc::new(Kept::default());
             let node = Node::start(Config {
@@ -112,6 +112,7 @@ impl Cluster {
                 clock: Clock::starting_at(1_800_000_000_000),
                 disk: Some(disk),
                 audit: Audit::to(audit.clone()),
+                limits: limits.clone(),
                 ..Config::default()
             });
             let node = node.await.unwrap();
@@ -139,7 +140,7 @@ impl Cluster {
 #[tokio::test(start_paused = true)]
 async fn three_nodes_and_their_client_live_through_a_lease_in_virtual_time() {
     let wall = std::time::Instant::now();
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3, Duration::from_millis(2), Limits::default()).await;
     let client = cluster.client(1).await;
     client.declare_queue("jobs").send().await.unwrap();
     let published = client.publish("jobs", "hello").await.unwrap();
@@ -208,4 +209,44 @@ async fn three_nodes_and_their_client_live_through_a_lease_in_virtual_time() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_an_overloaded_node_does_not_take_from_publishers_is_refused_and_not_unknown() {
+    // One frame at a time, and twenty flushes a second: this is more than it takes within the clients' timeout.
+    const PUBLISHERS: usize = 400;
+    let limits = Limits {
+        proposal_bytes: 4,
+        ..Limits::default()
+    };
+    let cluster = Cluster::start(1, Duration::from_millis(50), limits).await;
+    let client = cluster.client(1).await;
+    client.declare_queue("jobs").send().await.unwrap();
+    let publishers: Vec<_> = (0..PUBLISHERS)
+        .map(|_| client.publisher("jobs").start())
+        .collect();
+    let mut confirms = Vec::new();
+    for _frame in 0..3 {
+        for publisher in &publishers {
+            confirms.push(publisher.send("job").await);
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    let (mut confirmed, mut refused) = (0, 0);
+    for confirm in confirms {
+        let Err(error) = confirm.await else {
+            confirmed += 1;
+            continue;
+        };
+        assert_eq!(
+            error.reason(),
+            Some(quorate_client::Reason::Overloaded),
+            "{error}"
+        );
+        assert!(error.refusal().unwrap().retry_after.is_some());
+        refused += 1;
+    }
+    assert!(confirmed > 100 && refused > 100, "{confirmed} and {refused}");
+    let counts = client.describe_queue("jobs").await.unwrap().counts;
+    assert_eq!(counts.ready, confirmed, "nothing that was refused is there");
 }

@@ -16,8 +16,8 @@
 //! of which nothing is handed over before it is known that what came earlier is in
 //! the log, and nothing at all once something has failed.
 //!
-//! When full: callers wait for room ([`Limits::proposal_bytes`]) up to their
-//! deadline and are then refused as overloaded.
+//! When full: callers wait for room ([`Limits::proposal_bytes`]) and then for their entry, and are refused as overloaded if either
+//! takes long. That is well before their deadline: what was proposed at the last moment would cost the work and have an unknown outcome.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -200,6 +200,7 @@ struct Waiting {
     proposal: Proposal,
     /// [`Proposal::bytes`], and [`MESSAGE_BYTES`] for each message.
     weight: usize,
+    /// From here on it is not proposed.
     deadline: Instant,
     caller: Caller,
 }
@@ -259,6 +260,10 @@ const CROWD: usize = 16;
 const LIGHT_SHARE: usize = 4;
 /// What a request costs beside its contents, for the bound on what waits.
 const REQUEST_BYTES: usize = 256;
+/// A caller waits for room for one part in so many of its time. Little, since more of its stream waits unseen behind it.
+const PATIENCE_FOR_ROOM: u32 = 10;
+/// It is in an entry after one part in so many, or never.
+const PATIENCE_FOR_ENTRY: u32 = 2;
 /// Calls that may wait; their bytes are bounded as well.
 const QUEUE_CALLS: usize = 65_536;
 /// Calls taken from the queue at a time.
@@ -296,7 +301,7 @@ impl Batcher {
         Self { queue, cargo, light }
     }
 
-    /// Hands requests in, waiting for room up to the deadline. Of those that carry
+    /// Hands requests in, waiting for room if there is none. Of those that carry
     /// messages, and of those that do not, what is handed in first is in the log first.
     pub(crate) async fn submit(
         &self,
@@ -311,12 +316,14 @@ impl Batcher {
         } else {
             &self.cargo
         };
-        let room = room.take(held, deadline).await?;
+        let now = Instant::now();
+        let time = deadline.saturating_duration_since(now);
+        let room = room.take(held, now + time / PATIENCE_FOR_ROOM).await?;
         let (reply, answer) = oneshot::channel();
         let waiting = Waiting {
             weight: bytes + proposal.contents.len() * MESSAGE_BYTES,
             proposal,
-            deadline,
+            deadline: now + time / PATIENCE_FOR_ENTRY,
             caller: Caller {
                 order: order.clone(),
                 reply,
@@ -699,10 +706,11 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         (&mut lines.cargo, limits.entry_requests),
     ] {
         while let Some(waiting) = queue.front() {
-            // Or a large message would wait for as long as acks keep coming.
+            // Or a large message or frame would wait for as long as acks keep coming.
             let is_first_cargo = merged.publishers == 0 && !waiting.proposal.contents.is_empty();
-            let fits = (is_first_cargo || weight + waiting.weight <= weight_max)
-                && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
+            let fits = is_first_cargo
+                || weight + waiting.weight <= weight_max
+                    && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
             if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.order) {
                 break;
             }
@@ -894,6 +902,17 @@ mod tests {
         let later = Instant::now() + Limits::default().request_timeout;
         lines.join(waiting(&Order::default(), Vec::new(), later).0);
         assert_eq!(next_entry(&mut lines).requests.len(), 2);
+    }
+
+    #[test]
+    fn a_frame_of_many_publishes_does_not_wait_for_acks_to_cease() {
+        let mut lines = Lines::default();
+        publish(&mut lines, 100);
+        let requests = &mut lines.cargo[0].proposal.requests;
+        requests.resize(Limits::default().entry_requests, requests[0].clone());
+        let later = lines.cargo[0].deadline;
+        lines.join(waiting(&Order::default(), Vec::new(), later).0);
+        assert_eq!(next_entry(&mut lines).callers.len(), 2);
     }
 
     fn caller(room: &Arc<Semaphore>, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {

@@ -79,12 +79,12 @@ pub struct Config {
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Most bytes of requests and contents that wait for their entry to commit.
-    /// Callers beyond wait, up to their deadline.
+    /// Callers beyond wait for a tenth of their time, and are then refused as overloaded.
     pub proposal_bytes: usize,
     /// Most bytes of contents in one log entry, each counted with 2 KiB more for the work that it makes;
     /// a single larger request shares its entry only with requests without messages.
     pub entry_bytes: usize,
-    /// Most requests in one log entry.
+    /// Most requests in one log entry, unless its first frame of publishes brings it beyond.
     pub entry_requests: usize,
     /// Most log entries handed to consensus and not yet applied.
     pub entries_in_flight: usize,
