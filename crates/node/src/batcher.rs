@@ -9,7 +9,8 @@
 //! - if it is much, it goes at once, up to [`Limits::entries_in_flight`] entries.
 //!
 //! Requests that carry messages wait in one line, all others in another that is served first. So acks, leases and questions do not
-//! stand behind megabytes of publishes when there are more of those than the cluster can take, and consumers go on.
+//! stand behind megabytes of publishes when there are more of those than the cluster can take, and consumers go on. If they
+//! fall behind all the same, publishes are held back ([`Balance`]).
 //!
 //! Consensus may refuse an entry and take the next, as when the leader's lease
 //! has run out for a moment. So whoever needs its requests in order has an [`Order`],
@@ -38,6 +39,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use crate::balance::Balance;
 use crate::broker::Position;
 use crate::clock::ClusterClock;
 use crate::config::Limits;
@@ -73,6 +75,13 @@ fn text_bytes(command: &Command) -> usize {
             publishes,
         } => reason_bytes(settlements) + publishes.iter().map(label_bytes).sum::<usize>(),
         Command::Operate { messages, .. } => messages.iter().map(selector_bytes).sum(),
+        _ => 0,
+    }
+}
+
+fn settlement_count(request: &Request) -> usize {
+    match &request.command {
+        Command::Settle { settlements } | Command::Transact { settlements, .. } => settlements.len(),
         _ => 0,
     }
 }
@@ -388,6 +397,7 @@ struct Lines {
     weight: usize,
     /// So many with messages are likely to wait in a moment.
     expected: usize,
+    balance: Balance,
 }
 
 impl Lines {
@@ -405,13 +415,15 @@ impl Lines {
         self.light.drain(..).chain(self.cargo.drain(..))
     }
 
-    /// What may be used of a limit on entries: half, while far more waits than the next ones can hold. The cluster is as busy
-    /// with fewer and smaller entries under way, and whoever acks is through sooner.
-    fn share_of(&self, limit: usize, limits: &Limits) -> usize {
-        if self.weight > limits.entry_bytes * CROWD {
-            limit.div_ceil(2)
-        } else {
-            limit
+    /// How many entries may be under way, and the weight of one. Less while far more waits than the next ones can hold, so
+    /// that whoever acks is through sooner; and the less, the more consumers lag.
+    fn allowance(&self, limits: &Limits) -> (usize, usize) {
+        if self.weight <= limits.entry_bytes * CROWD {
+            return (limits.entries_in_flight, limits.entry_bytes);
+        }
+        match self.balance.throttle(limits.entry_bytes) {
+            None => (limits.entries_in_flight.div_ceil(2), limits.entry_bytes),
+            Some(weight) => (1, weight),
         }
     }
 
@@ -606,8 +618,7 @@ impl Task {
             Role::Leading(leadership) => {
                 let leadership = leadership.clone();
                 self.undecided.look_at(*self.appended.borrow_and_update());
-                while self.in_flight.len()
-                    < self.waiting.share_of(self.limits.entries_in_flight, &self.limits)
+                while self.in_flight.len() < self.waiting.allowance(&self.limits).0
                     && self.waiting.has_next(&self.undecided)
                 {
                     if let Some(linger) = self.waiting.linger(self.in_flight.len())
@@ -695,7 +706,7 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
     };
     lines.expected = 0;
     let mut weight = 0;
-    let weight_max = lines.share_of(limits.entry_bytes, limits);
+    let (_, weight_max) = lines.allowance(limits);
     let light_max = if lines.cargo.is_empty() {
         limits.entry_requests
     } else {
@@ -733,6 +744,8 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
             merged.contents.extend(waiting.proposal.contents);
         }
     }
+    let settled = merged.requests.iter().map(settlement_count).sum();
+    lines.balance.add(merged.contents.len(), settled);
     merged
 }
 
@@ -801,7 +814,7 @@ impl From<ProposeError> for BrokerError {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::ids::NodeId;
+    use quorate_core::ids::{NodeId, QueueId, Token};
     use quorate_core::outcome::Reply;
 
     use super::*;
@@ -886,12 +899,36 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_smaller_while_it_is_crowded() {
-        let mut lines = Lines::default();
-        for _ in 0..=4 * CROWD {
-            publish(&mut lines, Limits::default().entry_bytes / 4);
+    fn entries_are_fewer_while_it_is_crowded_and_smaller_until_consumers_have_caught_up() {
+        let (mut lines, limits) = (Lines::default(), Limits::default());
+        lines.balance.add(100_000, 50_000);
+        assert_eq!(
+            lines.allowance(&limits),
+            (4, limits.entry_bytes),
+            "there is room for all"
+        );
+        for _ in 0..8 * CROWD {
+            publish(&mut lines, limits.entry_bytes / 4);
         }
-        assert_eq!(next_entry(&mut lines).publishers, 2);
+        assert_eq!(lines.allowance(&limits).0, 1);
+        let (mut acks, _) = waiting(&Order::default(), Vec::new(), lines.cargo[0].deadline);
+        let token = Token {
+            queue: QueueId(1),
+            position: 1,
+            attempt: 1,
+            grant: 1,
+        };
+        let settlements = vec![
+            Settlement {
+                token,
+                verdict: Verdict::Ack
+            };
+            50_000
+        ];
+        acks.proposal.requests[0].command = Command::Settle { settlements };
+        lines.join(acks);
+        assert_eq!(next_entry(&mut lines).publishers, 1);
+        assert_eq!(lines.allowance(&limits).0, 2);
         assert_eq!(next_entry(&mut lines).publishers, 4);
     }
 

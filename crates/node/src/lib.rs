@@ -43,6 +43,7 @@ pub mod journal;
 pub mod metrics;
 pub mod session;
 
+mod balance;
 mod batcher;
 mod clock;
 mod dispatch;

@@ -1,0 +1,70 @@
+//! Tells when publishers crowd consumers out.
+//!
+//! A consumer has so many messages under way, so its rate falls as the round of delivery and ack gets longer. Publishers that wait
+//! in line lose nothing by that. Left alone they would take the larger share of an overloaded cluster, and its queues would grow though
+//! their consumers could keep up. RabbitMQ calls the remedy consumer bias.
+
+/// Publishes may be ahead of settlements by so many messages: those that are on their way.
+const LEAD: usize = 2_048;
+/// A difference of more messages than this is forgotten.
+const MEMORY: usize = 16_384;
+/// Consumers that settle less than one in so many are slow by themselves, and publishers do not wait for them.
+const SHARE: usize = 4;
+/// Publishers are held back in so many steps.
+const STEPS: usize = 3;
+
+/// Of what went into the log lately, for all queues together.
+#[derive(Debug, Default)]
+pub(crate) struct Balance {
+    /// Publishes less settlements.
+    lead: usize,
+    /// [`SHARE`] times the settlements, less publishes.
+    claim: usize,
+}
+
+impl Balance {
+    /// An entry publishes and settles so many messages.
+    pub(crate) fn add(&mut self, published: usize, settled: usize) {
+        self.lead = (self.lead + published).saturating_sub(settled).min(MEMORY);
+        self.claim = (self.claim + SHARE * settled)
+            .saturating_sub(published)
+            .min(MEMORY);
+    }
+
+    /// If consumers are hard at work and yet fall behind: how much of `whole` publishers get, from all of it down to a quarter.
+    pub(crate) fn throttle(&self, whole: usize) -> Option<usize> {
+        let lag = self.lead.checked_sub(LEAD).filter(|_| self.claim > LEAD)?;
+        Some(whole - whole * 3 / 4 / STEPS * (lag * STEPS / (MEMORY - LEAD)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consumers_lag_if_they_settle_much_and_not_all() {
+        let mut balance = Balance::default();
+        for (settled, lag) in [
+            (100, false),
+            (70, true),
+            (120, false),
+            (40, true),
+            (10, false),
+            (0, false),
+        ] {
+            (0..1_000).for_each(|_| balance.add(100, settled));
+            assert_eq!(balance.throttle(100).is_some(), lag, "{settled} of 100");
+        }
+    }
+
+    #[test]
+    fn the_more_they_lag_the_less_publishers_get_but_never_nothing() {
+        let mut balance = Balance::default();
+        let shares = [(); 5].map(|()| {
+            balance.add(10_000, 5_000);
+            balance.throttle(100)
+        });
+        assert_eq!(shares, [100, 75, 50, 25, 25].map(Some));
+    }
+}
