@@ -189,21 +189,29 @@ impl<T> Pipeline<T> {
         self.take_out(cause, |waiting| waiting.deadline <= now)
     }
 
-    /// The stream has ended, and the broker had no room for anything that it left unanswered. Takes out the requests whose
-    /// time passes by `soon`, each with its error; of the others no more than `window` go out at first.
-    pub(crate) fn shed(&mut self, refusal: &Refusal, soon: Instant, window: u64) -> Vec<(T, Error)> {
+    /// The stream has ended, and the broker had no room for anything that it left unanswered. No more than `window`
+    /// go out at first.
+    pub(crate) fn overloaded(&mut self, window: u64) {
         self.window = window;
         for waiting in self.slots.iter_mut().flatten() {
             waiting.sent = false;
         }
-        // One that an earlier stream may have carried keeps all its time to find out.
-        let which = |waiting: &Waiting<T>| !waiting.maybe && waiting.deadline <= soon;
+        self.rewind();
+    }
+
+    /// Takes out the requests that are next to go and whose time passes by `soon`, as refused. One that an earlier
+    /// stream may have carried keeps all its time to find out.
+    pub(crate) fn shed(&mut self, refusal: &Refusal, soon: Instant) -> Vec<(T, Error)> {
         let mut taken = Vec::new();
-        while self.slots.front().and_then(Option::as_ref).is_some_and(which) {
-            let error = Error::from(refusal.clone()).of(self.id(self.first));
-            taken.extend(self.take(0).map(|item| (item, error)));
+        while let Some(slot) = self.unsent_slot()
+            && self.slots[slot]
+                .as_ref()
+                .is_some_and(|next| !next.maybe && next.deadline <= soon)
+        {
+            let error = Error::from(refusal.clone()).of(self.id(self.first + slot as u64));
+            self.sent = slot + 1;
+            taken.extend(self.take(slot).map(|item| (item, error)));
         }
-        self.renumber_if_forgotten();
         taken
     }
 
@@ -361,21 +369,20 @@ mod tests {
         pipeline.rewind();
         pipeline.push(20, soon);
         send_all(&mut pipeline);
-        assert!(pipeline.shed(&overloaded, soon, 1).is_empty());
+        pipeline.overloaded(2);
+        assert!(pipeline.shed(&overloaded, soon).is_empty());
         pipeline.answer(1);
         assert!(matches!(
-            pipeline.shed(&overloaded, soon, 1)[..],
+            pipeline.shed(&overloaded, soon)[..],
             [(20, Error::Refused(_))]
         ));
     }
 
     #[test]
     fn after_an_overload_little_goes_out_and_then_more() {
-        let before = Instant::now();
         let mut pipeline = pipeline(&[10, 20, 30, 40]);
         send_all(&mut pipeline);
-        pipeline.shed(&refusal(Reason::Overloaded), before, 1);
-        pipeline.rewind();
+        pipeline.overloaded(1);
         assert_eq!(send_all(&mut pipeline).len(), 1);
         pipeline.answer(1);
         assert_eq!(send_all(&mut pipeline).len(), 2);

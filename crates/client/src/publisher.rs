@@ -6,8 +6,8 @@
 //! is not confirmed again: in order, under the same request ids, so that
 //! nothing is published twice.
 //!
-//! A broker that is overloaded ends the stream. What has used up half its time is then refused, while that is certain; the rest
-//! is sent again after a pause, a little at first.
+//! A broker that is overloaded ends the stream. Then little is sent at first, and nothing that has used up half its time: that is
+//! refused while it is certain not to be published.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 
 use crate::call::broker;
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::failure::{Again, Failure};
 use crate::message::{Message, Published};
 use crate::pipeline::{Fate, Pipeline};
@@ -159,6 +159,7 @@ impl PublisherBuilder {
             pipeline: Pipeline::new("publish", random.id(), random),
             window: Arc::clone(&window),
             freed: Freed::default(),
+            overload: None,
         };
         Publisher {
             requests,
@@ -296,6 +297,8 @@ struct Task {
     window: Arc<Window>,
     freed: Freed,
     steering: Steering,
+    /// What the last stream ended with, if that was an overload.
+    overload: Option<Refusal>,
 }
 
 struct Stream {
@@ -370,6 +373,7 @@ impl Task {
 
     /// The next frame: what is to be sent, up to a bound.
     fn frame(&mut self) -> v1::PublishStreamRequest {
+        self.shed();
         let mut publishes = Vec::new();
         let mut bytes = 0;
         while bytes < FRAME_BYTES
@@ -436,16 +440,8 @@ impl Task {
     /// The broker has ended the stream, and all its confirms were read.
     fn ended(&mut self, status: &Status) -> Failure {
         let failure = Failure::from_status(status);
-        if let Failure::Again(Again {
-            overload: Some(refusal),
-            maybe: false,
-            ..
-        }) = &failure
-        {
-            let soon = Instant::now() + self.client.timeout() / 2;
-            for (outgoing, error) in self.pipeline.shed(refusal, soon, FRAME_PUBLISHES as u64) {
-                self.tell(outgoing, Err(error));
-            }
+        if matches!(&failure, Failure::Again(again) if again.overload.is_some() && !again.maybe) {
+            self.pipeline.overloaded(FRAME_PUBLISHES as u64);
         }
         failure
     }
@@ -499,6 +495,7 @@ impl Task {
                 return;
             }
         };
+        self.overload.clone_from(&again.overload);
         let pause = self.pause(address, &again);
         tracing::debug!(address, cause = again.cause, ?pause, "publish stream over");
         sleep(pause).await;
@@ -510,6 +507,15 @@ impl Task {
             return self.steering.pause();
         }
         self.steering.turn(&self.client.caller.links, address, again)
+    }
+
+    fn shed(&mut self) {
+        let Some(refusal) = &self.overload else { return };
+        let soon = Instant::now() + self.client.timeout() / 2;
+        for (outgoing, error) in self.pipeline.shed(refusal, soon) {
+            self.tell(outgoing, Err(error));
+        }
+        self.give_back();
     }
 
     fn expire(&mut self, cause: &str) {
