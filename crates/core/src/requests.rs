@@ -219,7 +219,11 @@ impl Client {
         // Room for a window like the last one stays, that of a burst long ago does not.
         self.outcomes
             .shrink_to(4 * self.outcomes.len().next_power_of_two());
-        let (Ok(below) | Err(below)) = self.find(floor);
+        let below = self
+            .outcomes
+            .iter()
+            .take_while(|(sequence, _)| *sequence < floor)
+            .count();
         for (sequence, executed) in self.outcomes.drain(..below) {
             if matches!(executed.outcome, Ok(Reply::Waiting)) {
                 given_up(sequence);

@@ -399,6 +399,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
     };
     let confirm = async {
         let mut latencies = latencies();
+        let mut paused_up_to = 0;
         while let Some(Sent {
             number,
             due_ns,
@@ -426,7 +427,11 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
                         .not_confirmed(index, number, error.may_have_applied());
                     shared.not_confirmed.fetch_add(1, Relaxed);
                     shared.failed("publish", &error);
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    // What was under way together fails together, and shares one pause.
+                    if number >= paused_up_to {
+                        paused_up_to = number + shared.shape.window as u64;
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
                 }
             }
         }
