@@ -32,8 +32,9 @@ const STREAMS_MAX: usize = 500;
 pub(crate) struct Links {
     config: Config,
     state: Mutex<State>,
-    /// Held while one caller asks around; the others wait for what it finds.
-    discovery: tokio::sync::Mutex<()>,
+    /// Held while one caller asks around; the others wait for what it finds. Has when the last [`rediscover`](Self::rediscover)
+    /// began to ask, and what came of it.
+    discovery: tokio::sync::Mutex<Option<(Instant, Result<String, String>)>>,
 }
 
 #[derive(Debug, Default)]
@@ -164,12 +165,19 @@ impl Links {
     }
 
     /// Asks around although a leader is known, and returns the one that leads
-    /// now.
+    /// now. Those that wait together ask once: all streams of a busy leader fall silent at one time, and read nothing while they are here.
     pub(crate) async fn rediscover(&self) -> Result<String, String> {
-        let _alone = self.discovery.lock().await;
-        let address = self.discover().await?;
-        self.follow(&address);
-        Ok(address)
+        let called = Instant::now();
+        let mut last = self.discovery.lock().await;
+        if let Some((began, found)) = &*last
+            && *began >= called
+        {
+            return found.clone();
+        }
+        let began = Instant::now();
+        let found = self.discover().await.inspect(|address| self.follow(address));
+        *last = Some((began, found.clone()));
+        found
     }
 
     /// Asks all known nodes, and those they tell of, who leads.
@@ -279,4 +287,30 @@ fn in_words(error: &dyn std::error::Error) -> String {
         innermost = source;
     }
     innermost.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+
+    use crate::Client;
+
+    #[tokio::test]
+    async fn streams_that_fall_silent_together_do_not_ask_around_one_by_one() {
+        let dials = Arc::new(AtomicUsize::new(0));
+        let counted = Arc::clone(&dials);
+        let client = Client::builder().endpoints(["node:7400"]).connector(move |_| {
+            counted.fetch_add(1, Ordering::Relaxed);
+            std::future::pending::<std::io::Result<tokio::net::TcpStream>>()
+        });
+        let client = client.connect_lazy().unwrap();
+        let links = &client.caller.links;
+        join_all((0..10).map(|_| links.rediscover())).await;
+        assert!(dials.swap(0, Ordering::Relaxed) <= 2);
+        links.rediscover().await.unwrap_err();
+        assert_eq!(dials.load(Ordering::Relaxed), 1, "an old answer does not count");
+    }
 }
