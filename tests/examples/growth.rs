@@ -62,7 +62,7 @@ async fn main() -> Result<()> {
         println!("{queues:>12}  {}", load(&client, &queue, 16, seconds).await?);
     }
 
-    // Behind a backlog each consumer is sent what it has room for. Without one they take turns, message by message.
+    // Behind a backlog each consumer is sent what it has room for. Without one they take turns.
     for (what, depth) in [("behind a backlog", BACKLOG), ("that wait for messages", 0)] {
         println!("consumers {what}");
         for consumers in [16, 64, 256, 1_024] {

@@ -37,6 +37,8 @@ impl Quantum {
         if held >= QUICK_ACK {
             *self = Self::default();
         } else if is_idle {
+            // What follows does not wait behind what it has taken so far, and shows nothing more.
+            self.taken = 0;
             self.earned = self.earned.max(self.last.saturating_mul(2)).min(QUANTUM_MAX);
         }
     }
