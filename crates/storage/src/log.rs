@@ -378,15 +378,14 @@ impl Log {
 
     /// Gives an order, unless the log is closed.
     fn order(&self, done: Done, order: impl FnOnce(&mut State, Done)) {
-        {
-            let mut state = self.inner.shared.state.lock();
-            if state.closing.is_none() {
-                order(&mut state, done);
-                self.inner.wake();
-                return;
-            }
+        let mut state = self.inner.shared.state.lock();
+        if state.closing.is_some() {
+            drop(state);
+            return done(Err(StorageError::Closed));
         }
-        done(Err(StorageError::Closed));
+        order(&mut state, done);
+        drop(state);
+        self.inner.wake();
     }
 
     fn wait(&self, order: impl FnOnce(&mut State, Done)) -> Result<(), StorageError> {
@@ -401,7 +400,8 @@ impl Log {
 }
 
 impl Inner {
-    /// Tells the writer that there is something to do. Called with the lock held.
+    /// Tells the writer that there is something to do. Not with the lock held: that would be handed to the writer while it
+    /// still sleeps, and all tasks of the node would wait until it has a core.
     fn wake(&self) {
         match &self.driver {
             Driver::Thread(_) => {
@@ -413,11 +413,8 @@ impl Inner {
     }
 
     fn stop(&self, closing: Closing) {
-        {
-            let mut state = self.shared.state.lock();
-            state.closing.get_or_insert(closing);
-            self.wake();
-        }
+        self.shared.state.lock().closing.get_or_insert(closing);
+        self.wake();
         let writer = match &self.driver {
             Driver::Thread(writer) => writer.lock().take(),
             #[cfg(feature = "simulation")]
