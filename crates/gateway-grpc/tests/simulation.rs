@@ -11,8 +11,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use quorate_client::Client;
 use quorate_node::audit::{Audit, AuditSink, Record};
+use quorate_node::config::Limits;
 use quorate_node::environment::{Clock, Connection, Disk, Listener, Transport, run_disk};
-use quorate_node::{Config, Limits, Node};
+use quorate_node::{Config, Node};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
