@@ -3,7 +3,7 @@
 //! Mostly one. But a burst that is dealt out singly to a thousand consumers makes a frame and an ack of its own of every message,
 //! which doubles what it costs. So where there are many consumers, those that have shown to be quick take several. The quantum grows as
 //! TCP's window does in slow start, and only by what was really used (RFC 5681 §3.1, RFC 7661): a worker whose jobs take long
-//! never has one wait for it while other workers are idle.
+//! stays at one.
 
 use serde::{Deserialize, Serialize};
 
