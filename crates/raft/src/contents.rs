@@ -3,7 +3,7 @@
 //! A consumer has so many messages under way and no more, so each wait for the disk, or just for the thread that reads it, slows
 //! it down. Queues are mostly consumed in the order of the log, so this reads ahead, the way a kernel does (Wu, Xi and Xu, *On the
 //! design of a new Linux readahead framework*, 2008): two misses close to each other begin it, and the first use of a stretch that was read
-//! ahead has the next one read. A lone read costs nothing more than itself.
+//! ahead has the next one read. A lone read brings nothing else, but waits for a stretch that is being read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -112,7 +112,11 @@ impl Reader {
             return content.map_err(storage)?.ok_or(ContentError::Gone(id));
         };
         let stretch = Stretch::of_entries(&records);
-        self.cache.lock().keep(stretch);
+        let mut cache = self.cache.lock();
+        // Several may have read it side by side.
+        if cache.find(id).is_none() {
+            cache.keep(stretch);
+        }
         content_of(id, record)
     }
 
@@ -348,6 +352,15 @@ mod tests {
     async fn an_entry_that_may_yet_be_replaced_is_not_read_ahead() {
         let (_dir, reader) = reader(5);
         assert_eq!(consume(&reader, 1..=6).await, [1, 2, 6]);
+    }
+
+    #[test]
+    fn an_entry_that_two_have_read_is_kept_once() {
+        let (_dir, reader) = reader(ENTRIES);
+        for _ in 0..2 {
+            reader.read(first_of(1), BYTES).unwrap();
+        }
+        assert_eq!(reader.cache.lock().stretches.len(), 1);
     }
 
     #[test]
