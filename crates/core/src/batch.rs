@@ -172,11 +172,17 @@ impl Batch {
         // The count is not trusted yet.
         let mut requests: Vec<Request> =
             Vec::with_capacity((head.requests as usize).min(REQUESTS_PER_ENTRY_MAX));
+        let mut command_before: &[u8] = &[];
         for number in 0..head.requests {
-            let (request, rest) = postcard::take_from_bytes(encoded)
-                .map_err(|error| BatchError::Malformed(format!("request {number}: {error}")))?;
-            requests.push(request);
-            encoded = rest;
+            let malformed = |error| BatchError::Malformed(format!("request {number}: {error}"));
+            let (id, rest) = postcard::take_from_bytes(encoded).map_err(malformed)?;
+            // The publishes of a stream mostly differ in nothing but id and content.
+            let (command, after) = match (requests.last(), rest.strip_prefix(command_before)) {
+                (Some(before), Some(after)) => (before.command.clone(), after),
+                _ => postcard::take_from_bytes(rest).map_err(malformed)?,
+            };
+            requests.push(Request { id, command });
+            (command_before, encoded) = (&rest[..rest.len() - after.len()], after);
         }
         if !encoded.is_empty() {
             return Err(BatchError::Malformed(format!(

@@ -1,6 +1,6 @@
 //! [`Broker`]: the whole state, and [`apply`](Broker::apply), which changes it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use crate::queue::{Queue, State};
 use crate::requests::{Admission, Executed, Requests};
 use crate::session::{Asked, Sessions};
 use crate::table::Table;
+use crate::touched::Touched;
 
 /// What the log says of an entry besides its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +103,7 @@ pub struct Broker {
     /// Lives that ended in the entry under way before their deadline came up.
     pub(crate) ended_early: usize,
     /// Queues in which something may be assigned; empty between commands.
-    pub(crate) touched: BTreeSet<QueueId>,
+    pub(crate) touched: Touched,
 }
 
 impl Broker {
@@ -325,7 +326,7 @@ impl Broker {
 
     fn assign_touched(&mut self) {
         if mutant!("map-order") {
-            let mut queues: Vec<QueueId> = std::mem::take(&mut self.touched).into_iter().collect();
+            let mut queues: Vec<QueueId> = std::iter::from_fn(|| self.touched.pop_first()).collect();
             shuffle(&mut queues);
             queues.into_iter().for_each(|queue| self.assign(queue));
         }

@@ -137,6 +137,7 @@ mod settle;
 mod single_active;
 pub mod snapshot;
 mod table;
+mod touched;
 mod transact;
 mod view;
 

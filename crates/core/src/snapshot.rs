@@ -35,6 +35,7 @@ use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
+use crate::touched::Touched;
 
 /// Pieces of a snapshot have at most this many bytes.
 pub const PIECE_BYTES_MAX: usize = 16 * 1024;
@@ -803,7 +804,7 @@ fn build_indexes(broker: &mut Broker) {
             .for_each(|(_, record)| broker.shared.count(record));
     }
     // What could be assigned was assigned before the snapshot was taken.
-    broker.touched.clear();
+    broker.touched = Touched::default();
 }
 
 #[cfg(test)]

@@ -265,6 +265,25 @@ fn a_batch_comes_back_as_it_was() {
 }
 
 #[test]
+fn a_command_that_comes_again_keeps_its_own_id() {
+    let commands = requests().into_iter().map(|request| request.command);
+    let twice = commands.flat_map(|command| [command.clone(), command]);
+    let requests: Vec<Request> = (1..)
+        .zip(twice)
+        .map(|(sequence, command)| Request {
+            id: (sequence % 3 > 0).then_some(RequestId {
+                client: ClientId(7),
+                sequence,
+                oldest_unanswered: 1,
+            }),
+            command,
+        })
+        .collect();
+    let encoded = batch::encode(Timestamp(1), &requests, &[contents(), contents()].concat());
+    assert_eq!(Batch::decode(encoded).unwrap().requests, requests);
+}
+
+#[test]
 fn an_empty_batch_is_one_too() {
     let encoded = batch::encode(Timestamp(5), &[], &[]);
     assert_eq!(Batch::decode(encoded).unwrap().requests, []);

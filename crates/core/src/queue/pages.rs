@@ -7,7 +7,7 @@
 //! costs one handle for 4,096 items, and holding one costs a copy of what
 //! changes meanwhile.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 /// Items by position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pages<T> {
-    shelves: BTreeMap<u64, Arc<Shelf<T>>>,
+    /// In the order of their numbers.
+    shelves: VecDeque<(u64, Arc<Shelf<T>>)>,
 }
 
 /// The items of 64 positions that follow each other. Persisted in snapshots.
@@ -37,13 +38,14 @@ const ITEMS: u64 = u64::BITS as u64;
 impl<T: Clone> Pages<T> {
     pub(crate) fn get(&self, position: u64) -> Option<&T> {
         let (shelf, page) = numbers(position);
-        self.shelves.get(&shelf)?.get(page)?.get(position)
+        self.shelves[self.find(shelf).ok()?].1.get(page)?.get(position)
     }
 
     /// Copies what a snapshot holds too, if there is such an item.
     pub(crate) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
         let (shelf, page) = numbers(position);
-        let shelf = self.shelves.get_mut(&shelf)?;
+        let at = self.find(shelf).ok()?;
+        let shelf = &mut self.shelves[at].1;
         shelf.get(page)?.get(position)?;
         Arc::make_mut(Arc::make_mut(shelf).get_mut(page)?).get_mut(position)
     }
@@ -51,9 +53,12 @@ impl<T: Clone> Pages<T> {
     /// The position must be free.
     pub(crate) fn insert(&mut self, position: u64, item: T) {
         let (shelf, page) = numbers(position);
-        let shelf = Arc::make_mut(self.shelves.entry(shelf).or_default());
+        let shelf = self.shelf_mut(shelf);
         if shelf.get(page).is_none() {
-            shelf.insert(page, Arc::default());
+            // Behind a page that has filled up, this one is likely to.
+            let room = shelf.items.back().map_or(0, |before| before.items.len());
+            let items = VecDeque::with_capacity(room.next_power_of_two());
+            shelf.insert(page, Arc::new(Page { present: 0, items }));
         }
         let page = shelf.get_mut(page).expect("it was inserted if it was not there");
         Arc::make_mut(page).insert(position, item);
@@ -61,7 +66,8 @@ impl<T: Clone> Pages<T> {
 
     pub(crate) fn remove(&mut self, position: u64) -> Option<T> {
         let (shelf_number, page_number) = numbers(position);
-        let shelf = self.shelves.get_mut(&shelf_number)?;
+        let at = self.find(shelf_number).ok()?;
+        let shelf = &mut self.shelves[at].1;
         shelf.get(page_number)?.get(position)?;
         let shelf = Arc::make_mut(shelf);
         let page = Arc::make_mut(shelf.get_mut(page_number)?);
@@ -70,7 +76,7 @@ impl<T: Clone> Pages<T> {
             shelf.remove(page_number);
         }
         if shelf.is_empty() {
-            self.shelves.remove(&shelf_number);
+            self.shelves.remove(at);
         }
         item
     }
@@ -104,8 +110,8 @@ impl<T: Clone> Pages<T> {
     }
 
     fn pages_from(&self, page: u64) -> impl Iterator<Item = (u64, &Page<T>)> {
-        let shelves = self.shelves.range(page / ITEMS..);
-        shelves.flat_map(move |(number, shelf)| {
+        let (Ok(at) | Err(at)) = self.find(page / ITEMS);
+        self.shelves.range(at..).flat_map(move |(number, shelf)| {
             let first = number * ITEMS;
             shelf
                 .iter_from(page.saturating_sub(first))
@@ -118,15 +124,41 @@ impl<T: Clone> Pages<T> {
     pub(crate) fn restore(&mut self, number: u64, page: Page<T>) -> bool {
         let last = self
             .shelves
-            .last_key_value()
+            .back()
             .and_then(|(shelf, pages)| pages.iter().last().map(|(offset, _)| shelf * ITEMS + offset));
         let follows = last.is_none_or(|last| last < number);
         let sound = !page.is_empty() && page.is_sound() && number <= u64::MAX / ITEMS;
         if follows && sound {
-            let shelf = self.shelves.entry(number / ITEMS).or_default();
-            Arc::make_mut(shelf).insert(number, Arc::new(page));
+            self.shelf_mut(number / ITEMS).insert(number, Arc::new(page));
         }
         follows && sound
+    }
+
+    /// Where a shelf is, or would be. Counted from the back it is found at once however many there are, unless some behind it are gone.
+    #[inline]
+    fn find(&self, shelf: u64) -> Result<usize, usize> {
+        let counted = self.shelves.back().and_then(|(last, _)| {
+            let behind = usize::try_from(last.checked_sub(shelf)?).ok()?;
+            (self.shelves.len() - 1).checked_sub(behind)
+        });
+        match counted {
+            Some(at) if self.shelves[at].0 == shelf => Ok(at),
+            _ => self.search(shelf),
+        }
+    }
+
+    #[cold]
+    fn search(&self, shelf: u64) -> Result<usize, usize> {
+        self.shelves.binary_search_by_key(&shelf, |(number, _)| *number)
+    }
+
+    /// Makes it if it is not there.
+    fn shelf_mut(&mut self, shelf: u64) -> &mut Shelf<T> {
+        let at = self.find(shelf).unwrap_or_else(|at| {
+            self.shelves.insert(at, (shelf, Arc::default()));
+            at
+        });
+        Arc::make_mut(&mut self.shelves[at].1)
     }
 }
 
@@ -195,7 +227,7 @@ impl<T> Sparse<T> {
 impl<T> Default for Pages<T> {
     fn default() -> Self {
         Self {
-            shelves: BTreeMap::new(),
+            shelves: VecDeque::new(),
         }
     }
 }
@@ -215,6 +247,10 @@ fn bit(number: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
     use super::super::record::Record;
     use super::*;
     use crate::ids::MessageId;
@@ -260,6 +296,24 @@ mod tests {
             let expected: Vec<u64> = taken.into_iter().filter(|position| *position >= from).collect();
             assert_eq!(walked, expected, "from {from}");
             assert!(pages.iter_from(from).all(|(position, item)| position == *item));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn it_does_what_a_plain_map_does(steps in prop::collection::vec((0..6_u64, 62..66_u64), 0..100)) {
+            let (mut pages, mut plain) = (Pages::default(), BTreeMap::new());
+            for position in steps.into_iter().map(|(shelf, offset)| shelf * ITEMS * ITEMS + offset) {
+                let removed = plain.remove(&position);
+                prop_assert_eq!(pages.get(position), removed.as_ref());
+                prop_assert_eq!(pages.remove(position), removed);
+                if removed.is_none() {
+                    pages.insert(position, position);
+                    plain.insert(position, position);
+                }
+                let expected = plain.range(position / 2..).map(|(position, item)| (*position, item));
+                prop_assert!(pages.iter_from(position / 2).eq(expected));
+            }
         }
     }
 

@@ -1,0 +1,55 @@
+//! The queues in which something may be assigned at the end of a command.
+
+use std::collections::BTreeSet;
+
+use crate::ids::QueueId;
+
+/// A set that gives out its lowest first. Nearly every command touches one queue, several times, and that takes no tree.
+#[derive(Debug, Default)]
+pub(crate) struct Touched {
+    /// None only if there are no others.
+    lowest: Option<QueueId>,
+    others: BTreeSet<QueueId>,
+}
+
+impl Touched {
+    pub(crate) fn insert(&mut self, queue: QueueId) {
+        let lowest = self.lowest.get_or_insert(queue);
+        if *lowest != queue {
+            self.others.insert(queue.max(*lowest));
+            *lowest = queue.min(*lowest);
+        }
+    }
+
+    pub(crate) fn pop_first(&mut self) -> Option<QueueId> {
+        std::mem::replace(&mut self.lowest, self.others.pop_first())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lowest.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_does_what_a_plain_set_does(steps in prop::collection::vec(prop::option::of(0..5_u64), 0..50)) {
+            let (mut touched, mut plain) = (Touched::default(), BTreeSet::new());
+            for step in steps {
+                match step.map(QueueId) {
+                    Some(queue) => {
+                        touched.insert(queue);
+                        plain.insert(queue);
+                    }
+                    None => prop_assert_eq!(touched.pop_first(), plain.pop_first()),
+                }
+                prop_assert_eq!(touched.is_empty(), plain.is_empty());
+            }
+        }
+    }
+}
