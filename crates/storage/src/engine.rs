@@ -83,6 +83,10 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
     /// Makes everything written so far durable. Blocks on the disk.
     fn flush(&self) -> Result<(), StorageError>;
+    /// Does now what the next flushes would have to do besides. Blocks on the disk.
+    fn prepare(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
     /// Looks for signs that a promise is about to be broken.
     fn check(&self) -> Result<(), StorageError> {
         Ok(())

@@ -18,19 +18,24 @@ fn options() -> Options {
     }
 }
 
+/// Of the segments in use. There are never more than ten others.
 fn log_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir.join("data/log")).unwrap().flatten();
+    let (spares, segments): (Vec<_>, Vec<_>) =
+        files.partition(|file| file.file_name().to_string_lossy().starts_with("spare-"));
+    assert!(spares.len() <= 10, "{spares:?}");
     // One may be gone before it is looked at.
-    files
+    segments
+        .iter()
         .filter_map(|file| file.metadata().ok())
         .map(|file| file.len())
         .sum()
 }
 
-/// Waits until little more is left than the segments that are kept for use.
+/// Waits until little is left.
 fn wait_until_given_back(dir: &Path) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while log_bytes(dir) > 12 << 20 {
+    while log_bytes(dir) > 6 << 20 {
         assert!(Instant::now() < deadline, "{} bytes", log_bytes(dir));
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -20,8 +20,8 @@
 //!
 //! Segments are given up in order, the oldest first. One that holds hardly anything that is alive has that written again at the
 //! end. It then becomes a *spare*, because a file whose blocks are there takes half the time to sync that one does which grows: no
-//! change of the file has to go through the journal of the file system. For the same reason a file that has to grow for a small frame
-//! grows by more than that, with zeros.
+//! change of the file has to go through the journal of the file system. For the same reason a file that takes small frames is
+//! filled with zeros a little ahead of them, between two flushes, when nobody may be waiting.
 //!
 //! # Failures
 //!
@@ -38,6 +38,7 @@ mod recover;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File, OpenOptions};
+use std::io;
 use std::ops::Bound;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -53,14 +54,14 @@ use crate::{files, hook};
 
 /// A frame of so many bytes is written before it is flushed.
 const FRAME_BYTES: usize = 1 << 20;
-/// A file that has to grow for less than a quarter of this grows up to the next multiple of it.
-const GROWTH: u64 = 256 << 10;
+/// A file grows by so many zeros when less than half as many are left behind a frame that was smaller than that.
+const GROWTH: u64 = 128 << 10;
 /// Zeros of a page of the kernel's cache.
 const PAGE: &[u8] = &[0; 4096];
 /// What is alive in the oldest segment is written again if it takes less than one in so many of its bytes.
 const MOVED: u64 = 16;
-/// So many segments that were done with are kept, about as many as a snapshot frees.
-const SPARES_MAX: usize = 4;
+/// So many segments that were done with are kept, a few more than a snapshot frees with the default settings.
+const SPARES_MAX: usize = 10;
 
 /// A log of keys and values in the files of one directory.
 pub(crate) struct Segments {
@@ -78,6 +79,8 @@ struct State {
     /// Where the next frame goes in the last segment, and how long its file is.
     end: u64,
     file_bytes: u64,
+    /// Bytes of the last frame that went to it, until it was seen whether the file should grow.
+    frame_bytes: Option<u64>,
     /// How much of the last segment is durable.
     durable: u64,
     /// What was written since the last frame went to the file.
@@ -290,6 +293,18 @@ impl Engine for Segments {
         })
     }
 
+    fn prepare(&self) -> Result<(), StorageError> {
+        let (file, number) = {
+            let mut state = self.state.lock();
+            if !state.guarded(|state| state.grow(self.segment_bytes))? {
+                return Ok(());
+            }
+            (Arc::clone(&state.last().file), state.last().number)
+        };
+        let synced = sync(&file, &self.dir, number);
+        self.state.lock().guarded(|_| synced)
+    }
+
     fn files(&self, space: Space, from: &[u8]) -> Vec<ValueFile> {
         let state = self.state.lock();
         let mut files: Vec<ValueFile> = Vec::new();
@@ -349,6 +364,7 @@ impl State {
             segments: VecDeque::new(),
             end: 0,
             file_bytes: 0,
+            frame_bytes: None,
             durable: 0,
             frame: Frame::default(),
             spares: Vec::new(),
@@ -484,27 +500,28 @@ impl State {
         let page_end = end.next_multiple_of(PAGE.len() as u64);
         bytes.resize((page_end - self.end) as usize, 0);
         let file = &self.segments.back().expect("there is always a segment").file;
-        let write = || {
-            file.write_all_at(bytes, self.end)?;
-            if page_end <= self.file_bytes {
-                return Ok(self.file_bytes);
-            }
-            let grown = if (len as u64) < GROWTH / 4 {
-                page_end.next_multiple_of(GROWTH)
-            } else {
-                page_end
-            };
-            // One by one: what is written at once may be kept as one, and be written as a whole whenever a part of it changes.
-            for at in (page_end..grown).step_by(PAGE.len()) {
-                file.write_all_at(PAGE, at)?;
-            }
-            Ok(grown)
-        };
-        self.file_bytes =
-            write().map_err(|error| StorageError::io(format!("write segment {number:016x}"))(error))?;
-        self.end = end;
+        file.write_all_at(bytes, self.end).map_err(cannot_write(number))?;
+        self.file_bytes = self.file_bytes.max(page_end);
+        (self.end, self.frame_bytes) = (end, Some(len as u64));
         self.frame.clear();
         Ok(())
+    }
+
+    /// Adds zeros to the last segment, if small frames are about to reach the end of its file. Says whether it did.
+    fn grow(&mut self, segment_bytes: u64) -> Result<bool, StorageError> {
+        let is_small = self.frame_bytes.take().is_some_and(|bytes| bytes < GROWTH / 2);
+        if !is_small || self.file_bytes >= segment_bytes.min(self.end + GROWTH / 2) {
+            return Ok(false);
+        }
+        let last = self.last();
+        // One by one: what is written at once may be kept as one, and be written as a whole whenever a part of it changes.
+        for at in (self.file_bytes..self.file_bytes + GROWTH).step_by(PAGE.len()) {
+            last.file
+                .write_all_at(PAGE, at)
+                .map_err(cannot_write(last.number))?;
+        }
+        self.file_bytes += GROWTH;
+        Ok(true)
     }
 
     /// Writes what is alive in the oldest segment again, if that is little. False if there is nothing to give up.
@@ -589,6 +606,10 @@ fn read(file: &File, dir: &Path, place: Place) -> Result<Bytes, StorageError> {
         StorageError::io(format!("read {}", path_of(dir, place.segment).display()))(error)
     })?;
     Ok(value.into())
+}
+
+fn cannot_write(number: u64) -> impl FnOnce(io::Error) -> StorageError {
+    move |error| StorageError::io(format!("write segment {number:016x}"))(error)
 }
 
 fn sync(file: &File, dir: &Path, number: u64) -> Result<(), StorageError> {

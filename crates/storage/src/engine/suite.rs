@@ -174,13 +174,17 @@ fn segments_are_a_map_whatever_comes_and_after_each_opening() {
         engine.flush().unwrap();
     }
     let engine = Segments::open(&path, 1, 1 << 14, Trust::Disk).unwrap();
-    let files = || std::fs::read_dir(&path).unwrap().count();
-    assert!(files() > 10, "{} files", files());
+    let files = |prefix: &str| {
+        let names = crate::files::names(&path).unwrap();
+        names.iter().filter(|name| name.starts_with(prefix)).count()
+    };
+    assert!(files("0") > 10, "{} segments", files("0"));
     for key in model.keys() {
         engine.remove(A, key).unwrap();
     }
     while engine.reclaim_some().unwrap() {}
-    assert!(files() < 10, "{} files of nothing", files());
+    assert!(files("0") < 6, "{} segments of nothing", files("0"));
+    assert!(files("spare-") <= 10, "{} spares", files("spare-"));
 }
 
 #[test]

@@ -256,6 +256,8 @@ impl Writer {
 
     /// Does a little of what can wait.
     pub(super) fn tidy_up(&mut self) {
+        // A failure is kept by `guarded`.
+        let _ = self.guarded("make room in the log", |writer| writer.engine.prepare());
         match self.purging {
             Some(upto) => self.purge_some(upto),
             None if self.reclaiming => self.reclaim_some(),

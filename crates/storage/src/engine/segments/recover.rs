@@ -203,6 +203,35 @@ mod tests {
     }
 
     #[test]
+    fn small_frames_find_room_made_for_them_and_the_zeros_are_no_torn_end() {
+        let (dir, path, _) = log(1);
+        let len = || fs::metadata(&path).unwrap().len();
+        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        let commit = |key: u8, chunks: u8| {
+            let before = len();
+            (0..chunks).for_each(|chunk| log.put(A, &[key, chunk], &[key; 5_000]).unwrap());
+            log.flush().unwrap();
+            let flushed = len();
+            log.prepare().unwrap();
+            (flushed - before, len() - flushed)
+        };
+        assert!(commit(1, 1).1 > 0);
+        for key in 2..100 {
+            assert_eq!(commit(key, 1).0, 0, "frame {key} made the file grow");
+        }
+        assert_eq!(
+            commit(100, 50).1,
+            0,
+            "zeros for large frames would double what is written"
+        );
+        commit(101, 1);
+        drop(log);
+        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        assert_eq!(keys(&log).len(), 151);
+        assert!(!log.state.lock().torn);
+    }
+
+    #[test]
     fn a_segment_is_whole_or_the_last() {
         let dir = tempfile::tempdir().unwrap();
         let log = Segments::create(dir.path(), 1, 1).unwrap();
