@@ -37,8 +37,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::pool::{Pool, Use};
+use super::thrift::{self, Need};
 use super::{catch_up, commits, convert};
-use crate::codec::Malformed;
+use crate::codec::{self, Malformed};
 use crate::config::Config;
 use crate::identity::{self, Identity};
 use crate::snapshot::{self, SnapshotData};
@@ -77,6 +78,19 @@ impl Network {
     fn lacks(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let next = request.prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
         request.entries.is_empty() && self.log.purged().is_some_and(|(purged, _)| next <= purged)
+    }
+
+    /// The same answers. Each tells `need` whether the quorum has waited for it, before openraft hears of it.
+    fn noting<S>(&self, mut need: Need, answers: S) -> impl Stream<Item = S::Item>
+    where
+        S: Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
+    {
+        answers.inspect(move |answer| {
+            if let Ok(Ok(matched)) = answer {
+                let committed = self.log.committed().and_then(|id| codec::decode_log_id(&id).ok());
+                need.answered(matched.map(|id| id.index), committed.map(|id| id.index));
+            }
+        })
     }
 
     fn peer(&self, target: u64, node: &Member, usage: Use) -> Peer {
@@ -301,7 +315,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let behind = Arc::new(AtomicBool::new(false));
             let (network, noticed) = (self.network.clone(), Arc::clone(&behind));
             let requests = futures_util::stream::iter([first]).chain(input);
-            let requests = catch_up::paced(commits::with_entries(requests), self.network.log.clone());
+            let (thrift, need) = thrift::of_stream();
+            let requests = catch_up::paced(commits::with_entries(requests, thrift), self.network.log.clone());
             let requests = requests.take_while(move |request| {
                 let lacks = network.lacks(request);
                 noticed.fetch_or(lacks, Ordering::Relaxed);
@@ -316,7 +331,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let responses = self
                 .call(RPCTypes::AppendEntries, limit, client.stream_append(requests))
                 .await?;
-            Ok(Box::pin(self.watched(responses, unanswered, behind)) as BoxStream<'s, _>)
+            let answers = self.watched(responses, unanswered, behind);
+            Ok(Box::pin(self.network.noting(need, answers)) as BoxStream<'s, _>)
         })
     }
 }

@@ -18,6 +18,7 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, timeout_at};
 
+use super::thrift::Thrift;
 use crate::types::TypeConfig;
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -36,10 +37,11 @@ struct Sending<S> {
     quick: bool,
     /// Index of the last change of the members that was sent, until its commit is told.
     members: Option<u64>,
+    thrift: Thrift,
 }
 
-/// The requests of `input`, less those without entries that the next one makes needless.
-pub(super) fn with_entries<S>(input: S) -> impl Stream<Item = Request> + Send
+/// The requests of `input`, less those without entries that the next one makes needless; asked for at the pace of `thrift`.
+pub(super) fn with_entries<S>(input: S, thrift: Thrift) -> impl Stream<Item = Request> + Send
 where
     S: Stream<Item = Request> + Send + Unpin,
 {
@@ -49,6 +51,7 @@ where
         last: None,
         quick: false,
         members: None,
+        thrift,
     };
     futures_util::stream::unfold(start, |mut sending| async move {
         let request = sending.next().await?;
@@ -61,6 +64,9 @@ where
     S: Stream<Item = Request> + Send + Unpin,
 {
     async fn next(&mut self) -> Option<Request> {
+        if self.members.is_none() {
+            self.thrift.pause().await;
+        }
         loop {
             let next = match &self.held {
                 None => self.input.next().await,
@@ -109,6 +115,7 @@ where
         let now = Instant::now();
         self.quick = self.last.is_some_and(|last| now - last <= PATIENCE);
         self.last = Some(now);
+        self.thrift.sent(request, now);
     }
 }
 
@@ -122,6 +129,7 @@ mod tests {
     use tokio::time::sleep_until;
 
     use super::*;
+    use crate::network::thrift;
     use crate::types::{Batch, Entry, LeaderId, LogId, Vote};
 
     fn id(index: u64) -> LogId {
@@ -146,7 +154,8 @@ mod tests {
             };
             Some((request, requests))
         });
-        let output = pin!(with_entries(Box::pin(input)));
+        let (thrift, _need) = thrift::of_stream();
+        let output = pin!(with_entries(Box::pin(input), thrift));
         output
             .map(|request| {
                 let at = start.elapsed().as_millis() as u64;

@@ -5,6 +5,7 @@
 //! - [`server`] is the `Peer` service, which calls into openraft;
 //! - [`catch_up`] paces the log for a follower that is far behind;
 //! - [`commits`] holds back requests that the next one makes needless;
+//! - [`thrift`] sends less often to a follower that the quorum does not wait for;
 //! - [`convert`] turns messages both ways;
 //! - [`pool`] keeps connections.
 
@@ -14,3 +15,4 @@ mod commits;
 pub(crate) mod convert;
 pub(crate) mod pool;
 pub(crate) mod server;
+mod thrift;

@@ -1,0 +1,168 @@
+//! A follower that the quorum does not wait for gets small entries several at a time.
+//!
+//! A request costs both ends a few wake-ups and the follower a flush, however little it carries, and of the answers to it only the
+//! first ones commit anything. So the leader is *thrifty* (Moraru, Andersen and Kaminsky, *There is more consensus in egalitarian
+//! parliaments*, 2013, §6): while small entries come in quick succession, a follower whose last answer came after the commit is sent
+//! to once in a [`PAUSE`], and openraft puts all that came meanwhile into one request.
+//!
+//! Nobody is chosen. Each of those requests is a race that the follower may win, and does if another has become slow or is gone; from
+//! that answer on it has no pauses. Nothing here bears on what is committed, only on when the last copy is made.
+
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use openraft::raft::AppendEntriesRequest;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use crate::config::APPEND_ENTRIES_MAX;
+use crate::types::{Batch, TypeConfig};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+
+/// Between two requests to a follower that is not needed. So much later, and a tick of the timer, comes the first commit after
+/// the quorum has lost another.
+const PAUSE: Duration = Duration::from_millis(4);
+/// A request with so many bytes of entries is worth its cost.
+const WORTH_BYTES: usize = 256 << 10;
+
+/// The two ends of one stream. A follower is needed until an answer says otherwise.
+pub(super) fn of_stream() -> (Thrift, Need) {
+    let (sender, needed) = watch::channel(true);
+    let thrift = Thrift {
+        needed,
+        sent_at: None,
+        pause_until: None,
+    };
+    let need = Need {
+        needed: sender,
+        matched: None,
+    };
+    (thrift, need)
+}
+
+/// The end that sends.
+pub(super) struct Thrift {
+    needed: watch::Receiver<bool>,
+    /// When entries last went.
+    sent_at: Option<Instant>,
+    pause_until: Option<Instant>,
+}
+
+impl Thrift {
+    /// Takes note of a request with entries that goes now.
+    pub(super) fn sent(&mut self, request: &Request, now: Instant) {
+        let count = request.entries.len() as u64;
+        let is_quick = count > 1 || self.sent_at.is_some_and(|at| now - at < PAUSE);
+        // Behind a full one more is waiting.
+        let is_small = count < APPEND_ENTRIES_MAX && batch_bytes(request) < WORTH_BYTES;
+        self.sent_at = Some(now);
+        self.pause_until = (is_quick && is_small).then_some(now + PAUSE);
+    }
+
+    /// Waits until the next request may be made.
+    pub(super) async fn pause(&mut self) {
+        if let Some(until) = self.pause_until.take() {
+            // It is needed, or the time has passed, or the stream is over.
+            let _ = timeout_at(until, self.needed.wait_for(|needed| *needed)).await;
+        }
+    }
+}
+
+/// The end that hears the answers.
+pub(super) struct Need {
+    needed: watch::Sender<bool>,
+    matched: Option<u64>,
+}
+
+impl Need {
+    /// The follower has the log up to `matched`, and the leader has `committed` so far without knowing that.
+    pub(super) fn answered(&mut self, matched: Option<u64>, committed: Option<u64>) {
+        // The answer to news of a commit is always late.
+        if matched > self.matched {
+            self.matched = matched;
+            let needed = matched > committed;
+            self.needed
+                .send_if_modified(|was| std::mem::replace(was, needed) != needed);
+        }
+    }
+}
+
+fn batch_bytes(request: &Request) -> usize {
+    let bytes = request.entries.iter().map(|entry| match &entry.payload {
+        EntryPayload::Normal(Batch(bytes)) => bytes.len(),
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
+    });
+    bytes.sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry as _;
+    use openraft::vote::RaftLeaderId as _;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::types::{Entry, LeaderId, LogId, Vote};
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Sends so many entries of so many bytes each. How long the pause after them is.
+    async fn send(thrift: &mut Thrift, count: u64, bytes: usize) -> Duration {
+        let entry = |index| {
+            let batch = Batch(vec![0; bytes].into());
+            Entry::new(
+                LogId::new(LeaderId::new(3, 4), index),
+                EntryPayload::Normal(batch),
+            )
+        };
+        let request = Request {
+            vote: Vote::new_committed(3, 4),
+            prev_log_id: None,
+            leader_commit: None,
+            entries: (0..count).map(entry).collect(),
+        };
+        let now = Instant::now();
+        thrift.sent(&request, now);
+        thrift.pause().await;
+        now.elapsed()
+    }
+
+    fn not_needed() -> (Thrift, Need) {
+        let (thrift, mut need) = of_stream();
+        need.answered(Some(7), Some(7));
+        (thrift, need)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_has_pauses_from_its_first_late_answer_with_entries() {
+        let (mut thrift, mut need) = of_stream();
+        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
+        need.answered(Some(7), Some(6));
+        need.answered(Some(7), Some(7));
+        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
+        need.answered(Some(9), Some(9));
+        assert_eq!(send(&mut thrift, 1, 100).await, PAUSE);
+        assert_eq!(send(&mut thrift, 4, 100).await, PAUSE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_that_the_quorum_waited_for_ends_the_pause_at_once() {
+        let (mut thrift, mut need) = not_needed();
+        let answer = async {
+            sleep(MS).await;
+            need.answered(Some(9), Some(8));
+        };
+        assert_eq!(tokio::join!(send(&mut thrift, 2, 100), answer).0, MS);
+        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_pause_follows_what_is_rare_or_large_or_part_of_a_backlog() {
+        let (mut thrift, _need) = not_needed();
+        for (count, bytes) in [(1, 100), (1, 100), (2, WORTH_BYTES / 2), (APPEND_ENTRIES_MAX, 1)] {
+            assert_eq!(send(&mut thrift, count, bytes).await, Duration::ZERO);
+            sleep(PAUSE).await;
+        }
+    }
+}
