@@ -1,7 +1,7 @@
 //! When to write a snapshot, and how much log to keep behind it.
 //!
 //! By bytes: a snapshot is due when the log since the last one is larger than
-//! the configured amount and than ten times the last image: to write a byte of an
+//! the configured amount and than 32 times the last image: to write a byte of an
 //! image costs more than to write one of the log. But a restart should not replay
 //! much more than it reads: beyond 512 MiB of log, one image's worth is enough.
 //!
@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// A snapshot that was asked for may have been put off.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The log pays for an image that is no larger than one part in so many of it,
-const IMAGES: u64 = 10;
+const IMAGES: u64 = 32;
 /// unless it is longer than this.
 const REPLAYED_BYTES: u64 = 512 << 20;
 /// A snapshot for the sake of the disk is due after the log has grown by one part in so many of what makes one due

@@ -154,7 +154,7 @@ pub(crate) struct Settings {
         value_name = "DURATION"
     )]
     node_down_after: Option<Span>,
-    /// A snapshot is taken when the log since the last one is larger than this, and than ten times that snapshot or 512 MiB
+    /// A snapshot is taken when the log since the last one is larger than this, and than 32 times that snapshot or 512 MiB
     /// [default: 128MiB]
     #[arg(
         long,
