@@ -5,6 +5,7 @@
 //! opens a stream there with the same session number and goes on, with its
 //! leases. When the client goes, the session ends and its leases are released.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -35,6 +36,8 @@ const SETTLES_IN_FLIGHT: usize = 256;
 /// A client that reads nothing for this long loses its session: what it holds
 /// is released, instead of failing attempt after attempt without being seen.
 const STALL: Duration = Duration::from_secs(15);
+/// Deliveries or settlements of no more than one part in so many of the credit are in no hurry.
+const SPARE_SHARE: usize = 16;
 /// A native stream has one consumer.
 const CONSUMER: ConsumerId = ConsumerId(1);
 
@@ -85,7 +88,7 @@ async fn serve(
             "is the first request of the stream",
         )));
     };
-    let mut session = open_session(broker, open, answers).await?;
+    let (mut session, credit) = open_session(broker, open, answers).await?;
     let result = tokio::select! {
         biased;
         () = answers.closed() => Err(End::Gone),
@@ -93,19 +96,23 @@ async fn serve(
             session.keep_for_resume();
             Err(End::Told(moved))
         }
-        result = deliver(broker, &session, answers) => result,
-        result = take(broker, &session, requests, answers) => result,
+        result = deliver(broker, &session, &credit, answers) => result,
+        result = take(broker, &session, &credit, requests, answers) => result,
     };
     drop(session);
     result
 }
 
-async fn open_session(broker: &Broker, open: v1::ConsumeOpen, answers: &Answers) -> Result<Session, End> {
+async fn open_session(
+    broker: &Broker,
+    open: v1::ConsumeOpen,
+    answers: &Answers,
+) -> Result<(Session, Credit), End> {
     let checked = || -> Result<_, BrokerError> {
         if open.session == 0 {
             return Err(error::invalid("session", "is a random number that is not zero"));
         }
-        let credit = credit(open.credit)?;
+        let credit = checked_credit(open.credit)?;
         if credit == 0 {
             return Err(error::invalid(
                 "credit",
@@ -121,6 +128,7 @@ async fn open_session(broker: &Broker, open: v1::ConsumeOpen, answers: &Answers)
         })
     };
     let options = checked().map_err(End::Refused)?;
+    let credit = Credit(options.credit.into());
     let (_, session) = broker
         .attach(SessionId(open.session))
         .await
@@ -134,14 +142,32 @@ async fn open_session(broker: &Broker, open: v1::ConsumeOpen, answers: &Answers)
         resumed: session.resumed(),
     };
     send(answers, Response::Opened(opened)).await?;
-    Ok(session)
+    Ok((session, credit))
+}
+
+/// The credit of the consumer, as it was last set.
+struct Credit(AtomicU32);
+
+impl Credit {
+    /// Lets the confirms of an entry leave before so many of its deliveries or settlements, if the consumer has credit to spare.
+    ///
+    /// A publisher may wait for its confirm with nothing else to do; then it prepares its next while these are sent. A consumer that
+    /// uses its credit would get fewer messages for every wait, and fall behind.
+    async fn give_way(&self, count: usize) {
+        if count * SPARE_SHARE <= self.0.load(Ordering::Relaxed) as usize {
+            // In the first turn confirms reach their connection, in the second its cork lets them go.
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 /// Passes deliveries on until the session is lost.
-async fn deliver(broker: &Broker, session: &Session, answers: &Answers) -> Result<(), End> {
+async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &Answers) -> Result<(), End> {
     let mut deliveries = Vec::new();
     let mut bytes = 0;
     while let Some(events) = session.next(DELIVERIES_PER_ANSWER).await {
+        credit.give_way(events.len()).await;
         for event in events {
             match event {
                 Event::Deliver { leased, position, .. } => {
@@ -175,6 +201,7 @@ async fn deliver(broker: &Broker, session: &Session, answers: &Answers) -> Resul
 async fn take(
     broker: &Broker,
     session: &Session,
+    credit: &Credit,
     mut requests: Streaming<v1::ConsumeRequest>,
     answers: &Answers,
 ) -> Result<(), End> {
@@ -191,11 +218,12 @@ async fn take(
                     None => reading = false,
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
-                        let credit = credit(update.credit).map_err(End::Told)?;
-                        broker.set_credit(session.id(), CONSUMER, credit).await.map_err(End::Told)?;
+                        let set = checked_credit(update.credit).map_err(End::Told)?;
+                        broker.set_credit(session.id(), CONSUMER, set).await.map_err(End::Told)?;
+                        credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {
-                        in_flight.push(submit(broker, settle).await);
+                        in_flight.push(submit(broker, settle, credit).await);
                     }
                     Some(Ok(_)) => {
                         let error = error::invalid("request", "credit or settle is expected here");
@@ -209,7 +237,11 @@ async fn take(
 }
 
 /// Hands settlements in; the future gives their answer.
-async fn submit(broker: &Broker, settle: v1::SettleRequest) -> impl Future<Output = v1::Settled> + use<> {
+async fn submit<'a>(
+    broker: &Broker,
+    settle: v1::SettleRequest,
+    credit: &'a Credit,
+) -> impl Future<Output = v1::Settled> + use<'a> {
     use v1::settled::Outcome;
     let sequence = settle.request_id.map_or(0, |id| id.sequence);
     let checked = convert::request_id(settle.request_id)
@@ -224,7 +256,10 @@ async fn submit(broker: &Broker, settle: v1::SettleRequest) -> impl Future<Outpu
             Err(error) => Err(error),
         };
         let outcome = match answer {
-            Ok((position, results)) => Outcome::Response(convert::settled(position, results)),
+            Ok((position, results)) => {
+                credit.give_way(results.len()).await;
+                Outcome::Response(convert::settled(position, results))
+            }
             Err(error) => Outcome::Error(error::detail(&error)),
         };
         v1::Settled {
@@ -234,7 +269,7 @@ async fn submit(broker: &Broker, settle: v1::SettleRequest) -> impl Future<Outpu
     }
 }
 
-fn credit(credit: u64) -> Result<u32, BrokerError> {
+fn checked_credit(credit: u64) -> Result<u32, BrokerError> {
     u32::try_from(credit)
         .ok()
         .filter(|_| credit <= CREDIT_MAX)
@@ -249,5 +284,20 @@ async fn send(answers: &Answers, response: Response) -> Result<(), End> {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(End::Gone),
         Err(_) => Err(End::Gone),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_consumer_that_uses_its_credit_gives_way_to_nobody() {
+        let waits = |count, credit: u32| Credit(credit.into()).give_way(count).now_or_never().is_none();
+        assert!(waits(1, 64));
+        assert!(!waits(20, 64));
+        assert!(!waits(1, 1));
     }
 }

@@ -261,8 +261,8 @@ const ROUND_WEIGHT: usize = 160 << 10;
 /// Nothing lingers for longer after an entry was made, but for the grain of the timer. Where a round takes longer than this, it is
 /// the disk or the network that takes the time, and several at once pay.
 const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
-/// So long after an entry was made are its publishers waited for. It is a guess that they come, and a wrong one costs all of this.
-const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(1_500);
+/// So long after they were answered are publishers waited for. It is a guess that they come, and a wrong one costs all of this.
+const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
 /// It is crowded when the weight of so many full entries waits.
 const CROWD: usize = 16;
 /// Requests without messages have room of their own, of one part in so many of what the others have.
@@ -395,8 +395,8 @@ struct Lines {
     cargo: VecDeque<Waiting>,
     /// Of all that wait.
     weight: usize,
-    /// So many with messages are likely to wait in a moment.
-    expected: usize,
+    /// So many with messages are likely to wait by then.
+    expected: Option<(usize, Instant)>,
     balance: Balance,
 }
 
@@ -411,7 +411,7 @@ impl Lines {
     }
 
     fn drain(&mut self) -> impl Iterator<Item = Waiting> {
-        (self.weight, self.expected) = (0, 0);
+        (self.weight, self.expected) = (0, None);
         self.light.drain(..).chain(self.cargo.drain(..))
     }
 
@@ -428,20 +428,21 @@ impl Lines {
     }
 
     /// So many publishers have just been answered. If others wait, the two groups would go on taking turns, with a round each.
-    fn expect_back(&mut self, answered: usize) {
-        if !self.cargo.is_empty() {
-            self.expected = self.cargo.len() + answered;
+    fn expect_back(&mut self, answered: usize, now: Instant) {
+        if !self.cargo.is_empty() || !self.light.is_empty() {
+            self.expected = Some((self.cargo.len() + answered, now + LINGER_FOR_PUBLISHERS));
         }
     }
 
-    /// For how long after the last entry those that wait had better wait for more, if at all, while so many entries are under way.
-    fn linger(&self, in_flight: usize) -> Option<Duration> {
+    /// Until when those that wait had better wait for more, if at all, while so many entries are under way.
+    fn linger(&self, in_flight: usize, last_entry_at: Instant) -> Option<Instant> {
         if self.weight + self.light.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
             None
         } else if in_flight > 0 {
-            Some(LINGER_FOR_ENTRY)
+            Some(last_entry_at + LINGER_FOR_ENTRY)
         } else {
-            (self.cargo.len() < self.expected).then_some(LINGER_FOR_PUBLISHERS)
+            let (count, until) = self.expected?;
+            (self.cargo.len() < count).then_some(until)
         }
     }
 
@@ -540,7 +541,7 @@ impl Task {
                 }
                 Some((number, publishers)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.undecided.end(number);
-                    self.waiting.expect_back(publishers);
+                    self.waiting.expect_back(publishers, Instant::now());
                 }
                 Ok(()) = self.appended.changed(), if !self.undecided.is_empty() => {}
                 sample = starting(&mut self.role) => self.start_clock(sample),
@@ -621,10 +622,10 @@ impl Task {
                 while self.in_flight.len() < self.waiting.allowance(&self.limits).0
                     && self.waiting.has_next(&self.undecided)
                 {
-                    if let Some(linger) = self.waiting.linger(self.in_flight.len())
-                        && self.last_entry_at.elapsed() < linger
+                    if let Some(until) = self.waiting.linger(self.in_flight.len(), self.last_entry_at)
+                        && Instant::now() < until
                     {
-                        return Some(self.last_entry_at + linger);
+                        return Some(until);
                     }
                     self.submit_entry(&leadership);
                 }
@@ -704,7 +705,7 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         callers: Vec::new(),
         publishers: 0,
     };
-    lines.expected = 0;
+    lines.expected = None;
     let mut weight = 0;
     let (_, weight_max) = lines.allowance(limits);
     let light_max = if lines.cargo.is_empty() {
@@ -878,24 +879,37 @@ mod tests {
 
     #[test]
     fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
-        let mut lines = Lines::default();
-        lines.expect_back(1);
+        let (mut lines, made) = (Lines::default(), Instant::now());
+        let answered = made + Duration::from_millis(3);
+        lines.expect_back(1, made);
         publish(&mut lines, 100);
-        assert_eq!(lines.linger(0), None);
+        assert_eq!(lines.linger(0, made), None);
         let first = next_entry(&mut lines);
 
         publish(&mut lines, 100);
-        assert_eq!(lines.linger(1), Some(LINGER_FOR_ENTRY));
-        lines.expect_back(first.publishers);
-        assert_eq!(lines.linger(0), Some(LINGER_FOR_PUBLISHERS));
+        assert_eq!(lines.linger(1, made), Some(made + LINGER_FOR_ENTRY));
+        lines.expect_back(first.publishers, answered);
+        assert_eq!(lines.linger(0, made), Some(answered + LINGER_FOR_PUBLISHERS));
         publish(&mut lines, 100);
-        assert_eq!(lines.linger(0), None);
+        assert_eq!(lines.linger(0, made), None);
         assert_eq!(next_entry(&mut lines).publishers, 2);
 
         publish(&mut lines, 100);
-        assert_eq!(lines.linger(0), None, "nobody is expected any more");
+        assert_eq!(lines.linger(0, made), None, "nobody is expected any more");
         publish(&mut lines, ROUND_WEIGHT);
-        assert_eq!(lines.linger(1), None, "it is worth a round");
+        assert_eq!(lines.linger(1, made), None, "it is worth a round");
+    }
+
+    #[test]
+    fn an_ack_waits_for_publishers_that_were_just_answered_and_for_no_others() {
+        let (mut lines, now) = (Lines::default(), Instant::now());
+        lines.join(waiting(&Order::default(), Vec::new(), now).0);
+        lines.expect_back(0, now);
+        assert_eq!(lines.linger(0, now), None);
+        lines.expect_back(1, now);
+        assert_eq!(lines.linger(0, now), Some(now + LINGER_FOR_PUBLISHERS));
+        publish(&mut lines, 100);
+        assert_eq!(lines.linger(0, now), None);
     }
 
     #[test]
