@@ -221,23 +221,14 @@ async fn see(cluster: &Cluster, client: &Client) -> Result<Seen> {
     for queue in &mut queues {
         queue.active_consumer = None;
         queue.read_index = 0;
-        let mut here: Vec<MessageInfo> = client
-            .browse(&queue.name)
-            .with_content()
-            .messages()
-            .try_collect()
-            .await?;
+        let here = client.browse(&queue.name).with_content();
+        let here: Vec<MessageInfo> = here.messages().map_ok(without_node).try_collect().await?;
         for endpoint in cluster.endpoints() {
             let there = client.browse(&queue.name).with_content().at(&endpoint);
-            let there: Vec<MessageInfo> = there.messages().try_collect().await?;
+            let there: Vec<MessageInfo> = there.messages().map_ok(without_node).try_collect().await?;
             ensure!(there == here, "{endpoint} shows {there:?} instead of {here:?}");
         }
         verdict(&nothing_is_forgotten(&here.iter().map(seen).collect::<Vec<_>>()))?;
-        for message in &mut here {
-            if let Some(lease) = &mut message.lease {
-                lease.node_id = None;
-            }
-        }
         messages.insert(queue.name.clone(), here);
     }
     Ok(Seen {
@@ -245,6 +236,14 @@ async fn see(cluster: &Cluster, client: &Client) -> Result<Seen> {
         exchanges,
         messages,
     })
+}
+
+/// A consumer may come back between two looks.
+fn without_node(mut message: MessageInfo) -> MessageInfo {
+    if let Some(lease) = &mut message.lease {
+        lease.node_id = None;
+    }
+    message
 }
 
 /// Waits until the consumers are back and all nodes agree, and compares.
