@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use clap::Parser;
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::usage;
 use quorate_tests::many_queues;
 
 #[derive(Debug, Parser)]
@@ -70,9 +69,9 @@ async fn idle_cpu(cluster: &Cluster, span: Duration) -> Result<()> {
     let leader = cluster.leader().await?;
     // What the last requests have left to do is not idling.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let before = usage(cluster).await?;
+    let before = cluster.usage().await?;
     tokio::time::sleep(span).await;
-    for (node, (before, after)) in before.into_iter().zip(usage(cluster).await?).enumerate() {
+    for (node, (before, after)) in before.into_iter().zip(cluster.usage().await?).enumerate() {
         let percent = 100.0 * (after.cpu - before.cpu).as_secs_f64() / span.as_secs_f64();
         let role = if node == leader { "leader" } else { "follower" };
         println!("          node {node}  {percent:5.2} %  {role}");

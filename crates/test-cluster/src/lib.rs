@@ -41,6 +41,7 @@ use tempfile::TempDir;
 
 mod binary;
 mod builder;
+mod costs;
 mod http;
 mod ports;
 mod process;

@@ -1,7 +1,7 @@
 //! What becomes of a cluster that is offered three times what it can take.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example overload -- --seconds 120
+//! cargo run --release --example overload -- --seconds 120
 //! ```
 //!
 //! First as many messages as 16 publishers get through with windows of 64: that is the peak. Then `--times` as many a second are due,
@@ -17,7 +17,10 @@ use anyhow::{Result, ensure};
 use clap::Parser;
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::usage;
+
+/// As in `quorate bench`: what the load takes of the machine, the nodes do not get.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -138,7 +141,8 @@ async fn line(
     (confirmed, acked): (f64, f64),
     not_confirmed: u64,
 ) -> Result<()> {
-    let memory = usage(cluster)
+    let memory = cluster
+        .usage()
         .await?
         .into_iter()
         .map(|used| (used.resident_peak_bytes >> 20).to_string());

@@ -1,7 +1,7 @@
 //! What a deep queue costs, and how a cluster lives with one.
 //!
 //! ```text
-//! cargo run --release -p quorate-tests --example depth -- --messages 1000000 --size 1024
+//! cargo run --release --example depth -- --messages 1000000 --size 1024
 //! ```
 //!
 //! Fills a queue. Kills all nodes at once, when they have most to replay, and starts them again.
@@ -18,7 +18,10 @@ use clap::Parser;
 use quorate_client::Client;
 use quorate_load::{Shape, Workload, room};
 use quorate_test_cluster::Cluster;
-use quorate_tests::costs::{disk, usage};
+
+/// As in `quorate bench`: what the load takes of the machine, the nodes do not get.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Arguments {
@@ -96,7 +99,7 @@ async fn main() -> Result<()> {
     let began = Instant::now();
     let (mut least, mut shrunk) = (u64::MAX, began);
     while shrunk.elapsed() < SETTLED {
-        let now = (0..3).map(|node| disk(&cluster, node)).sum();
+        let now = (0..3).map(|node| cluster.disk_bytes(node)).sum();
         if now < least {
             (least, shrunk) = (now, Instant::now());
         }
@@ -205,9 +208,13 @@ async fn report(what: &str, cluster: &Cluster, began: Instant, messages: Option<
     let rate = messages.map_or_else(String::new, |messages| {
         format!(" {:.0}/s", messages as f64 / seconds)
     });
-    let nodes = (0..)
-        .zip(usage(cluster).await?)
-        .map(|(node, used)| format!("{}/{}", used.resident_peak_bytes >> 20, disk(cluster, node) >> 20));
+    let nodes = (0..).zip(cluster.usage().await?).map(|(node, used)| {
+        format!(
+            "{}/{}",
+            used.resident_peak_bytes >> 20,
+            cluster.disk_bytes(node) >> 20
+        )
+    });
     println!(
         "{what:28} {seconds:6.1} s{rate}, MiB of peak memory/disk: {}",
         nodes.collect::<Vec<_>>().join(" ")

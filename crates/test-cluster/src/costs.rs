@@ -1,0 +1,44 @@
+//! What the nodes of a cluster take: processor time, memory, disk.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+use quorate_client::Usage;
+
+use crate::Cluster;
+
+impl Cluster {
+    /// What each node's process has used since it began.
+    ///
+    /// # Errors
+    ///
+    /// If a node does not answer.
+    pub async fn usage(&self) -> Result<Vec<Usage>> {
+        let nodes = self.client().await?.cluster();
+        let mut all = Vec::new();
+        for endpoint in self.endpoints() {
+            all.push(nodes.usage_of(&endpoint).await?);
+        }
+        Ok(all)
+    }
+
+    /// Bytes of all files of a node.
+    #[must_use]
+    pub fn disk_bytes(&self, node: usize) -> u64 {
+        bytes_below(&self.node_dir(node))
+    }
+}
+
+/// Files may go away meanwhile.
+fn bytes_below(directory: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(directory) else {
+        return 0;
+    };
+    let sizes = entries.flatten().map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => bytes_below(&entry.path()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
+    });
+    sizes.sum()
+}
