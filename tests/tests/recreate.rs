@@ -212,3 +212,27 @@ async fn is_cancelled(mut consumer: Consumer) -> Result<()> {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_disk_of_a_purged_queue_comes_back_though_nothing_else_happens() -> Result<()> {
+    const BYTES: u64 = 8 << 20;
+    let builder = Cluster::builder(1).setting("snapshot-log-bytes", "1MiB");
+    let cluster = builder.start().await?;
+    let client = cluster.client().await?;
+    client.declare_queue("deep").send().await?;
+    for _ in 0..16 {
+        client.publish("deep", vec![7; BYTES as usize / 16]).await?;
+    }
+    client.cluster().snapshot(&cluster.endpoint(0)).await?;
+    let contents_take = async |what: &str, expected: fn(u64) -> bool| {
+        let look = async || {
+            let parts = cluster.status(0).await.ok()?.disk;
+            let contents = parts.iter().find(|part| part.part == "contents")?;
+            expected(contents.disk_bytes).then_some(())
+        };
+        cluster.wait_until(what, look).await
+    };
+    contents_take("contents on the disk", |bytes| bytes >= BYTES).await?;
+    client.purge_queue("deep").send().await?;
+    contents_take("the disk to come back", |bytes| bytes < BYTES / 4).await
+}

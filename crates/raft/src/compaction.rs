@@ -30,7 +30,8 @@ const IMAGES: u64 = 32;
 /// unless it is longer than this.
 const REPLAYED_BYTES: u64 = 512 << 20;
 /// A snapshot for the sake of the disk is due after the log has grown by one part in so many of what makes one due
-/// otherwise: how much is alive of what is kept is known about, and it must not be written over and over for nothing.
+/// otherwise, or when more than half of what was alive at the last one is gone: how much is alive of what is kept is known about, and
+/// it must not be written over and over for nothing.
 const EARLIER: u64 = 64;
 /// So many bytes that are kept for nothing do not matter.
 const DEAD_BYTES: u64 = 64 << 20;
@@ -70,18 +71,19 @@ fn is_due(shared: &Shared, config: &Config) -> bool {
         shared.store.log.log_bytes(index + 1),
         config.snapshot_log_bytes.max(paid),
     );
-    log > enough || (log > enough / EARLIER && is_mostly_dead(shared, config))
+    log > enough || gives_space_back(shared, config, log > enough / EARLIER)
 }
 
-/// Whether more contents are kept for nothing than are alive, and so many that it matters.
-fn is_mostly_dead(shared: &Shared, config: &Config) -> bool {
+/// Whether more contents are kept for nothing than are alive, so many that it matters, and the last snapshot may not have known it.
+fn gives_space_back(shared: &Shared, config: &Config, log_has_grown: bool) -> bool {
     let kept = shared.store.contents.live_bytes();
     let matters = DEAD_BYTES.min(config.snapshot_log_bytes);
     if kept <= matters {
         return false;
     }
     let alive = shared.broker.read().content_bytes();
-    kept - alive.min(kept) > matters.max(alive)
+    let has_halved = 2 * alive < shared.snapshot_content_bytes.load(Ordering::Acquire);
+    (log_has_grown || has_halved) && kept - alive.min(kept) > matters.max(alive)
 }
 
 /// Writes a snapshot of at least what is applied now. Answers its index.

@@ -173,6 +173,7 @@ pub struct Builder {
 pub(crate) struct View {
     pub(crate) state: quorate_core::Snapshot,
     pub(crate) at: Timestamp,
+    pub(crate) content_bytes: u64,
     pub(crate) meta: SnapshotMeta,
 }
 
@@ -199,7 +200,12 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
 }
 
 fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
-    let View { state, at, meta } = view;
+    let View {
+        state,
+        at,
+        content_bytes,
+        meta,
+    } = view;
     let _maintenance = shared.maintenance.lock();
     let store = &shared.store;
     let index = meta.last_log_id.map_or(0, |id| id.index);
@@ -226,6 +232,9 @@ fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
         .map_err(io::Error::other)?;
     shared.snapshot_index.store(index, Ordering::Release);
     shared.snapshot_at.store(at.0, Ordering::Release);
+    shared
+        .snapshot_content_bytes
+        .store(content_bytes, Ordering::Release);
     tracing::info!(index, bytes = info.bytes, took = ?started.elapsed(), "snapshot written");
 
     let dropped = store

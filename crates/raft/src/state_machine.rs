@@ -128,6 +128,8 @@ pub(crate) struct Shared {
     pub(crate) snapshot_index: AtomicU64,
     /// Cluster time there, in milliseconds.
     pub(crate) snapshot_at: AtomicU64,
+    /// Bytes of the contents of all messages there.
+    pub(crate) snapshot_content_bytes: AtomicU64,
     /// Set when applying an entry broke an invariant: what, and at which entry.
     pub(crate) broken: OnceLock<String>,
     /// Woken when the log has grown.
@@ -156,6 +158,7 @@ impl StateMachine {
             maintenance: Mutex::new(()),
             snapshot_index: AtomicU64::new(0),
             snapshot_at: AtomicU64::new(0),
+            snapshot_content_bytes: AtomicU64::new(0),
             broken: OnceLock::new(),
             grown: Notify::new(),
             removed: watch::Sender::new(false),
@@ -195,13 +198,14 @@ impl Shared {
     /// What the next snapshot is written of.
     fn view(&self) -> View {
         let position = self.position.lock().clone();
-        let (state, at) = {
+        let (state, at, content_bytes) = {
             let broker = self.broker.read();
-            (broker.snapshot(), broker.now())
+            (broker.snapshot(), broker.now(), broker.content_bytes())
         };
         View {
             state,
             at,
+            content_bytes,
             meta: SnapshotMeta {
                 last_log_id: position.applied,
                 last_membership: position.membership,
@@ -215,6 +219,8 @@ impl Shared {
         // Before the state: who sees the new state also sees where it came from.
         self.snapshot_index.store(index, Ordering::Release);
         self.snapshot_at.store(broker.now().0, Ordering::Release);
+        self.snapshot_content_bytes
+            .store(broker.content_bytes(), Ordering::Release);
         // The old state goes after the lock: dropping millions of messages takes time.
         let old = std::mem::replace(&mut *self.broker.write(), broker);
         *self.position.lock() = Position {
