@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_raft::{Clock, Transport};
+use quorate_raft::{Clock, LogEngine, Transport};
 
 use crate::audit::Audit;
 
@@ -24,6 +24,8 @@ pub struct Config {
     pub name: String,
     /// Everything the node keeps is below this directory.
     pub data_dir: PathBuf,
+    /// The log engine of a new data directory; `None` is sled. An existing directory keeps its engine.
+    pub log_engine: Option<LogEngine>,
     /// Where the node listens for its peers. Port 0 picks one.
     pub peer_listen: SocketAddr,
     /// `host:port` under which peers reach this node; default: where it listens.
@@ -110,6 +112,7 @@ impl Default for Config {
         Self {
             name: String::new(),
             data_dir: PathBuf::from("quorate-data"),
+            log_engine: raft.storage.log_engine,
             peer_listen: (Ipv4Addr::UNSPECIFIED, 7401).into(),
             peer_advertise: None,
             client_advertise: "127.0.0.1:7400".to_owned(),

@@ -59,7 +59,7 @@ pub use broker::Broker;
 pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
-pub use quorate_raft::panic_is_caught;
+pub use quorate_raft::{LogEngine, panic_is_caught};
 
 /// Where a node's connections and time come from: see [`Config::transport`] and
 /// [`Config::clock`].

@@ -51,6 +51,7 @@ impl Node {
             raft.storage.disk = config.disk;
             raft.restore_leader = config.restore_leader;
         }
+        raft.storage.log_engine = config.log_engine;
         raft.storage.journal_bytes = config.journal_bytes;
         raft.storage.journal_age = config.journal_age;
         let observers = Arc::new(Observers::new(dispatch, config.audit));

@@ -96,7 +96,7 @@ pub use error::{ContentError, Failure, MembershipError, ProposeError, ReadError,
 pub use identity::ClusterId;
 pub use leadership::{Epoch, LeaderInfo, Leadership};
 pub use log_store::Appended;
-pub use quorate_storage::{Coverage, Journal, JournalStats, panic_is_caught};
+pub use quorate_storage::{Coverage, Journal, JournalStats, LogEngine, panic_is_caught};
 pub use state_machine::{Answering, Observed, Observer, Payload};
 pub use status::{MemberStatus, Role, Status};
 pub use transport::Transport;

@@ -12,6 +12,7 @@ use crate::config::ServeArgs;
 use crate::demo::DemoArgs;
 use crate::dev::DevArgs;
 use crate::exit::{Exit, Fatal};
+use crate::log_engine::LogEngineArgs;
 
 /// A message broker that keeps its promises while machines die.
 #[derive(Debug, Parser)]
@@ -30,7 +31,12 @@ pub(crate) enum Command {
     /// Kill the leader of three nodes under load, and show that nothing is lost
     Demo(DemoArgs),
     /// Measure a cluster, and check that it loses nothing meanwhile
-    Bench(BenchArgs),
+    Bench {
+        #[command(flatten)]
+        args: BenchArgs,
+        #[command(flatten)]
+        engine: LogEngineArgs,
+    },
     #[command(flatten)]
     Operator(quorate_cli::Command),
 }
@@ -77,19 +83,23 @@ fn grouped(program: clap::Command) -> clap::Command {
 const BENCH_NODES: u64 = 3;
 
 /// `bench`: on the cluster that is named, or on one of its own.
-pub(crate) async fn bench(args: BenchArgs) -> Result<(), Fatal> {
+pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs) -> Result<(), Fatal> {
     let kept = if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
         if let Some(needed) = args.room_needed(BENCH_NODES) {
             check_room(&dir, needed, room::free(&dir)?)?;
         }
-        let cluster = Cluster::builder(BENCH_NODES as usize)
+        let cluster = engine
+            .apply(Cluster::builder(BENCH_NODES as usize))
             .binary(this_program()?)
             .start()
             .await?;
         quorate_load::bench::run(&args, cluster.endpoints()).await?
     } else {
+        if engine.log_engine.is_some() {
+            eprintln!("warning: --log-engine has no effect with --endpoint, which starts no nodes");
+        }
         quorate_load::bench::run(&args, args.endpoint.clone()).await?
     };
     if kept {

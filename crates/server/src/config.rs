@@ -22,6 +22,7 @@ use quorate_node::audit::{Audit, AuditFile};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Fatal;
+use crate::log_engine::LogEngine;
 use crate::runtime;
 use crate::span::Span;
 use crate::telemetry::LogFormat;
@@ -55,6 +56,16 @@ pub(crate) struct Settings {
     /// Directory for everything the node keeps [default: quorate-data]
     #[arg(long, env = "QUORATE_DATA", hide_env_values = true, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// What a new data directory keeps its Raft log in; an existing directory keeps
+    /// its engine [default: sled]
+    #[arg(
+        long,
+        env = "QUORATE_LOG_ENGINE",
+        hide_env_values = true,
+        value_name = "ENGINE"
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log_engine: Option<LogEngine>,
 
     /// Address of all listeners. There is no authentication yet: open it to
     /// networks you trust [default: 127.0.0.1]
@@ -310,6 +321,7 @@ impl Settings {
         Self {
             name: self.name.or(other.name),
             data: self.data.or(other.data),
+            log_engine: self.log_engine.or(other.log_engine),
             bind: self.bind.or(other.bind),
             client_port: self.client_port.or(other.client_port),
             peer_port: self.peer_port.or(other.peer_port),
@@ -337,12 +349,14 @@ impl Settings {
     }
 
     /// What the help texts above promise. The advertised addresses follow from
-    /// the others, and the audit and ready files have none.
+    /// the others, the log engine from the data directory, and the audit and
+    /// ready files have none.
     fn defaults() -> Self {
         let node = quorate_node::Config::default();
         Self {
             name: Some(host_name()),
             data: Some(PathBuf::from("quorate-data")),
+            log_engine: None,
             bind: Some(IpAddr::V4(Ipv4Addr::LOCALHOST)),
             client_port: Some(7400),
             peer_port: Some(7401),
@@ -463,6 +477,7 @@ impl Config {
         let node = quorate_node::Config {
             name: known(settings.name.clone(), "name")?,
             data_dir: known(settings.data.clone(), "data")?,
+            log_engine: settings.log_engine.map(Into::into),
             peer_listen: SocketAddr::new(bind, peer_port),
             peer_advertise: advertise_peer,
             peers,
@@ -619,6 +634,19 @@ mod tests {
         assert_eq!(config.http_port, 9080);
         assert_eq!(config.node.heartbeat, Duration::from_millis(60));
         assert_eq!(config.node.peer_listen.port(), 7401);
+    }
+
+    #[test]
+    fn the_log_engine_is_unset_unless_it_is_named() {
+        use quorate_node::LogEngine::{Segments, Sled};
+        let text = "log-engine = \"segments\"";
+        assert_eq!(config(&[], "").node.log_engine, None);
+        assert_eq!(config(&[], text).node.log_engine, Some(Segments));
+        assert_eq!(
+            config(&["--log-engine", "sled"], text).node.log_engine,
+            Some(Sled)
+        );
+        assert!(problem("log-engine = \"files\"").contains("expected `sled` or `segments`"));
     }
 
     #[test]

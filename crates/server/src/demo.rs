@@ -17,6 +17,7 @@ use quorate_test_cluster::Cluster;
 
 use crate::commands::this_program;
 use crate::exit::{Exit, Fatal};
+use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 
 const QUEUE: &str = "demo";
@@ -37,6 +38,8 @@ pub(crate) struct DemoArgs {
     /// Keep the nodes' data and logs, and say where
     #[arg(long)]
     keep: bool,
+    #[command(flatten)]
+    engine: LogEngineArgs,
 }
 
 pub(crate) async fn run(args: DemoArgs) -> Result<(), Fatal> {
@@ -62,7 +65,7 @@ struct Story {
 
 async fn demonstrate(args: &DemoArgs) -> Result<(), Fatal> {
     let mut progress = Progress::new(false);
-    let mut builder = Cluster::builder(3).binary(this_program()?);
+    let mut builder = args.engine.apply(Cluster::builder(3)).binary(this_program()?);
     if args.keep {
         let directory = kept_directory()?;
         progress.tell(&format!("data and logs stay in {}", directory.display()));

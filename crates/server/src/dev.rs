@@ -10,6 +10,7 @@ use quorate_test_cluster::{Cluster, Ports};
 
 use crate::commands::this_program;
 use crate::exit::{Exit, Fatal};
+use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 
 const NODES: u16 = 3;
@@ -33,13 +34,17 @@ pub(crate) struct DevArgs {
     /// What the nodes log
     #[arg(long, default_value = "info", value_name = "FILTER")]
     log: String,
+    #[command(flatten)]
+    engine: LogEngineArgs,
 }
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let ports = ports(args.first_port)
         .ok_or_else(|| Fatal::usage("--first-port: leave room for ports up to +100"))?;
-    let starting = Cluster::builder(NODES.into())
+    let starting = args
+        .engine
+        .apply(Cluster::builder(NODES.into()))
         .binary(this_program()?)
         .data_dir(&args.data)
         .ports(ports)

@@ -20,6 +20,7 @@ mod demo;
 mod dev;
 mod exit;
 mod gateways;
+mod log_engine;
 mod ready_file;
 mod runtime;
 mod signals;
@@ -46,7 +47,9 @@ fn main() -> ExitCode {
         Command::Serve(args) => start(*args).unwrap_or_else(|fatal| exit::report(Err(fatal))),
         Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
-        Command::Bench(args) => runtime::run(threads, async { exit::report(commands::bench(args).await) }),
+        Command::Bench { args, engine } => runtime::run(threads, async {
+            exit::report(commands::bench(args, engine).await)
+        }),
         Command::Operator(command) => runtime::run(OPERATOR_THREADS, quorate_cli::run(command)),
     }
 }

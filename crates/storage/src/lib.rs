@@ -83,7 +83,7 @@ pub use contents::{Content, Contents};
 pub use error::{OpenError, StorageError};
 pub use journal::{Coverage, Journal, JournalStats};
 pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, Record};
-pub use options::{Options, Split};
+pub use options::{LogEngine, Options, Split};
 pub use panics::panic_is_caught;
 pub use snapshots::{SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
 pub use store::{DiskUse, Identity, Store};

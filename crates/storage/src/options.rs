@@ -9,9 +9,42 @@ use crate::Record;
 /// Tells the contents in an entry of the log, in order, as slices of it; or what is wrong with it.
 pub type Split = fn(&Record) -> Result<Vec<Bytes>, String>;
 
-/// Settings of one store. None of them changes what is on disk, so they may differ from start to start.
+/// What keeps the Raft log, the vote and the metadata. A directory keeps the engine that it was created with.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum LogEngine {
+    /// A sled database.
+    #[default]
+    Sled,
+    /// Append-only segment files.
+    Segments,
+}
+
+impl LogEngine {
+    /// Every engine, the default first.
+    pub const ALL: [LogEngine; 2] = [LogEngine::Sled, LogEngine::Segments];
+
+    /// The name in settings, in `IDENTITY` and in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            LogEngine::Sled => "sled",
+            LogEngine::Segments => "segments",
+        }
+    }
+
+    /// The engine that has this [name](Self::name).
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<LogEngine> {
+        Self::ALL.into_iter().find(|engine| engine.name() == name)
+    }
+}
+
+/// Settings of one store. They may differ from start to start.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The engine of a new directory; `None` is sled. An existing directory keeps its engine, and a warning is logged if
+    /// this names the other. Default `None`.
+    pub log_engine: Option<LogEngine>,
     /// Entries of the log kept in memory after they are on disk, so that followers and the state machine
     /// read them without touching it. Entries that are not flushed yet come on top. Default 32 MiB.
     pub tail_bytes: u64,
@@ -49,6 +82,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Options {
+            log_engine: None,
             tail_bytes: 32 << 20,
             log_segment_bytes: 16 << 20,
             contents_cache_bytes: 64 << 20,

@@ -52,6 +52,13 @@ impl Builder {
         self
     }
 
+    /// Gives every node `--log-engine`, `sled` or `segments`. Without this call the flag is not passed, so
+    /// binaries that do not know it can be started.
+    #[must_use]
+    pub fn log_engine(self, engine: &str) -> Self {
+        self.setting("log-engine", engine)
+    }
+
     /// Gives one node the flag `--key value`, over what all of them have.
     #[must_use]
     pub fn setting_of(mut self, node: usize, key: &str, value: impl Into<String>) -> Self {
