@@ -8,6 +8,7 @@ use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use tonic::{Request, Response, Status};
 
+use crate::addresses::Addresses;
 use crate::error;
 
 pub(crate) struct Service {
@@ -18,7 +19,8 @@ type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Service {
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
+    async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
+        let addresses = Addresses::of(&request);
         let status = self.broker.status();
         let leader = status.leader.as_ref();
         let members = status
@@ -27,7 +29,7 @@ impl v1::cluster_server::Cluster for Service {
             .map(|member| v1::Member {
                 node_id: member.node_id.0,
                 name: member.name.clone(),
-                client_address: member.client_address.clone(),
+                client_address: addresses.translate(&member.client_address),
                 peer_address: member.peer_address.clone(),
                 voter: member.voter,
                 matched_index: member.matched_index,
@@ -39,7 +41,7 @@ impl v1::cluster_server::Cluster for Service {
             node_id: status.node_id.0,
             role: status.role.to_string(),
             term: status.term,
-            leader: leader.map(error::address),
+            leader: leader.map(|leader| error::address(leader, &addresses)),
             last_log_index: status.last_log_index,
             committed_index: status.committed_index,
             applied_index: status.applied_index,
@@ -69,21 +71,23 @@ impl v1::cluster_server::Cluster for Service {
     }
 
     async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
+        let addresses = Addresses::of(&request);
         let address = request.into_inner().peer_address;
         let node = self
             .broker
             .add_node(&address)
             .await
-            .map_err(|error| error::membership(&error))?;
+            .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::AddNodeResponse { node_id: node.0 }))
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
+        let addresses = Addresses::of(&request);
         let node = NodeId(request.into_inner().node_id);
         self.broker
             .remove_node(node)
             .await
-            .map_err(|error| error::membership(&error))?;
+            .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
@@ -91,6 +95,7 @@ impl v1::cluster_server::Cluster for Service {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Answer<v1::TransferLeaderResponse> {
+        let addresses = Addresses::of(&request);
         let to = match request.into_inner().to {
             0 => None,
             id => Some(NodeId(id)),
@@ -98,21 +103,21 @@ impl v1::cluster_server::Cluster for Service {
         self.broker
             .transfer_leader(to)
             .await
-            .map_err(|error| error::membership(&error))?;
+            .map_err(|error| error::membership(&error, &addresses))?;
         // The answer names the new leader once this node has heard of it.
         let leader = match tokio::time::timeout(Duration::from_secs(2), self.broker.gone()).await {
-            Ok(BrokerError::NotLeader(leader)) => Some(error::address(&leader)),
+            Ok(BrokerError::NotLeader(leader)) => Some(error::address(&leader, &addresses)),
             _ => None,
         };
         Ok(Response::new(v1::TransferLeaderResponse { leader }))
     }
 
-    async fn snapshot(&self, _: Request<v1::SnapshotRequest>) -> Answer<v1::SnapshotResponse> {
+    async fn snapshot(&self, request: Request<v1::SnapshotRequest>) -> Answer<v1::SnapshotResponse> {
         let snapshot_index = self
             .broker
             .snapshot()
             .await
-            .map_err(|error| error::status(&error))?;
+            .map_err(|error| error::status(&error, &Addresses::of(&request)))?;
         Ok(Response::new(v1::SnapshotResponse { snapshot_index }))
     }
 

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use crate::addresses::Addresses;
 use crate::{convert, error};
 
 /// Most unsettled deliveries of one consumer.
@@ -45,20 +46,22 @@ type Answers = mpsc::Sender<Result<v1::ConsumeResponse, Status>>;
 
 pub(crate) fn run(
     broker: Broker,
+    addresses: Addresses,
     requests: Streaming<v1::ConsumeRequest>,
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        match serve(&broker, requests, &answers).await {
+        match serve(&broker, &addresses, requests, &answers).await {
             Ok(()) => {}
             Err(End::Told(error)) => {
                 let ended = v1::ConsumeResponse {
-                    response: Some(Response::Ended(error::detail(&error))),
+                    response: Some(Response::Ended(error::detail(&error, &addresses))),
                 };
                 let _ = tokio::time::timeout(STALL, answers.send(Ok(ended))).await;
             }
             Err(End::Refused(error)) => {
-                let _ = tokio::time::timeout(STALL, answers.send(Err(error::status(&error)))).await;
+                let _ =
+                    tokio::time::timeout(STALL, answers.send(Err(error::status(&error, &addresses)))).await;
             }
             Err(End::Gone) => {}
         }
@@ -78,6 +81,7 @@ enum End {
 
 async fn serve(
     broker: &Broker,
+    addresses: &Addresses,
     mut requests: Streaming<v1::ConsumeRequest>,
     answers: &Answers,
 ) -> Result<(), End> {
@@ -97,7 +101,7 @@ async fn serve(
             Err(End::Told(moved))
         }
         result = deliver(broker, &session, &credit, answers) => result,
-        result = take(broker, &session, &credit, requests, answers) => result,
+        result = take(broker, addresses, &session, &credit, requests, answers) => result,
     };
     drop(session);
     result
@@ -200,6 +204,7 @@ async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &
 /// Takes credit and settlements until the client has no more to say.
 async fn take(
     broker: &Broker,
+    addresses: &Addresses,
     session: &Session,
     credit: &Credit,
     mut requests: Streaming<v1::ConsumeRequest>,
@@ -223,7 +228,7 @@ async fn take(
                         credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {
-                        in_flight.push(submit(broker, settle, credit).await);
+                        in_flight.push(submit(broker, addresses, settle, credit).await);
                     }
                     Some(Ok(_)) => {
                         let error = error::invalid("request", "credit or settle is expected here");
@@ -239,6 +244,7 @@ async fn take(
 /// Hands settlements in; the future gives their answer.
 async fn submit<'a>(
     broker: &Broker,
+    addresses: &'a Addresses,
     settle: v1::SettleRequest,
     credit: &'a Credit,
 ) -> impl Future<Output = v1::Settled> + use<'a> {
@@ -260,7 +266,7 @@ async fn submit<'a>(
                 credit.give_way(results.len()).await;
                 Outcome::Response(convert::settled(position, results))
             }
-            Err(error) => Outcome::Error(error::detail(&error)),
+            Err(error) => Outcome::Error(error::detail(&error, addresses)),
         };
         v1::Settled {
             sequence,

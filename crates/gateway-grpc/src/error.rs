@@ -9,6 +9,8 @@ use quorate_node::types::{LeaderInfo, MembershipError, Rejection, Selector};
 use quorate_proto::v1::{ERROR_DETAIL_TYPE_URL, ErrorDetail, NodeAddress, Reason};
 use tonic::{Code, Status};
 
+use crate::addresses::Addresses;
+
 /// `google.rpc.Status`, as the status details carry it (AIP-193).
 #[derive(Clone, PartialEq, prost::Message)]
 struct RpcStatus {
@@ -21,15 +23,21 @@ struct RpcStatus {
 }
 
 /// The detail of an error.
-pub(crate) fn detail(error: &BrokerError) -> ErrorDetail {
+pub(crate) fn detail(error: &BrokerError, addresses: &Addresses) -> ErrorDetail {
     let (_, reason) = classify(error);
-    let leader = match error {
-        BrokerError::NotLeader(leader) => Some(address(leader)),
-        _ => None,
+    let (leader, message) = match error {
+        BrokerError::NotLeader(leader) => {
+            let address = address(leader, addresses);
+            // The message has the address too.
+            let mut leader = leader.clone();
+            leader.client_address.clone_from(&address.client_address);
+            (Some(address), BrokerError::NotLeader(leader).to_string())
+        }
+        _ => (None, error.to_string()),
     };
     ErrorDetail {
         reason: reason.into(),
-        message: error.to_string(),
+        message,
         retryable: error.is_retryable(),
         may_have_applied: error.may_have_applied(),
         leader,
@@ -42,12 +50,12 @@ pub(crate) fn detail(error: &BrokerError) -> ErrorDetail {
 
 /// The detail of a refused settlement.
 pub(crate) fn rejection(rejection: Rejection) -> ErrorDetail {
-    detail(&BrokerError::Rejected(rejection))
+    detail(&BrokerError::Rejected(rejection), &Addresses::default())
 }
 
 /// The status of an error, with its detail.
-pub(crate) fn status(error: &BrokerError) -> Status {
-    with_detail(classify(error).0, detail(error))
+pub(crate) fn status(error: &BrokerError, addresses: &Addresses) -> Status {
+    with_detail(classify(error).0, detail(error, addresses))
 }
 
 /// A malformed field.
@@ -59,12 +67,12 @@ pub(crate) fn invalid(field: &'static str, problem: impl Into<String>) -> Broker
 }
 
 /// The status of a membership change that failed.
-pub(crate) fn membership(error: &MembershipError) -> Status {
+pub(crate) fn membership(error: &MembershipError, addresses: &Addresses) -> Status {
     let (code, reason, may_have_applied) = match error {
         MembershipError::NotLeader { leader: Some(leader) } => {
-            return status(&BrokerError::NotLeader(leader.clone()));
+            return status(&BrokerError::NotLeader(leader.clone()), addresses);
         }
-        MembershipError::NotLeader { leader: None } => return status(&BrokerError::NoLeader),
+        MembershipError::NotLeader { leader: None } => return status(&BrokerError::NoLeader, addresses),
         MembershipError::Unknown(_) => (Code::Unknown, Reason::UnknownOutcome, true),
         // The node stopped with the change on its way.
         MembershipError::Fatal(_) => (Code::Internal, Reason::Internal, true),
@@ -218,10 +226,10 @@ fn pair(name: &str, value: &dyn ToString) -> (String, String) {
     (name.to_owned(), value.to_string())
 }
 
-pub(crate) fn address(leader: &LeaderInfo) -> NodeAddress {
+pub(crate) fn address(leader: &LeaderInfo, addresses: &Addresses) -> NodeAddress {
     NodeAddress {
         node_id: leader.node_id.0,
-        client_address: leader.client_address.clone(),
+        client_address: addresses.translate(&leader.client_address),
     }
 }
 

@@ -17,11 +17,13 @@
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
 //! | `cluster` | status and membership |
+//! | `addresses` | which client addresses a caller is told |
 //!
 //! Health follows the gRPC health protocol: the empty service name tells
 //! whether the node can serve or redirect, `quorate.v1.Broker` whether it
 //! leads. Reflection shows the public API.
 
+mod addresses;
 mod cluster;
 mod consume;
 mod convert;
@@ -36,6 +38,7 @@ mod trace;
 
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt as _};
@@ -51,6 +54,10 @@ use tokio::net::TcpListener;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
+use tower::util::MapRequestLayer;
+
+use addresses::Addresses;
+pub use addresses::ClientAliases;
 
 /// Largest request: a message of the largest body with the largest headers, or
 /// a publish of the most bytes, and what surrounds them.
@@ -73,7 +80,8 @@ impl std::error::Error for Error {
 }
 
 /// Serves clients over TCP until `shutdown` resolves and the calls under way are
-/// done.
+/// done. A caller that dialled one of the `aliases` is told aliases instead of
+/// advertised addresses.
 ///
 /// # Errors
 ///
@@ -81,10 +89,11 @@ impl std::error::Error for Error {
 pub async fn serve(
     listener: TcpListener,
     broker: Broker,
+    aliases: ClientAliases,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error> {
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    serve_with_incoming(incoming, broker, shutdown).await
+    run(incoming, broker, aliases, shutdown).await
 }
 
 /// Serves clients over the connections that come, whatever they are made of,
@@ -101,6 +110,19 @@ pub async fn serve_with_incoming<IO>(
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
+    run(incoming, broker, ClientAliases::new(), shutdown).await
+}
+
+async fn run<IO>(
+    incoming: impl Stream<Item = io::Result<IO>>,
+    broker: Broker,
+    aliases: ClientAliases,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), Error>
+where
+    IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+{
+    let aliases = Arc::new(aliases);
     let wrap = |error: Box<dyn std::error::Error + Send + Sync>| Error(error);
     let (reporter, health) = tonic_health::server::health_reporter();
     let reporting = tokio::spawn(report_health(broker.clone(), reporter));
@@ -115,6 +137,9 @@ where
         .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
         .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .max_concurrent_streams(1_000)
+        .layer(MapRequestLayer::new(move |request| {
+            Addresses::select(&aliases, request)
+        }))
         .add_service(
             BrokerServer::new(service::Service {
                 broker: broker.clone(),

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use crate::addresses::Addresses;
 use crate::{convert, error};
 
 /// Publishes in one frame.
@@ -34,11 +35,12 @@ type Answers = mpsc::Sender<Result<v1::PublishStreamResponse, Status>>;
 
 pub(crate) fn run(
     broker: Broker,
+    addresses: Addresses,
     frames: Streaming<v1::PublishStreamRequest>,
 ) -> impl Stream<Item = Result<v1::PublishStreamResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        if let Err(status) = serve(&broker, frames, &answers).await {
+        if let Err(status) = serve(&broker, &addresses, frames, &answers).await {
             let _ = tokio::time::timeout(STALL, answers.send(Err(status))).await;
         }
     });
@@ -47,6 +49,7 @@ pub(crate) fn run(
 
 async fn serve(
     broker: &Broker,
+    addresses: &Addresses,
     mut frames: Streaming<v1::PublishStreamRequest>,
     answers: &Answers,
 ) -> Result<(), Status> {
@@ -59,7 +62,7 @@ async fn serve(
     let mut gone = std::pin::pin!(broker.gone());
     loop {
         if let Some(end) = end.take_if(|_| in_flight.is_empty()) {
-            return end.map_err(|error| error::status(&error));
+            return end.map_err(|error| error::status(&error, addresses));
         }
         if end.is_some() {
             entering.set(Fuse::terminated());
@@ -80,7 +83,7 @@ async fn serve(
                 Err(BrokerError::Overloaded) => end = Some(Err(BrokerError::Overloaded)),
                 // Refused because a frame before it was.
                 Err(BrokerError::NoLeader) if matches!(end, Some(Err(BrokerError::Overloaded))) => {}
-                Err(error) => return Err(error::status(&error)),
+                Err(error) => return Err(error::status(&error, addresses)),
             },
             moved = &mut gone, if end.is_none() => end = Some(Err(moved)),
             entered = &mut entering => match entered {
@@ -89,18 +92,19 @@ async fn serve(
             },
             frame = frames.next(), if reads => match frame {
                 None => end = Some(Ok(())),
-                Some(frame) => entering.set(submit(broker, frame?, &order).fuse()),
+                Some(frame) => entering.set(submit(broker, addresses, frame?, &order).fuse()),
             },
         }
     }
 }
 
 /// Hands a frame in; the future gives its confirms.
-async fn submit(
+async fn submit<'a>(
     broker: &Broker,
+    addresses: &'a Addresses,
     frame: v1::PublishStreamRequest,
     order: &Order,
-) -> Result<impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<>, BrokerError> {
+) -> Result<impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<'a>, BrokerError> {
     if frame.publishes.len() > PUBLISHES_PER_FRAME_MAX {
         let problem = format!(
             "at most {PUBLISHES_PER_FRAME_MAX} in a frame, not {}",
@@ -120,7 +124,7 @@ async fn submit(
                 sequences.push(sequence);
                 publishes.push(publish);
             }
-            Err(error) => confirms.push(refused(sequence, &error)),
+            Err(error) => confirms.push(refused(sequence, &error, addresses)),
         }
     }
     let submitted = broker.submit_publishes(publishes, order).await?;
@@ -132,16 +136,16 @@ async fn submit(
                     sequence,
                     outcome: Some(Outcome::Confirmed(convert::published(position, published))),
                 },
-                Err(error) => refused(sequence, &error),
+                Err(error) => refused(sequence, &error, addresses),
             });
         }
         Ok(confirms)
     })
 }
 
-fn refused(sequence: u64, error: &BrokerError) -> v1::Confirm {
+fn refused(sequence: u64, error: &BrokerError, addresses: &Addresses) -> v1::Confirm {
     v1::Confirm {
         sequence,
-        outcome: Some(Outcome::Error(error::detail(error))),
+        outcome: Some(Outcome::Error(error::detail(error, addresses))),
     }
 }

@@ -6,7 +6,7 @@
 //! the other, and [`Config`] is what is left when every value is known and has
 //! been checked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_gateway_grpc::ClientAliases;
 use quorate_load::Size;
 use quorate_node::audit::{Audit, AuditFile};
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,16 @@ pub(crate) struct Settings {
         value_name = "HOST:PORT"
     )]
     advertise_client: Option<String>,
+    /// Client addresses of all nodes on a second network, the same list on each. A
+    /// client that dials an alias gets aliases in redirects and status
+    #[arg(
+        long,
+        env = "QUORATE_CLIENT_ALIAS",
+        hide_env_values = true,
+        value_name = "ADVERTISED=ALIAS,…",
+        value_delimiter = ','
+    )]
+    client_alias: Option<Vec<AddressPair>>,
     /// Where other nodes reach this node [default: the advertised host, peer port]
     #[arg(
         long,
@@ -131,7 +142,7 @@ pub(crate) struct Settings {
         value_name = "ADVERTISED=DIALLED,…",
         value_delimiter = ','
     )]
-    peer_dial: Option<Vec<DialRule>>,
+    peer_dial: Option<Vec<AddressPair>>,
 
     /// Between two heartbeats of a leader [default: 125ms]
     #[arg(
@@ -241,15 +252,15 @@ pub(crate) struct Settings {
     log_format: Option<LogFormat>,
 }
 
-/// Dial another address than a peer advertises: `advertised=dialled`.
+/// An advertised address and another one of the same listener: `advertised=dialled`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct DialRule {
+pub(crate) struct AddressPair {
     advertised: String,
     dialled: String,
 }
 
-impl FromStr for DialRule {
+impl FromStr for AddressPair {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -266,13 +277,13 @@ impl FromStr for DialRule {
     }
 }
 
-impl fmt::Display for DialRule {
+impl fmt::Display for AddressPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}={}", self.advertised, self.dialled)
     }
 }
 
-impl TryFrom<String> for DialRule {
+impl TryFrom<String> for AddressPair {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
@@ -280,8 +291,8 @@ impl TryFrom<String> for DialRule {
     }
 }
 
-impl From<DialRule> for String {
-    fn from(rule: DialRule) -> Self {
+impl From<AddressPair> for String {
+    fn from(rule: AddressPair) -> Self {
         rule.to_string()
     }
 }
@@ -328,6 +339,7 @@ impl Settings {
             http_port: self.http_port.or(other.http_port),
             advertise_host: self.advertise_host.or(other.advertise_host),
             advertise_client: self.advertise_client.or(other.advertise_client),
+            client_alias: self.client_alias.or(other.client_alias),
             advertise_peer: self.advertise_peer.or(other.advertise_peer),
             peers: self.peers.or(other.peers),
             peer_dial: self.peer_dial.or(other.peer_dial),
@@ -363,6 +375,7 @@ impl Settings {
             http_port: Some(7480),
             advertise_host: None,
             advertise_client: None,
+            client_alias: Some(Vec::new()),
             advertise_peer: None,
             peers: Some(Vec::new()),
             peer_dial: Some(Vec::new()),
@@ -391,6 +404,7 @@ pub(crate) struct Config {
     settings: Settings,
     pub(crate) bind: IpAddr,
     pub(crate) client_port: u16,
+    pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
@@ -498,6 +512,7 @@ impl Config {
         Ok(Self {
             bind,
             client_port: known(settings.client_port, "client-port")?,
+            client_aliases: client_aliases(known(settings.client_alias.clone(), "client-alias")?)?,
             http_port: known(settings.http_port, "http-port")?,
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
@@ -542,6 +557,19 @@ impl Config {
     pub(crate) fn to_toml(&self) -> String {
         toml::to_string_pretty(&self.settings).expect("all settings can be written as TOML")
     }
+}
+
+fn client_aliases(pairs: Vec<AddressPair>) -> Result<ClientAliases, Fatal> {
+    let mut seen = BTreeSet::new();
+    for address in pairs.iter().flat_map(|pair| [&pair.advertised, &pair.dialled]) {
+        if !seen.insert(address.to_ascii_lowercase()) {
+            return refuse("client-alias", format!("{address} is listed twice"));
+        }
+    }
+    Ok(pairs
+        .into_iter()
+        .map(|pair| (pair.advertised, pair.dialled))
+        .collect())
 }
 
 fn known<T>(value: Option<T>, key: &str) -> Result<T, Fatal> {
@@ -737,6 +765,18 @@ mod tests {
             ),
             ("bind = \"0.0.0.0\"\npeer-port = 0", "peer-port: "),
             ("advertise-client = \"here\"", "advertise-client: "),
+            (
+                "client-alias = [\"a:1\"]",
+                "line 1: `a:1` is not of the form host:port=host:port",
+            ),
+            (
+                "client-alias = [\"a:1=x:1\", \"b:1=X:1\"]",
+                "client-alias: X:1 is listed twice",
+            ),
+            (
+                "client-alias = [\"a:1=x:1\", \"a:1=y:1\"]",
+                "client-alias: a:1 is listed twice",
+            ),
             ("journal-bytes = \"64KiB\"", "journal-bytes: "),
         ] {
             let problem = problem(text);

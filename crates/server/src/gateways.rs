@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use quorate_gateway_grpc::ClientAliases;
 use quorate_node::Broker;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -13,6 +14,7 @@ use crate::exit::{Exit, Fatal};
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
     client: TcpListener,
+    client_aliases: ClientAliases,
     http: TcpListener,
 }
 
@@ -31,7 +33,11 @@ impl Listeners {
     pub(crate) async fn bind(config: &Config) -> Result<Self, Fatal> {
         let client = bind("client", SocketAddr::new(config.bind, config.client_port)).await?;
         let http = bind("http", SocketAddr::new(config.bind, config.http_port)).await?;
-        Ok(Self { client, http })
+        Ok(Self {
+            client,
+            client_aliases: config.client_aliases.clone(),
+            http,
+        })
     }
 
     /// Of clients, and of health and metrics.
@@ -46,7 +52,12 @@ impl Listeners {
         let (stop_pages, pages_stopped) = watch::channel(false);
         let mut clients = JoinSet::new();
         let mut pages = JoinSet::new();
-        let grpc = quorate_gateway_grpc::serve(self.client, broker.clone(), told(clients_stopped));
+        let grpc = quorate_gateway_grpc::serve(
+            self.client,
+            broker.clone(),
+            self.client_aliases,
+            told(clients_stopped),
+        );
         clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
         let http = quorate_gateway_http::serve(self.http, broker.clone(), told(pages_stopped));
         pages.spawn(async { http.await.map_err(|error| format!("http listener: {error}")) });

@@ -42,6 +42,7 @@ impl Scene {
         tokio::spawn(quorate_gateway_grpc::serve(
             listener,
             node.broker(),
+            quorate_gateway_grpc::ClientAliases::new(),
             std::future::pending(),
         ));
         let channel = Endpoint::from_shared(format!("http://{address}")).unwrap();
