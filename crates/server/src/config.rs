@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use quorate_gateway_grpc::ClientAliases;
 use quorate_load::Size;
 use quorate_node::audit::{Audit, AuditFile};
@@ -134,6 +135,19 @@ pub(crate) struct Settings {
         value_delimiter = ','
     )]
     peers: Option<Vec<String>>,
+    /// Be the only first member: a node without data forms a cluster of one. It
+    /// survives restarts, but not the loss of its disk [default: false]
+    #[arg(
+        long,
+        env = "QUORATE_STANDALONE",
+        hide_env_values = true,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_parser = BoolishValueParser::new()
+    )]
+    standalone: Option<bool>,
     /// Dial another address than a peer advertises, for address translation
     #[arg(
         long,
@@ -342,6 +356,7 @@ impl Settings {
             client_alias: self.client_alias.or(other.client_alias),
             advertise_peer: self.advertise_peer.or(other.advertise_peer),
             peers: self.peers.or(other.peers),
+            standalone: self.standalone.or(other.standalone),
             peer_dial: self.peer_dial.or(other.peer_dial),
             heartbeat: self.heartbeat.or(other.heartbeat),
             election_timeout_min: self.election_timeout_min.or(other.election_timeout_min),
@@ -378,6 +393,7 @@ impl Settings {
             client_alias: Some(Vec::new()),
             advertise_peer: None,
             peers: Some(Vec::new()),
+            standalone: Some(false),
             peer_dial: Some(Vec::new()),
             heartbeat: Some(Span(node.heartbeat)),
             election_timeout_min: Some(Span(node.election_timeout_min)),
@@ -488,7 +504,7 @@ impl Config {
             return refuse("journal-bytes", "must be 0, for none, or at least 1MiB");
         }
 
-        let node = quorate_node::Config {
+        let mut node = quorate_node::Config {
             name: known(settings.name.clone(), "name")?,
             data_dir: known(settings.data.clone(), "data")?,
             log_engine: settings.log_engine.map(Into::into),
@@ -509,6 +525,9 @@ impl Config {
             node_down_after: known(settings.node_down_after, "node-down-after")?.0,
             ..quorate_node::Config::default()
         };
+        if known(settings.standalone, "standalone")? {
+            make_standalone(&mut node)?;
+        }
         Ok(Self {
             bind,
             client_port: known(settings.client_port, "client-port")?,
@@ -557,6 +576,30 @@ impl Config {
     pub(crate) fn to_toml(&self) -> String {
         toml::to_string_pretty(&self.settings).expect("all settings can be written as TOML")
     }
+}
+
+/// Makes the node the only entry of its own peer list.
+fn make_standalone(node: &mut quorate_node::Config) -> Result<(), Fatal> {
+    if !node.peers.is_empty() {
+        return refuse(
+            "standalone",
+            "cannot be combined with peers; set only one of them",
+        );
+    }
+    let listen = node.peer_listen;
+    let Some(advertised) = node.peer_advertise.clone().filter(|_| listen.port() > 0) else {
+        return refuse("standalone", "needs a peer-port other than 0");
+    };
+    // To form the cluster the node dials itself, and its advertised address may only work from outside.
+    let local = match listen.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    let dialled = SocketAddr::new(local, listen.port()).to_string();
+    node.peer_dial.entry(advertised.clone()).or_insert(dialled);
+    node.peers = vec![advertised];
+    Ok(())
 }
 
 fn client_aliases(pairs: Vec<AddressPair>) -> Result<ClientAliases, Fatal> {
@@ -777,11 +820,38 @@ mod tests {
                 "client-alias = [\"a:1=x:1\", \"a:1=y:1\"]",
                 "client-alias: a:1 is listed twice",
             ),
+            (
+                "standalone = true\npeers = [\"127.0.0.1:7401\"]",
+                "standalone: cannot be combined with peers",
+            ),
+            (
+                "standalone = true\npeer-port = 0",
+                "standalone: needs a peer-port",
+            ),
+            (
+                "standalone = true\npeer-port = 0\nadvertise-peer = \"a:1\"",
+                "standalone: needs a peer-port",
+            ),
             ("journal-bytes = \"64KiB\"", "journal-bytes: "),
         ] {
             let problem = problem(text);
             assert!(problem.starts_with(expected), "{text}: {problem}");
         }
+    }
+
+    #[test]
+    fn a_standalone_node_is_its_only_peer_and_dials_itself_locally() {
+        for (bind, local) in [
+            ("0.0.0.0", "127.0.0.1:7401"),
+            ("::", "[::1]:7401"),
+            ("10.0.0.2", "10.0.0.2:7401"),
+        ] {
+            let node = config(&["--standalone", "--bind", bind], "advertise-host = \"a\"").node;
+            assert_eq!(node.peers, ["a:7401"]);
+            assert_eq!(node.peer_dial["a:7401"], local);
+        }
+        let overridden = config(&["--standalone=false"], "standalone = true");
+        assert!(overridden.node.peers.is_empty());
     }
 
     #[test]
