@@ -29,7 +29,12 @@ pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
 /// If the disk cannot be asked.
 pub fn free(dir: &Path) -> Result<u64> {
     let disk = statvfs(dir).with_context(|| format!("look at the disk of {}", dir.display()))?;
-    Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    #[allow(clippy::useless_conversion, reason = "these have 32 bits on some systems")]
+    let (blocks, block_bytes) = (
+        u64::from(disk.blocks_available()),
+        u64::from(disk.fragment_size()),
+    );
+    Ok(blocks.saturating_mul(block_bytes))
 }
 
 /// Compares the bytes [`needed`] by so many nodes with those [`free`] in their directory.

@@ -1,6 +1,7 @@
 //! Being asked to stop, by a signal or by the death of the parent.
 
-use nix::sys::prctl;
+use std::io;
+
 use nix::sys::signal::Signal;
 use nix::unistd::getppid;
 use tokio::signal::unix::{self, SignalKind};
@@ -46,7 +47,7 @@ impl Signals {
 /// Ends this process when the process `parent`, which started it, ends.
 pub(crate) fn die_with_parent(parent: u32) -> Result<(), Fatal> {
     let failed = |error| Fatal::new(Exit::Node, format!("follow the parent process: {error}"));
-    prctl::set_pdeathsig(Signal::SIGKILL).map_err(failed)?;
+    kill_when_orphaned().map_err(failed)?;
     // It may have ended before that call.
     if u32::try_from(getppid().as_raw()) != Ok(parent) {
         return Err(Fatal::new(
@@ -54,5 +55,26 @@ pub(crate) fn die_with_parent(parent: u32) -> Result<(), Fatal> {
             format!("the parent process {parent} has ended"),
         ));
     }
+    Ok(())
+}
+
+#[cfg(target_os = "linux")]
+fn kill_when_orphaned() -> io::Result<()> {
+    Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
+}
+
+/// Other systems have no parent-death signal, so a thread watches the id of the parent.
+#[cfg(not(target_os = "linux"))]
+fn kill_when_orphaned() -> io::Result<()> {
+    let parent = getppid();
+    let watch = move || {
+        while getppid() == parent {
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        nix::sys::signal::raise(Signal::SIGKILL)
+    };
+    std::thread::Builder::new()
+        .name("parent".to_owned())
+        .spawn(watch)?;
     Ok(())
 }

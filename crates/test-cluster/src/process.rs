@@ -9,16 +9,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use tokio::sync::watch;
 
 /// A running process, or one that has ended.
 ///
-/// The process is started with `--die-with-parent`: it asks the kernel to kill
-/// it when its parent goes, however the parent goes. To the kernel the parent is
+/// The process is started with `--die-with-parent`: it is killed
+/// when its parent goes, however the parent goes. To Linux the parent is
 /// the *thread* that started it, so each process has a thread of its own that
 /// starts it and then waits for its end.
 #[derive(Debug)]
@@ -173,12 +171,32 @@ fn keep(
     };
     let pid = Pid::from_raw(i32::try_from(child.id()).expect("process ids are positive numbers"));
     let _ = started.send(Ok(pid));
-    // Leaves it a zombie: until it is reaped below, the pid cannot be reused.
-    while waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) == Err(Errno::EINTR) {}
-    let mut alive = alive.lock().unwrap_or_else(PoisonError::into_inner);
-    *alive = false;
-    let status = child.wait().expect("it is our child and nobody else reaps it");
-    exit.send_replace(Some(status));
+    loop {
+        wait_without_reaping(pid);
+        // Reaped under the lock: from then on the pid can be reused, and must get no signal.
+        let mut alive = alive.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(status) = child
+            .try_wait()
+            .expect("it is our child and nobody else reaps it")
+        {
+            *alive = false;
+            exit.send_replace(Some(status));
+            return;
+        }
+    }
+}
+
+/// Returns when the process has ended, or earlier.
+#[cfg(target_os = "linux")]
+fn wait_without_reaping(pid: Pid) {
+    use nix::sys::wait::{Id, WaitPidFlag, waitid};
+    let _ = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT);
+}
+
+/// Without `waitid`, the caller polls.
+#[cfg(not(target_os = "linux"))]
+fn wait_without_reaping(_: Pid) {
+    thread::sleep(std::time::Duration::from_millis(10));
 }
 
 #[cfg(test)]
