@@ -1,12 +1,18 @@
 //! Compiles the `.proto` files with protox, so that no system `protoc` is needed.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let root = PathBuf::from("../../proto");
-    println!("cargo:rerun-if-changed=../../proto");
+    // `proto` is a symbolic link to the repository's directory, and a copy of it in a package. A checkout without
+    // symbolic links has only the original.
+    let root = if Path::new("proto").is_dir() {
+        "proto"
+    } else {
+        "../../proto"
+    };
+    println!("cargo:rerun-if-changed={root}");
     let public = ["quorate/v1/broker.proto", "quorate/v1/cluster.proto"];
     let internal = [
         "quorate/internal/v1/peer.proto",
@@ -16,10 +22,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
 
     // Reflection shows the public API only.
-    let described = protox::compile(public, [&root])?;
+    let described = protox::compile(public, [root])?;
     std::fs::write(out.join("quorate_v1.bin"), described.encode_to_vec())?;
 
-    let all = protox::compile(public.iter().chain(&internal), [&root])?;
+    let all = protox::compile(public.iter().chain(&internal), [root])?;
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")

@@ -14,11 +14,19 @@ fn main() {
     }
     let commit = std::env::var("QUORATE_COMMIT")
         .ok()
+        .or_else(packaged_commit)
         .or_else(git_commit)
         .unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=QUORATE_COMMIT={commit}");
     let target = std::env::var("TARGET").expect("cargo sets TARGET");
     println!("cargo::rustc-env=QUORATE_TARGET={target}");
+}
+
+/// What `cargo package` recorded. A git repository around an unpacked package is somebody else's.
+fn packaged_commit() -> Option<String> {
+    let info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    let (_, rest) = info.split_once("\"sha1\"")?;
+    Some(rest.split('"').nth(1)?.get(..12)?.to_owned())
 }
 
 fn git_commit() -> Option<String> {

@@ -149,5 +149,5 @@ pub use transaction::{Held, Transacted, Transaction};
 
 /// The README's example compiles as it stands there.
 #[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
+#[doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 struct Readme;
