@@ -4,10 +4,10 @@
 //! A batch is encoded once, on the leader. Those bytes go to every disk and over
 //! every wire as they are; a content is a slice of them, never a copy.
 //!
-//! Version 1, all numbers little-endian:
+//! All numbers are little-endian:
 //!
 //! ```text
-//! u8   version, 1
+//! u8   the machine version whose encoding the requests have
 //! u64  the leader's stamp, ms since the Unix epoch
 //! u32  number of contents
 //! u32  number of requests
@@ -24,13 +24,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::broker::Meta;
+use crate::codec::v1;
 use crate::command::Request;
 use crate::hash::encode_into;
 use crate::ids::Timestamp;
 use crate::limits::REQUESTS_PER_ENTRY_MAX;
 use crate::outcome::Outcome;
+use crate::version::{MachineVersion, UnsupportedVersion};
 
-const VERSION: u8 = 1;
+/// The first byte of encoded outcomes.
+const OUTCOMES_FORMAT: u8 = 1;
 const HEAD_BYTES: usize = 1 + 8 + 4 + 4 + 4;
 const PLACE_BYTES: usize = 4 + 4;
 
@@ -54,8 +57,8 @@ pub enum BatchError {
     #[error("the batch ends within its {0}")]
     Truncated(&'static str),
     /// It was written by a version that this one does not know.
-    #[error("the batch is of version {0}; this is version {VERSION}")]
-    Version(u8),
+    #[error(transparent)]
+    Version(#[from] UnsupportedVersion),
     /// It contradicts itself.
     #[error("the batch is malformed: {0}")]
     Malformed(String),
@@ -69,23 +72,31 @@ pub enum BatchError {
     },
 }
 
-/// Encodes a batch.
+/// Encodes a batch under the version in force, or under a newer one if a command needs it.
+/// So a node that is too old for a command sees that in the first byte.
 ///
 /// # Panics
 ///
 /// If it comes to 4 GiB or more.
 #[must_use]
-pub fn encode(at: Timestamp, requests: &[Request], contents: &[Bytes]) -> Bytes {
+pub fn encode(in_force: MachineVersion, at: Timestamp, requests: &[Request], contents: &[Bytes]) -> Bytes {
+    let needed = requests.iter().map(|request| request.command.machine_version());
+    let version = needed.fold(in_force, Ord::max);
     let mut encoded = Vec::new();
     for request in requests {
-        encode_into(request, &mut encoded);
+        if version == MachineVersion::V1 {
+            encode_into(&request.id, &mut encoded);
+            v1::encode_command(&request.command, &mut encoded);
+        } else {
+            encode_into(request, &mut encoded);
+        }
     }
     let head = HEAD_BYTES + contents.len() * PLACE_BYTES + encoded.len();
     let whole = head + contents.iter().map(Bytes::len).sum::<usize>();
     let small = |number: usize| u32::try_from(number).expect("a batch has less than 4 GiB");
 
     let mut bytes = BytesMut::with_capacity(whole);
-    bytes.put_u8(VERSION);
+    bytes.put_u8(version.0);
     bytes.put_u64_le(at.0);
     bytes.put_u32_le(small(contents.len()));
     bytes.put_u32_le(small(requests.len()));
@@ -131,7 +142,7 @@ pub fn contents(batch: &Bytes) -> Result<Vec<Bytes>, BatchError> {
 /// Encodes outcomes, for the node that forwarded their requests.
 #[must_use]
 pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
-    let mut bytes = vec![VERSION];
+    let mut bytes = vec![OUTCOMES_FORMAT];
     encode_into(&outcomes, &mut bytes);
     bytes.into()
 }
@@ -143,7 +154,7 @@ pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
 /// If the bytes are something else.
 pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<Outcome>, BatchError> {
     match bytes.split_first() {
-        Some((&VERSION, encoded)) => match postcard::take_from_bytes(encoded) {
+        Some((&OUTCOMES_FORMAT, encoded)) => match postcard::take_from_bytes(encoded) {
             Ok((outcomes, [])) => Ok(outcomes),
             Ok((_, rest)) => Err(BatchError::Malformed(format!(
                 "{} bytes after the outcomes",
@@ -151,7 +162,7 @@ pub fn decode_outcomes(bytes: &[u8]) -> Result<Vec<Outcome>, BatchError> {
             ))),
             Err(error) => Err(BatchError::Malformed(format!("outcomes: {error}"))),
         },
-        Some((other, _)) => Err(BatchError::Version(*other)),
+        Some((other, _)) => Err(BatchError::Malformed(format!("outcomes of format {other}"))),
         None => Err(BatchError::Truncated("outcomes")),
     }
 }
@@ -179,8 +190,14 @@ impl Batch {
             // The publishes of a stream mostly differ in nothing but id and content.
             let (command, after) = match (requests.last(), rest.strip_prefix(command_before)) {
                 (Some(before), Some(after)) => (before.command.clone(), after),
+                _ if head.version == MachineVersion::V1 => v1::take_command(rest).map_err(malformed)?,
                 _ => postcard::take_from_bytes(rest).map_err(malformed)?,
             };
+            if command.machine_version() > head.version {
+                return Err(BatchError::Malformed(format!(
+                    "request {number} is newer than its batch"
+                )));
+            }
             requests.push(Request { id, command });
             (command_before, encoded) = (&rest[..rest.len() - after.len()], after);
         }
@@ -222,6 +239,7 @@ impl Batch {
 }
 
 struct Head {
+    version: MachineVersion,
     at: Timestamp,
     contents: u32,
     requests: u32,
@@ -232,11 +250,7 @@ impl Head {
     /// Reads the head, and checks that the table and the requests are all there.
     fn read(batch: &Bytes) -> Result<Self, BatchError> {
         let mut bytes = &batch[..];
-        match bytes.first() {
-            Some(&VERSION) => {}
-            Some(other) => return Err(BatchError::Version(*other)),
-            None => return Err(BatchError::Truncated("head")),
-        }
+        let version = MachineVersion(*bytes.first().ok_or(BatchError::Truncated("head"))?).supported()?;
         if bytes.len() < HEAD_BYTES {
             return Err(BatchError::Truncated("head"));
         }
@@ -246,6 +260,7 @@ impl Head {
         let requests = bytes.get_u32_le();
         let requests_bytes = bytes.get_u32_le();
         let head = Self {
+            version,
             at,
             contents,
             requests,

@@ -22,6 +22,7 @@ use crate::requests::{Admission, Executed, Requests};
 use crate::session::{Asked, Sessions};
 use crate::table::Table;
 use crate::touched::Touched;
+use crate::version::MachineVersion;
 
 /// What the log says of an entry besides its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +72,7 @@ pub struct Broker {
     pub(crate) index: u64,
     pub(crate) now: Timestamp,
     pub(crate) hash: RollingHash,
+    pub(crate) version: MachineVersion,
     /// Leases granted so far.
     pub(crate) grants: u64,
     /// Attaches so far.
@@ -89,6 +91,8 @@ pub struct Broker {
     /// Index.
     pub(crate) deadlines: Deadlines,
 
+    /// Asked for by the entry under way, and in force after it.
+    pub(crate) upgrade: Option<MachineVersion>,
     /// Effects of the entry under way; empty between entries.
     pub(crate) effects: Vec<Effect>,
     /// Of the entry under way, as effects.
@@ -159,7 +163,10 @@ impl Broker {
             repeated: std::mem::take(&mut self.repeated),
             events: std::mem::take(&mut self.events),
         };
-        self.hash.update(&meta, &applied);
+        self.hash.update(self.version, &meta, &applied);
+        if let Some(to) = self.upgrade.take() {
+            self.version = self.version.max(to);
+        }
         applied
     }
 
@@ -185,6 +192,12 @@ impl Broker {
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.now
+    }
+
+    /// The version that the next entry is applied under.
+    #[must_use]
+    pub fn machine_version(&self) -> MachineVersion {
+        self.version
     }
 
     /// Two brokers that applied the same entries have the same.
@@ -292,6 +305,10 @@ impl Broker {
             Command::DetachSession { session, epoch } => self.detach_session(*session, *epoch),
             Command::NodeSilent { node, incarnation } => self.node_silent(*node, *incarnation),
             Command::Tick => Ok(Reply::Done),
+            Command::Upgrade { to } => {
+                self.upgrade = self.upgrade.max(Some(*to));
+                Ok(Reply::Done)
+            }
             Command::PauseQueue { name, paused } => self.pause_queue(name, *paused),
             Command::DeclareExchange { name, kind, settings } => {
                 self.declare_exchange(name, *kind, settings, ordinal)

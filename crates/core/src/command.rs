@@ -9,6 +9,7 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
     Timestamp, Token,
 };
+use crate::version::MachineVersion;
 
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -215,6 +216,11 @@ pub enum Command {
         /// What.
         operation: Operation,
     },
+    /// Raises the machine version for the entries after this one. It never goes down.
+    Upgrade {
+        /// Every member of the cluster supports it.
+        to: MachineVersion,
+    },
 }
 
 impl Command {
@@ -309,7 +315,7 @@ pub enum ExchangeKind {
 }
 
 /// Settings of an exchange; see `ExchangeSettings` in the public API for bounds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExchangeSettings {
     /// Takes what this one has no route for.
     pub alternate: Option<ExchangeName>,
@@ -320,7 +326,7 @@ pub struct ExchangeSettings {
 }
 
 /// Settings of which each may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)] // the fields of `ExchangeSettings`
 pub struct ExchangeSettingsPatch {
     /// `Some(None)` clears it.
@@ -491,7 +497,7 @@ pub enum Overflow {
 }
 
 /// Settings of a queue; see `QueueSettings` in the public API for bounds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
     /// Default lease.
     pub lease: Millis,
@@ -533,7 +539,7 @@ pub struct Settings {
 }
 
 /// Settings of which each may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)] // the fields of `Settings`
 pub struct SettingsPatch {
     pub lease: Option<Millis>,

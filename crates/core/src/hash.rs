@@ -5,10 +5,14 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::broker::{Applied, Meta};
+use crate::outcome::{Outcome, Rejection, Reply};
+use crate::version::MachineVersion;
 
 /// `h(i) = xxh3_128(h(i-1), index, digest, outcomes, effects)`. Equal on all
 /// nodes that applied the same; not equal, but for chance, on any that did not.
 /// Which requests were repeated follows from the entries.
+///
+/// From machine version 2 on a rejection counts by its code, so a release may reword its text.
 #[derive(Debug, Default)]
 pub(crate) struct RollingHash {
     value: u128,
@@ -30,16 +34,72 @@ impl RollingHash {
         self.value
     }
 
-    pub(crate) fn update(&mut self, meta: &Meta, applied: &Applied) {
+    pub(crate) fn update(&mut self, version: MachineVersion, meta: &Meta, applied: &Applied) {
         let scratch = &mut self.scratch;
         scratch.clear();
         scratch.extend_from_slice(&self.value.to_le_bytes());
         scratch.extend_from_slice(&meta.index.to_le_bytes());
         scratch.extend_from_slice(&meta.digest.to_le_bytes());
-        encode_into(&applied.outcomes, scratch);
+        if version == MachineVersion::V1 {
+            encode_into(&applied.outcomes, scratch);
+        } else {
+            for outcome in &applied.outcomes {
+                encode_with_codes(outcome, scratch);
+            }
+        }
         encode_into(&applied.effects, scratch);
         self.value = xxh3_128(scratch);
         scratch.shrink_to(SCRATCH_BYTES_MAX);
+    }
+}
+
+/// Appends an outcome with each rejection in it replaced by its code.
+fn encode_with_codes(outcome: &Outcome, bytes: &mut Vec<u8>) {
+    fn encode_each<T: Serialize>(results: &[Result<T, Rejection>], bytes: &mut Vec<u8>) {
+        encode_into(&results.len(), bytes);
+        for result in results {
+            encode_into(&result.as_ref().map_err(code), bytes);
+        }
+    }
+    match outcome {
+        Err(rejection) => bytes.extend([0, code(rejection)]),
+        Ok(Reply::Settled(results)) => {
+            bytes.push(1);
+            encode_each(results, bytes);
+        }
+        Ok(Reply::Operated { results, queues }) => {
+            bytes.push(2);
+            encode_each(results, bytes);
+            encode_into(queues, bytes);
+        }
+        Ok(without_rejections) => {
+            bytes.push(3);
+            encode_into(without_rejections, bytes);
+        }
+    }
+}
+
+/// Released codes never change.
+fn code(rejection: &Rejection) -> u8 {
+    match rejection {
+        Rejection::QueueNotFound(_) => 1,
+        Rejection::QueueConflict { .. } => 2,
+        Rejection::QueueNotEmpty { .. } => 3,
+        Rejection::QueueInUse { .. } => 4,
+        Rejection::QueueFull { .. } => 5,
+        Rejection::InvalidArgument { .. } => 6,
+        Rejection::StaleLease => 7,
+        Rejection::RequestForgotten => 8,
+        Rejection::SessionNotFound => 9,
+        Rejection::LimitExceeded(_) => 10,
+        Rejection::ExchangeNotFound(_) => 11,
+        Rejection::ExchangeConflict { .. } => 12,
+        Rejection::ExchangeInUse { .. } => 13,
+        Rejection::Unroutable { .. } => 14,
+        Rejection::MessageNotFound { .. } => 15,
+        Rejection::WrongState { .. } => 16,
+        Rejection::SingleActiveConsumer(_) => 17,
+        Rejection::TransactionRefused { .. } => 18,
     }
 }
 
@@ -65,5 +125,46 @@ impl Flavor for Append<'_> {
 
     fn finalize(self) -> postcard::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Timestamp;
+
+    fn hash(version: MachineVersion, outcome: Outcome) -> u128 {
+        let meta = Meta {
+            index: 1,
+            at: Timestamp(1),
+            digest: 1,
+        };
+        let applied = Applied {
+            outcomes: vec![outcome],
+            ..Applied::default()
+        };
+        let mut hash = RollingHash::default();
+        hash.update(version, &meta, &applied);
+        hash.value()
+    }
+
+    #[test]
+    fn version_2_hashes_the_code_of_a_rejection_and_version_1_its_text() {
+        let places: [fn(Rejection) -> Outcome; 3] = [
+            Err,
+            |rejection| Ok(Reply::Settled(vec![Err(rejection)])),
+            |rejection| {
+                let (results, queues) = (vec![Err(rejection)], Vec::new());
+                Ok(Reply::Operated { results, queues })
+            },
+        ];
+        for place in places {
+            let worded =
+                |version, text: &str| hash(version, place(Rejection::LimitExceeded(text.to_owned())));
+            let (v1, v2) = (MachineVersion::V1, MachineVersion::V2);
+            assert_ne!(worded(v1, "one"), worded(v1, "another"));
+            assert_eq!(worded(v2, "one"), worded(v2, "another"));
+            assert_ne!(worded(v2, "one"), hash(v2, place(Rejection::StaleLease)));
+        }
     }
 }

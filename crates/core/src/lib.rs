@@ -108,6 +108,7 @@ mod assign;
 pub mod batch;
 mod broker;
 pub mod browse;
+mod codec;
 pub mod command;
 mod contents;
 mod dead_letter;
@@ -139,8 +140,10 @@ pub mod snapshot;
 mod table;
 mod touched;
 mod transact;
+pub mod version;
 mod view;
 
 pub use broker::{Applied, Broker, Meta, Repeated};
 pub use snapshot::{RestoreError, Snapshot};
+pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{ConsumerView, Demand, ExchangeCounts, QueueCounts, QueueView, SessionView, Totals};

@@ -4,7 +4,7 @@
 //! broker copies a page before it changes it. So the one who writes a snapshot
 //! out can take their time, on another thread.
 //!
-//! Written out it is a version byte and then frames, each a length (`u32`,
+//! Written out it is its machine version in one byte and then frames, each a length (`u32`,
 //! little-endian) and a `Frame` in postcard. The last one has a checksum of
 //! all bytes before it. Where the stream is cut into pieces has no meaning.
 //! Indexes are not written; [`Broker::restore`] builds them from the records,
@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::assign::{Waiter, Waiters};
 use crate::broker::Broker;
+use crate::codec::v1;
 use crate::command::Binding;
 use crate::dead_letter::Address;
 use crate::deadlines::Due;
@@ -36,17 +37,18 @@ use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, S
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
 use crate::touched::Touched;
+use crate::version::{MachineVersion, UnsupportedVersion};
 
 /// Pieces of a snapshot have at most this many bytes.
 pub const PIECE_BYTES_MAX: usize = 16 * 1024;
 
-const VERSION: u8 = 1;
 /// A frame that says it is longer is not one: nothing comes near.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of a broker at one index.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
+    version: MachineVersion,
     root: Root,
     queues: Vec<SavedQueue>,
     exchanges: Vec<SavedExchange>,
@@ -95,8 +97,8 @@ pub enum RestoreError {
     #[error("read the snapshot")]
     Source(#[source] Box<dyn Error + Send + Sync>),
     /// It was written by a version that this one does not know.
-    #[error("the snapshot is of version {0}; this is version {VERSION}")]
-    Version(u8),
+    #[error(transparent)]
+    Version(#[from] UnsupportedVersion),
     /// It ends before its end.
     #[error("the snapshot is cut short")]
     Truncated,
@@ -113,7 +115,7 @@ pub enum RestoreError {
 #[derive(Serialize, Deserialize)]
 enum Frame<'a> {
     Root(Cow<'a, Root>),
-    Queue(Cow<'a, Head>),
+    QueueV1(v1::QueueHead),
     /// Of the queue before it.
     Groups {
         number: u64,
@@ -137,7 +139,7 @@ enum Frame<'a> {
         consumers: Cow<'a, [(ConsumerId, Consumer)]>,
     },
     /// After all queues.
-    Exchange(Cow<'a, ExchangeHead>),
+    ExchangeV1(v1::ExchangeHead),
     /// After all exchanges.
     Binding(Cow<'a, Binding>),
     Waiter(Cow<'a, Waiter>),
@@ -155,6 +157,10 @@ enum Frame<'a> {
     },
     /// Behind its session, unless it is that of a new consumer.
     Quantum(SessionId, ConsumerId, Quantum),
+    /// In place of `QueueV1` from version 2 on.
+    Queue(Cow<'a, Head>),
+    /// In place of `ExchangeV1` from version 2 on.
+    Exchange(Cow<'a, ExchangeHead>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -194,6 +200,7 @@ impl Broker {
             }
         });
         Snapshot {
+            version: self.version,
             root,
             queues: self
                 .queues
@@ -254,11 +261,8 @@ impl Broker {
             taken: 0,
             hash: Xxh3::new(),
         };
-        match reader.take(1)? {
-            [VERSION] => {}
-            other => return Err(RestoreError::Version(other[0])),
-        }
         let mut restoring = Restoring::default();
+        restoring.broker.version = MachineVersion(reader.take(1)?[0]).supported()?;
         loop {
             let checksum = reader.hash.digest();
             match reader.frame()? {
@@ -295,7 +299,7 @@ impl Snapshot {
     pub fn write<E>(&self, sink: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut writer = Writer {
             sink,
-            buffer: vec![VERSION],
+            buffer: vec![self.version.0],
             hash: Xxh3::new(),
             scratch: Vec::new(),
         };
@@ -307,7 +311,10 @@ impl Snapshot {
             dedup,
         } in &self.queues
         {
-            writer.frame(&Frame::Queue(Cow::Borrowed(head)))?;
+            writer.frame(&match self.version {
+                MachineVersion::V1 => Frame::QueueV1(head.clone().into()),
+                _ => Frame::Queue(Cow::Borrowed(head)),
+            })?;
             for (number, page) in groups.pages() {
                 let page = Cow::Borrowed(page);
                 writer.frame(&Frame::Groups { number, page })?;
@@ -322,7 +329,10 @@ impl Snapshot {
             writer.pages(records)?;
         }
         for SavedExchange { head, dedup, .. } in &self.exchanges {
-            writer.frame(&Frame::Exchange(Cow::Borrowed(head)))?;
+            writer.frame(&match self.version {
+                MachineVersion::V1 => Frame::ExchangeV1(head.clone().into()),
+                _ => Frame::Exchange(Cow::Borrowed(head)),
+            })?;
             writer.window(dedup)?;
         }
         for binding in self
@@ -539,6 +549,8 @@ impl Restoring {
     fn take(&mut self, frame: Frame<'_>) -> Result<(), RestoreError> {
         let fresh = match frame {
             Frame::Root(root) => self.root.replace(root.into_owned()).is_none(),
+            Frame::QueueV1(head) => return self.take(Frame::Queue(Cow::Owned(head.into()))),
+            Frame::ExchangeV1(head) => return self.take(Frame::Exchange(Cow::Owned(head.into()))),
             Frame::Queue(head) => {
                 let mut head = head.into_owned();
                 if mutant!("snapshot-without-backlog") {

@@ -17,7 +17,10 @@ use quorate_core::ids::{
     RequestId, SessionId, Timestamp, Token,
 };
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::{Broker, RestoreError};
+use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
+
+const V1: MachineVersion = MachineVersion::V1;
+const V2: MachineVersion = MachineVersion::V2;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -247,7 +250,7 @@ fn contents() -> Vec<Bytes> {
 }
 
 fn sample() -> Bytes {
-    batch::encode(Timestamp(1_700_000_000_000), &requests(), &contents())
+    batch::encode(V1, Timestamp(1_700_000_000_000), &requests(), &contents())
 }
 
 #[test]
@@ -259,7 +262,7 @@ fn a_batch_comes_back_as_it_was() {
     assert_eq!(decoded.contents, contents());
     assert_eq!(decoded.content_lengths(), [0, 19, 7]);
     assert_eq!(
-        batch::encode(decoded.at, &decoded.requests, &decoded.contents),
+        batch::encode(V1, decoded.at, &decoded.requests, &decoded.contents),
         encoded
     );
 }
@@ -279,13 +282,13 @@ fn a_command_that_comes_again_keeps_its_own_id() {
             command,
         })
         .collect();
-    let encoded = batch::encode(Timestamp(1), &requests, &[contents(), contents()].concat());
+    let encoded = batch::encode(V1, Timestamp(1), &requests, &[contents(), contents()].concat());
     assert_eq!(Batch::decode(encoded).unwrap().requests, requests);
 }
 
 #[test]
 fn an_empty_batch_is_one_too() {
-    let encoded = batch::encode(Timestamp(5), &[], &[]);
+    let encoded = batch::encode(V1, Timestamp(5), &[], &[]);
     assert_eq!(Batch::decode(encoded).unwrap().requests, []);
 }
 
@@ -304,7 +307,7 @@ fn a_content_is_found_by_its_number_and_not_copied() {
 
 #[test]
 fn a_publish_without_its_contents_is_no_batch() {
-    let encoded = batch::encode(Timestamp(1), &requests(), &contents()[..2]);
+    let encoded = batch::encode(V1, Timestamp(1), &requests(), &contents()[..2]);
     assert!(matches!(Batch::decode(encoded), Err(BatchError::Malformed(_))));
 }
 
@@ -312,6 +315,7 @@ fn a_publish_without_its_contents_is_no_batch() {
 fn a_name_is_checked_where_it_is_decoded() {
     let name = QueueName::new("xyz").unwrap();
     let encoded = batch::encode(
+        V1,
         Timestamp(1),
         &[Request {
             id: None,
@@ -360,17 +364,87 @@ fn version_1_can_be_read() {
 /// The same of snapshots.
 #[test]
 fn version_1_of_a_snapshot_can_be_restored() {
+    check_kept_snapshot("snapshot-v1.bin", &replay(history()), V1);
+}
+
+#[test]
+fn version_2_can_be_read() {
+    let requests = [requests(), vec![upgrade(V2)]].concat();
+    let written = batch::encode(V2, Timestamp(1_700_000_000_000), &requests, &contents());
+    let kept = kept("batch-v2.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(kept, written, "version 2 is written otherwise than it was");
+}
+
+#[test]
+fn version_2_of_a_snapshot_can_be_restored() {
+    let mut log = history();
+    log.insert(1, batch::encode(V1, Timestamp(1), &[upgrade(V2)], &[]));
+    check_kept_snapshot("snapshot-v2.bin", &replay(log), V2);
+}
+
+#[test]
+fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
+    let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
+    assert_eq!(replay([]).machine_version(), V1);
+    assert_eq!(replay([entry(V2)]).machine_version(), V2);
+    assert_eq!(replay([entry(V2), entry(V1)]).machine_version(), V2);
+
+    // The two versions hash an entry differently, so the hash shows which one applied it.
+    let hash_after = |command| {
+        let meta = Batch::decode(entry(V2)).unwrap().meta(1);
+        let mut broker = Broker::new();
+        broker.apply(meta, &[Request { id: None, command }], &[]);
+        let first = broker.state_hash();
+        broker.apply(quorate_core::Meta { index: 2, ..meta }, &[upgrade(V1)], &[]);
+        (first, broker.state_hash())
+    };
+    let (upgraded, not_upgraded) = (hash_after(upgrade(V2).command), hash_after(Command::Tick));
+    assert_eq!(upgraded.0, not_upgraded.0);
+    assert_ne!(upgraded.1, not_upgraded.1);
+}
+
+#[test]
+fn an_upgrade_to_an_unknown_version_is_refused_by_its_first_byte() {
+    let next = MachineVersion(MachineVersion::NEWEST.0 + 1);
+    let entry = batch::encode(V1, Timestamp(1), &[upgrade(next)], &[]);
+    assert_eq!(Batch::decode(entry.clone()), Err(UnsupportedVersion(next).into()));
+
+    let mut mislabelled = entry.to_vec();
+    mislabelled[0] = MachineVersion::NEWEST.0;
+    assert!(matches!(
+        Batch::decode(mislabelled.into()),
+        Err(BatchError::Malformed(_))
+    ));
+}
+
+fn upgrade(to: MachineVersion) -> Request {
+    Request {
+        id: None,
+        command: Command::Upgrade { to },
+    }
+}
+
+fn replay(log: impl IntoIterator<Item = Bytes>) -> Broker {
     let mut broker = Broker::new();
-    for (entry, index) in history().into_iter().zip(1..) {
+    for (entry, index) in log.into_iter().zip(1..) {
         let batch = Batch::decode(entry).unwrap();
         broker.apply(batch.meta(index), &batch.requests, &batch.content_lengths());
     }
-    let written = write(&broker);
-    let kept = kept("snapshot-v1.bin", &written);
+    broker
+}
+
+fn check_kept_snapshot(name: &str, broker: &Broker, version: MachineVersion) {
+    let written = write(broker);
+    let kept = kept(name, &written);
     let restored = Broker::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
+    assert_eq!(restored.machine_version(), version);
     assert_eq!(restored.state_hash(), broker.state_hash());
     assert_eq!(write(&restored), kept);
-    assert_eq!(kept, written, "version 1 is written otherwise than it was");
+    assert_eq!(
+        kept, written,
+        "version {version} is written otherwise than it was"
+    );
 }
 
 #[test]
@@ -383,7 +457,10 @@ fn a_snapshot_that_cannot_be_restored_says_why() {
         restore(&bytes[..bytes.len() - 1]),
         Err(RestoreError::Truncated)
     ));
-    assert!(matches!(restore(&[9]), Err(RestoreError::Version(9))));
+    assert!(matches!(
+        restore(&[9]),
+        Err(RestoreError::Version(UnsupportedVersion(MachineVersion(9))))
+    ));
     let mut flipped = bytes.to_vec();
     flipped[8] ^= 1;
     assert!(matches!(restore(&flipped), Err(RestoreError::Corrupt(_))));
@@ -605,10 +682,10 @@ fn history() -> Vec<Bytes> {
         },
     };
     vec![
-        batch::encode(Timestamp(1_700_000_000_000), &first, &contents),
-        batch::encode(Timestamp(1_700_000_000_050), &then, &[]),
-        batch::encode(Timestamp(1_700_000_000_100), &remembered(), &contents[..1]),
-        batch::encode(Timestamp(1_700_000_000_200), &[redrive], &[]),
+        batch::encode(V1, Timestamp(1_700_000_000_000), &first, &contents),
+        batch::encode(V1, Timestamp(1_700_000_000_050), &then, &[]),
+        batch::encode(V1, Timestamp(1_700_000_000_100), &remembered(), &contents[..1]),
+        batch::encode(V1, Timestamp(1_700_000_000_200), &[redrive], &[]),
     ]
 }
 

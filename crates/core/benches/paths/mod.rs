@@ -19,6 +19,7 @@
 use std::hint::black_box;
 
 use bytes::Bytes;
+use quorate_core::MachineVersion;
 use quorate_core::batch::{self, Batch};
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish,
@@ -415,7 +416,12 @@ impl Round for Encoding {
     fn ready(&mut self) {}
 
     fn run(&mut self) {
-        self.encoded = batch::encode(Timestamp(BEGIN), black_box(&self.requests), &self.contents);
+        self.encoded = batch::encode(
+            MachineVersion::NEWEST,
+            Timestamp(BEGIN),
+            black_box(&self.requests),
+            &self.contents,
+        );
     }
 
     fn check(&self) {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::sample::select;
+use quorate_core::MachineVersion;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Labels, NewMessage,
@@ -243,6 +244,7 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(node, life)| Command::NodeSilent { node, incarnation: Incarnation(life) }),
         1 => (session(), 1..6_u64).prop_map(|(session, epoch)| Command::DetachSession { session, epoch }),
         1 => Just(Command::Tick),
+        1 => Just(Command::Upgrade { to: MachineVersion::NEWEST }),
         1 => (queue(), any::<bool>()).prop_map(|(name, paused)| Command::PauseQueue { name, paused }),
         1 => (exchange(), kind(), exchange_patch())
             .prop_map(|(name, kind, settings)| Command::DeclareExchange { name, kind, settings }),

@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use quorate_core::batch::{self, Batch};
-use quorate_core::{Applied, Broker};
+use quorate_core::{Applied, Broker, MachineVersion};
 
 use crate::random_log::{Entry, log_of, plan};
 
@@ -196,7 +196,14 @@ fn encoded(log: &[Entry]) -> Vec<(u64, Bytes)> {
         let content = |bytes: &u32| Bytes::from(vec![7; *bytes as usize]);
         entry.contents.iter().map(content).collect()
     };
-    let encoded = |entry: &Entry| batch::encode(entry.meta.at, &entry.requests, &contents(entry));
+    let encoded = |entry: &Entry| {
+        batch::encode(
+            MachineVersion::NEWEST,
+            entry.meta.at,
+            &entry.requests,
+            &contents(entry),
+        )
+    };
     log.iter()
         .map(|entry| (entry.meta.index, encoded(entry)))
         .collect()

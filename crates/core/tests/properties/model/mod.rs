@@ -509,7 +509,7 @@ impl Model {
                 self.orphan(|s| s.id == *session && s.epoch == *epoch);
                 Ok(Reply::Done)
             }
-            Command::Tick => Ok(Reply::Done),
+            Command::Tick | Command::Upgrade { .. } => Ok(Reply::Done),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
                 self.queues[q].paused = *paused;

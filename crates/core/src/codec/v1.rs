@@ -1,0 +1,164 @@
+//! The shapes of machine version 1 that later versions encode differently. Released: never change them.
+//!
+//! Postcard is positional, so each shape lists its fields in the released order.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::{self, Command, ExchangeKind, Overflow};
+use crate::dead_letter::Retry;
+use crate::exchange::{self, ExchangeId};
+use crate::hash::encode_into;
+use crate::ids::{ConsumerId, ExchangeName, Millis, QueueId, QueueName, SessionId};
+use crate::queue::{self, Totals};
+
+/// Declares a released shape, and its conversions from and to the live type.
+macro_rules! frozen {
+    ($name:ident = $live:ty { $($field:ident: $type:ty,)* }) => {
+        #[derive(Serialize, Deserialize)]
+        pub(crate) struct $name {
+            $($field: $type,)*
+        }
+
+        impl From<$live> for $name {
+            fn from(live: $live) -> Self {
+                Self { $($field: live.$field.into(),)* }
+            }
+        }
+
+        impl From<$name> for $live {
+            fn from(frozen: $name) -> Self {
+                Self { $($field: frozen.$field.into(),)* }
+            }
+        }
+    };
+    ($settings:ident, $patch:ident { $($field:ident: $type:ty,)* }) => {
+        frozen!($settings = command::$settings { $($field: $type,)* });
+        frozen!($patch = command::$patch { $($field: Option<$type>,)* });
+    };
+}
+
+frozen!(Settings, SettingsPatch {
+    lease: Millis,
+    deliveries_max: u32,
+    dead_letter_queue: Option<QueueName>,
+    dead_letter_exchange: Option<ExchangeName>,
+    dead_letter_routing_key: Option<String>,
+    length_max: u64,
+    bytes_max: u64,
+    overflow: Overflow,
+    message_ttl: Millis,
+    backoff_initial: Millis,
+    backoff_max: Millis,
+    priority_ageing: Millis,
+    group_concurrency: u32,
+    group_weights: BTreeMap<String, u32>,
+    single_active_consumer: bool,
+    dedup_window: Millis,
+    dedup_count_max: u32,
+});
+
+frozen!(ExchangeSettings, ExchangeSettingsPatch {
+    alternate: Option<ExchangeName>,
+    dedup_window: Millis,
+    dedup_count_max: u32,
+});
+
+frozen!(QueueHead = queue::Head {
+    name: QueueName,
+    id: QueueId,
+    settings: Settings,
+    next_position: u64,
+    next_turn: u64,
+    totals: Totals,
+    paused: bool,
+    active: Option<(SessionId, ConsumerId)>,
+    virtual_time: u64,
+    ungrouped_pass: u64,
+    retry: Option<Retry>,
+});
+
+frozen!(
+    ExchangeHead = exchange::Head {
+        name: ExchangeName,
+        id: ExchangeId,
+        kind: ExchangeKind,
+        settings: ExchangeSettings,
+        received: u64,
+        unroutable: u64,
+        duplicates: u64,
+    }
+);
+
+impl From<Arc<command::Settings>> for Settings {
+    fn from(live: Arc<command::Settings>) -> Self {
+        Arc::unwrap_or_clone(live).into()
+    }
+}
+
+impl From<Settings> for Arc<command::Settings> {
+    fn from(frozen: Settings) -> Self {
+        Self::new(frozen.into())
+    }
+}
+
+// The variant numbers of the commands that carry settings.
+const DECLARE_QUEUE: u8 = 0;
+const UPDATE_QUEUE: u8 = 1;
+const DECLARE_EXCHANGE: u8 = 15;
+const UPDATE_EXCHANGE: u8 = 16;
+
+/// Appends a command as version 1 encodes it.
+pub(crate) fn encode_command(command: &Command, bytes: &mut Vec<u8>) {
+    match command {
+        Command::DeclareQueue { name, settings } => {
+            encode_into(
+                &(DECLARE_QUEUE, name, SettingsPatch::from(settings.clone())),
+                bytes,
+            );
+        }
+        Command::UpdateQueue { name, settings } => {
+            encode_into(
+                &(UPDATE_QUEUE, name, SettingsPatch::from(settings.clone())),
+                bytes,
+            );
+        }
+        Command::DeclareExchange { name, kind, settings } => {
+            let settings = ExchangeSettingsPatch::from(settings.clone());
+            encode_into(&(DECLARE_EXCHANGE, name, kind, settings), bytes);
+        }
+        Command::UpdateExchange { name, settings } => {
+            let settings = ExchangeSettingsPatch::from(settings.clone());
+            encode_into(&(UPDATE_EXCHANGE, name, settings), bytes);
+        }
+        unchanged => encode_into(unchanged, bytes),
+    }
+}
+
+/// Decodes the command at the start of `bytes`, and returns what follows it.
+pub(crate) fn take_command(bytes: &[u8]) -> postcard::Result<(Command, &[u8])> {
+    match bytes {
+        [variant @ (DECLARE_QUEUE | UPDATE_QUEUE), fields @ ..] => {
+            let ((name, settings), rest) = postcard::take_from_bytes::<(_, SettingsPatch)>(fields)?;
+            let settings = settings.into();
+            match *variant {
+                DECLARE_QUEUE => Ok((Command::DeclareQueue { name, settings }, rest)),
+                _ => Ok((Command::UpdateQueue { name, settings }, rest)),
+            }
+        }
+        [DECLARE_EXCHANGE, fields @ ..] => {
+            let ((name, kind, settings), rest) =
+                postcard::take_from_bytes::<(_, _, ExchangeSettingsPatch)>(fields)?;
+            let settings = settings.into();
+            Ok((Command::DeclareExchange { name, kind, settings }, rest))
+        }
+        [UPDATE_EXCHANGE, fields @ ..] => {
+            let ((name, settings), rest) = postcard::take_from_bytes::<(_, ExchangeSettingsPatch)>(fields)?;
+            let settings = settings.into();
+            Ok((Command::UpdateExchange { name, settings }, rest))
+        }
+        _ => postcard::take_from_bytes(bytes),
+    }
+}

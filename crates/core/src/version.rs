@@ -1,0 +1,100 @@
+//! The machine version: which commands, rules and encodings are in force.
+//!
+//! A log starts at version 1. [`Command::Upgrade`] raises the version for the entries
+//! after its own, so every node changes rules at the same index, and replaying an old
+//! log gives the results and hashes that it gave then.
+//!
+//! | version | change | branch |
+//! | --- | --- | --- |
+//! | 2 | settings are encoded as tagged fields | `batch`, `snapshot` |
+//! | 2 | the state hash covers the codes of rejections, not their texts | `hash` |
+//!
+//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::Command;
+
+/// A version of the state machine. It is also the first byte of a batch and of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MachineVersion(pub u8);
+
+impl MachineVersion {
+    /// The first release, and the version of data and peers that name none.
+    pub const V1: Self = Self(1);
+    /// See the table of this module.
+    pub const V2: Self = Self(2);
+    /// This program applies every version from 1 to this one.
+    pub const NEWEST: Self = Self::V2;
+
+    /// This version, if this program can apply it.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot.
+    pub fn supported(self) -> Result<Self, UnsupportedVersion> {
+        if (Self::V1..=Self::NEWEST).contains(&self) {
+            Ok(self)
+        } else {
+            Err(UnsupportedVersion(self))
+        }
+    }
+}
+
+impl Default for MachineVersion {
+    fn default() -> Self {
+        Self::V1
+    }
+}
+
+impl fmt::Display for MachineVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// An entry or a snapshot was written under a version that this program cannot apply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the data has machine version {0}, and this program supports 1 to {newest}; run a newer release of quorate on this node",
+    newest = MachineVersion::NEWEST
+)]
+pub struct UnsupportedVersion(pub MachineVersion);
+
+impl Command {
+    /// The first version that has this command. A node that supports only older ones cannot decode it.
+    #[must_use]
+    pub fn machine_version(&self) -> MachineVersion {
+        // No wildcard: a new command must name its version.
+        match self {
+            Self::DeclareQueue { .. }
+            | Self::UpdateQueue { .. }
+            | Self::PurgeQueue { .. }
+            | Self::DeleteQueue { .. }
+            | Self::Publish(_)
+            | Self::Lease { .. }
+            | Self::Settle { .. }
+            | Self::AttachSession { .. }
+            | Self::CloseSession { .. }
+            | Self::Consume { .. }
+            | Self::CancelConsumer { .. }
+            | Self::SetCredit { .. }
+            | Self::NodeUp { .. }
+            | Self::NodeDown { .. }
+            | Self::Tick
+            | Self::DeclareExchange { .. }
+            | Self::UpdateExchange { .. }
+            | Self::DeleteExchange { .. }
+            | Self::Bind(_)
+            | Self::Unbind(_)
+            | Self::PauseQueue { .. }
+            | Self::Transact { .. }
+            | Self::DetachSession { .. }
+            | Self::NodeSilent { .. }
+            | Self::Operate { .. } => MachineVersion::V1,
+            Self::Upgrade { to } => MachineVersion::V2.max(*to),
+        }
+    }
+}
