@@ -69,16 +69,6 @@ impl LogStore {
         self.appended.subscribe()
     }
 
-    /// Gives an order to the writer and waits for its answer.
-    async fn ordered(&self, order: impl FnOnce(&Log, quorate_storage::Done)) -> io::Result<()> {
-        let (done, answer) = oneshot::channel();
-        order(&self.log, Box::new(move |result| drop(done.send(result))));
-        match answer.await {
-            Ok(result) => result.map_err(io::Error::other),
-            Err(_) => Err(io::Error::other(StorageError::Closed)),
-        }
-    }
-
     async fn records(&self, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Record>> {
         if from >= to {
             return Ok(Vec::new());
@@ -218,7 +208,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = Bytes::from(codec::encode_vote(vote));
-        self.ordered(|log, done| log.put_vote(vote, done)).await
+        ordered(&self.log, |log, done| log.put_vote(vote, done)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -280,12 +270,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        self.ordered(|log, done| log.truncate_from(from, done)).await
+        ordered(&self.log, |log, done| log.truncate_from(from, done)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let marker = Bytes::from(codec::encode_log_id(&log_id));
-        self.ordered(|log, done| log.purge_to(log_id.index, marker, done))
-            .await
+        ordered(&self.log, |log, done| log.purge_to(log_id.index, marker, done)).await
+    }
+}
+
+/// Waits until everything that was given to the log so far is durable.
+pub(crate) async fn flush(log: &Log) -> io::Result<()> {
+    ordered(log, |log, done| log.append(Vec::new(), done)).await
+}
+
+/// Gives an order to the writer and waits for its answer.
+async fn ordered(log: &Log, order: impl FnOnce(&Log, quorate_storage::Done)) -> io::Result<()> {
+    let (done, answer) = oneshot::channel();
+    order(log, Box::new(move |result| drop(done.send(result))));
+    match answer.await {
+        Ok(result) => result.map_err(io::Error::other),
+        Err(_) => Err(io::Error::other(StorageError::Closed)),
     }
 }

@@ -42,7 +42,7 @@ use crate::blocking;
 use crate::codec;
 use crate::duty_cycle::DutyCycle;
 use crate::identity::Identity;
-use crate::log_store::entry_of;
+use crate::log_store::{self, entry_of};
 use crate::network::convert;
 use crate::state_machine::Shared;
 use crate::types::{Batch, LeaderId, Member, Raft, SnapshotMeta, TypeConfig, Vote};
@@ -531,6 +531,11 @@ impl Receiver {
             .install_full_snapshot(vote, Snapshot { meta, snapshot: data })
             .await
             .map_err(|error| Status::unavailable(format!("this node has stopped: {error}")))?;
+        // openraft 0.10.0-alpha.37 skips a snapshot that the log already covers, and answers before that log is flushed.
+        // The leader takes the answer as proof that those entries are durable here.
+        log_store::flush(&self.shared.store.log)
+            .await
+            .map_err(|error| Status::unavailable(format!("flush the log: {error}")))?;
         Ok(response.vote)
     }
 

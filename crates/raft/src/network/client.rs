@@ -38,7 +38,7 @@ use tonic::{Code, Status};
 
 use super::pool::{Pool, Use};
 use super::thrift::{self, Need};
-use super::{catch_up, commits, convert};
+use super::{catch_up, commits, convert, upload};
 use crate::codec::{self, Malformed};
 use crate::config::Config;
 use crate::identity::{self, Identity};
@@ -314,6 +314,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
             }
             let behind = Arc::new(AtomicBool::new(false));
             let (network, noticed) = (self.network.clone(), Arc::clone(&behind));
+            let (input, session) = upload::scoped(input);
             let requests = futures_util::stream::iter([first]).chain(input);
             let (thrift, need) = thrift::of_stream();
             let requests = catch_up::paced(commits::with_entries(requests, thrift), self.network.log.clone());
@@ -331,7 +332,10 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let responses = self
                 .call(RPCTypes::AppendEntries, limit, client.stream_append(requests))
                 .await?;
-            let answers = self.watched(responses, unanswered, behind);
+            let answers = self.watched(responses, unanswered, behind).inspect(move |_| {
+                // Lives as long as openraft reads answers.
+                let _session = &session;
+            });
             Ok(Box::pin(self.network.noting(need, answers)) as BoxStream<'s, _>)
         })
     }

@@ -96,10 +96,14 @@ pub(crate) fn append_back(
             ));
         }
     }
+    let vote = vote_back(request.vote.as_ref())?;
+    // A deposed leader's stream can pair its old vote with the next leader's commit (openraft 0.10.0-alpha.37).
+    // Believing that would apply entries that the next leader has replaced.
+    let leader_commit = request.leader_commit.as_ref().map(log_id_back);
     Ok(AppendEntriesRequest {
-        vote: vote_back(request.vote.as_ref())?,
+        vote,
         prev_log_id,
-        leader_commit: request.leader_commit.as_ref().map(log_id_back),
+        leader_commit: leader_commit.filter(|commit| commit.leader_id <= vote.leader_id),
         entries,
     })
 }
@@ -252,6 +256,14 @@ mod tests {
                 .map(|i| Entry::new(id(*i), EntryPayload::Normal(Batch(Bytes::from_static(b"x")))))
                 .collect(),
         }
+    }
+
+    #[test]
+    fn a_commit_of_a_later_leader_than_the_sender_is_ignored() {
+        let mut stale = request(&[7]);
+        stale.leader_commit = Some(LogId::new(LeaderId::new(4, 1), 7));
+        let back = append_back(append(stale, wire::Envelope::default())).unwrap();
+        assert_eq!((back.leader_commit, back.entries.len()), (None, 1));
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! - [`catch_up`] paces the log for a follower that is far behind;
 //! - [`commits`] holds back requests that the next one makes needless;
 //! - [`thrift`] sends less often to a follower that the quorum does not wait for;
+//! - [`upload`] ends a request stream together with its session;
 //! - [`convert`] turns messages both ways;
 //! - [`pool`] keeps connections.
 
@@ -16,3 +17,4 @@ pub(crate) mod convert;
 pub(crate) mod pool;
 pub(crate) mod server;
 mod thrift;
+mod upload;

@@ -1,6 +1,7 @@
 //! A cluster in one thread: virtual time, a network of memory, disks of memory. Needs the feature `simulation`.
 
 mod network;
+mod openraft_defects;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -123,7 +124,12 @@ impl Cluster {
     }
 
     async fn propose(&self, command: Command, contents: &[Bytes]) -> Proposed {
-        let entry = batch::encode(Timestamp(1_000), &[Request { id: None, command }], contents);
+        let entry = batch::encode(
+            quorate_core::MachineVersion::V1,
+            Timestamp(1_000),
+            &[Request { id: None, command }],
+            contents,
+        );
         loop {
             let leader = self.leader().await;
             let node = self.places[leader].node.as_ref().expect("it leads");
