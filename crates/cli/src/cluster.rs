@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Error, NodeStatus};
+use quorate_client::{Error, NodeDetails, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure};
@@ -52,7 +52,7 @@ enum ClusterCommand {
     },
 }
 
-type Answers = Vec<(String, Result<NodeStatus, Error>)>;
+type Answers = Vec<(String, Result<NodeDetails, Error>)>;
 
 /// For what lasts as long as the data takes to move.
 const PATIENT: Duration = Duration::from_secs(300);
@@ -76,7 +76,7 @@ async fn status(context: &Context) -> Result<(), Failure> {
 
 /// What each node says: at least one does.
 async fn answers(context: &Context) -> Result<Answers, Failure> {
-    let mut answers = context.client.cluster().status_all().await;
+    let mut answers = context.client.cluster().details_all().await;
     if let Some((_, Err(error))) = answers.first()
         && answers.iter().all(|(_, answer)| answer.is_err())
     {
@@ -115,8 +115,8 @@ async fn answers(context: &Context) -> Result<Answers, Failure> {
 }
 
 /// The node that leads, by the highest term.
-fn leader(answers: &Answers) -> Option<&(String, Result<NodeStatus, Error>)> {
-    let term = |(_, answer): &&(String, Result<NodeStatus, Error>)| match answer {
+fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
+    let term = |(_, answer): &&(String, Result<NodeDetails, Error>)| match answer {
         Ok(status) if status.role == "leader" => Some(status.term),
         _ => None,
     };
@@ -124,6 +124,36 @@ fn leader(answers: &Answers) -> Option<&(String, Result<NodeStatus, Error>)> {
         .iter()
         .filter(|answer| term(answer).is_some())
         .max_by_key(term)
+}
+
+/// The nodes that answered.
+fn answering(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
+    answers
+        .iter()
+        .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+}
+
+/// The highest version that a node has applied: it is committed.
+fn machine_version(answers: &Answers) -> Option<u32> {
+    answering(answers).map(|(_, node)| node.machine_version).max()
+}
+
+/// The machine version, and the nodes that keep it from being raised.
+fn version_text(answers: &Answers) -> String {
+    let in_force = machine_version(answers).unwrap_or(1);
+    let supported = answering(answers).map(|(_, node)| node.machine_version_max);
+    let newest = supported.max().unwrap_or(in_force);
+    let mut text = format!("\nMachine version {in_force}.");
+    if newest > in_force {
+        text += &format!(" Version {newest} follows when every member runs and supports it.");
+        for (address, node) in answering(answers).filter(|(_, node)| node.machine_version_max < newest) {
+            text += &format!(
+                "\n{address} supports versions up to {}.",
+                node.machine_version_max
+            );
+        }
+    }
+    text + "\n"
 }
 
 fn status_json(answers: &Answers) -> Value {
@@ -145,6 +175,7 @@ fn status_json(answers: &Answers) -> Value {
     json!({
         "cluster_id": cluster_id,
         "leader": leader.map(|(address, _)| address),
+        "machine_version": machine_version(answers),
         "nodes": nodes,
     })
 }
@@ -169,10 +200,7 @@ fn disk_text(answers: &Answers) -> String {
         "journal" => "what `quorate trace` knows; bounded by journal-bytes and journal-age",
         _ => "",
     };
-    let statuses = answers
-        .iter()
-        .filter_map(|(address, answer)| answer.as_ref().ok().map(|status| (address, status)));
-    let rows: Vec<_> = statuses
+    let rows: Vec<_> = answering(answers)
         .flat_map(|(address, status)| {
             status.disk.iter().map(move |part| {
                 [
@@ -248,6 +276,15 @@ fn status_text(answers: &Answers) -> String {
     let disk = disk_text(answers);
     if !disk.is_empty() {
         text.push_str(&format!("\n{disk}"));
+    }
+    text.push_str(&version_text(answers));
+    for (address, node) in answering(answers) {
+        if let Some(how) = &node.diverged {
+            text.push_str(&format!(
+                "\n{address} has diverged and serves no clients: {how}.\n\
+                 Stop it, empty its data directory, start it, and run `quorate cluster add` with its peer address.\n"
+            ));
+        }
     }
     if leader(answers).is_none() {
         text.push_str("\nNo node leads: a majority of the voters must run and reach each other.\n");
@@ -398,7 +435,9 @@ mod tests {
             cause: "connection refused".to_owned(),
             request_id: None,
         });
-        vec![("h:1".to_owned(), Ok(leader)), ("h:2".to_owned(), silent)]
+        let mut details = NodeDetails::default();
+        details.status = leader;
+        vec![("h:1".to_owned(), Ok(details)), ("h:2".to_owned(), silent)]
     }
 
     #[test]

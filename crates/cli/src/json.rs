@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::{
     Binding, Commit, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo, ExchangeKind, Explanation,
-    LeaseInfo, MessageInfo, NodeStatus, Overflow, Published, QueueInfo, QueueSettings, Reason, Trace,
+    LeaseInfo, MessageInfo, NodeDetails, Overflow, Published, QueueInfo, QueueSettings, Reason, Trace,
     TraceEvent,
 };
 use serde_json::{Value, json};
@@ -279,7 +279,7 @@ pub(crate) fn delivery(delivery: &Delivery) -> Value {
     value
 }
 
-pub(crate) fn node(address: &str, status: &NodeStatus) -> Value {
+pub(crate) fn node(address: &str, status: &NodeDetails) -> Value {
     json!({
         "address": address,
         "cluster_id": status.cluster_id,
@@ -306,6 +306,9 @@ pub(crate) fn node(address: &str, status: &NodeStatus) -> Value {
             "live_bytes": part.live_bytes,
         })).collect::<Vec<_>>(),
         "version": status.version,
+        "machine_version": status.machine_version,
+        "machine_version_max": status.machine_version_max,
+        "diverged": status.diverged,
         "uptime_ms": millis(status.uptime),
         "quorum_ack_age_ms": status.quorum_ack_age.map(millis),
         "members": status.members.iter().map(|member| json!({

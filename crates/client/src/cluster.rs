@@ -61,6 +61,28 @@ pub struct NodeStatus {
     pub disk: Vec<DiskUse>,
 }
 
+/// A [`NodeStatus`], and what else the node tells about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeDetails {
+    /// Also reached by dereferencing.
+    pub status: NodeStatus,
+    /// The version of the state machine that is in force on the node.
+    pub machine_version: u32,
+    /// The newest machine version that the node supports.
+    pub machine_version_max: u32,
+    /// Where and from whose its state differs, if it does. Such a node serves no clients.
+    pub diverged: Option<String>,
+}
+
+impl std::ops::Deref for NodeDetails {
+    type Target = NodeStatus;
+
+    fn deref(&self) -> &NodeStatus {
+        &self.status
+    }
+}
+
 /// What one part of a node's data directory takes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -139,6 +161,15 @@ impl Cluster {
     ///
     /// Unreachable if it does not answer within the probe timeout.
     pub async fn status_of(&self, endpoint: &str) -> Result<NodeStatus> {
+        Ok(self.details_of(endpoint).await?.status)
+    }
+
+    /// As [`status_of`](Self::status_of), with the details.
+    ///
+    /// # Errors
+    ///
+    /// Unreachable if the node does not answer within the probe timeout.
+    pub async fn details_of(&self, endpoint: &str) -> Result<NodeDetails> {
         let address = bare(endpoint);
         match self.client.caller.links.status(address).await {
             Ok(status) => Ok(status.into()),
@@ -153,6 +184,14 @@ impl Cluster {
     /// What each node knows, by the address it was asked at: the given
     /// endpoints, and the members that they tell of.
     pub async fn status_all(&self) -> Vec<(String, Result<NodeStatus>)> {
+        let answers = self.details_all().await.into_iter();
+        answers
+            .map(|(address, answer)| (address, answer.map(|details| details.status)))
+            .collect()
+    }
+
+    /// As [`status_all`](Self::status_all), with the details.
+    pub async fn details_all(&self) -> Vec<(String, Result<NodeDetails>)> {
         let mut asked: Vec<String> = self.client.caller.links.addresses();
         let mut answers = self.ask(&asked).await;
         let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
@@ -172,10 +211,10 @@ impl Cluster {
         answers
     }
 
-    async fn ask(&self, addresses: &[String]) -> Vec<(String, Result<NodeStatus>)> {
+    async fn ask(&self, addresses: &[String]) -> Vec<(String, Result<NodeDetails>)> {
         let asking = addresses
             .iter()
-            .map(|address| async move { (address.clone(), self.status_of(address).await) });
+            .map(|address| async move { (address.clone(), self.details_of(address).await) });
         join_all(asking).await
     }
 
@@ -249,6 +288,17 @@ impl Cluster {
             resident_bytes: answer.resident_bytes,
             resident_peak_bytes: answer.resident_peak_bytes,
         })
+    }
+}
+
+impl From<v1::StatusResponse> for NodeDetails {
+    fn from(mut wire: v1::StatusResponse) -> Self {
+        Self {
+            machine_version: wire.machine_version.max(1),
+            machine_version_max: wire.machine_version_max.max(1),
+            diverged: wire.diverged.take(),
+            status: wire.into(),
+        }
     }
 }
 

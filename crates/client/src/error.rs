@@ -165,6 +165,8 @@ pub enum Reason {
     /// None of the above: an older or newer broker, or something between it
     /// and this client.
     Other,
+    /// The call needs a newer machine version than the cluster has: some node runs an older release.
+    UpgradePending,
 }
 
 /// What every call returns.
@@ -318,6 +320,7 @@ impl Reason {
             Reason::Overloaded => "OVERLOADED",
             Reason::ShuttingDown => "SHUTTING_DOWN",
             Reason::WrongCluster => "WRONG_CLUSTER",
+            Reason::UpgradePending => "UPGRADE_PENDING",
             Reason::UnknownOutcome => "UNKNOWN_OUTCOME",
             Reason::Internal => "INTERNAL",
             Reason::Other => "OTHER",

@@ -54,6 +54,9 @@ impl v1::cluster_server::Cluster for Service {
             disk_bytes: status.disk_bytes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms: u64::try_from(status.uptime.as_millis()).unwrap_or(u64::MAX),
+            machine_version: status.machine_version.0.into(),
+            machine_version_max: status.machine_version_max.0.into(),
+            diverged: status.diverged.map(|found| found.to_string()),
             members,
             quorum_ack_age_ms: status
                 .quorum_ack_age

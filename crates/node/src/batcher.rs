@@ -46,6 +46,7 @@ use crate::config::Limits;
 use crate::error::BrokerError;
 use crate::guess;
 use crate::metrics::Counters;
+use crate::upgrade;
 
 /// Requests of one caller that go into one entry, in order.
 pub(crate) struct Proposal {
@@ -217,6 +218,7 @@ struct Waiting {
 /// The way in.
 #[derive(Clone)]
 pub(crate) struct Batcher {
+    consensus: Consensus,
     queue: mpsc::Sender<Waiting>,
     /// For requests that carry messages.
     cargo: Room,
@@ -294,7 +296,7 @@ impl Batcher {
         let leadership = consensus.leadership();
         let appended = consensus.appended();
         let task = Task {
-            consensus,
+            consensus: consensus.clone(),
             clock,
             counters,
             limits,
@@ -307,7 +309,12 @@ impl Batcher {
             appended,
         };
         tokio::spawn(task.run(waiting, leadership));
-        Self { queue, cargo, light }
+        Self {
+            consensus,
+            queue,
+            cargo,
+            light,
+        }
     }
 
     /// Hands requests in, waiting for room if there is none. Of those that carry
@@ -318,6 +325,7 @@ impl Batcher {
         order: &Order,
         deadline: Instant,
     ) -> Result<Submitted, BrokerError> {
+        upgrade::check(&self.consensus, &proposal.requests).await?;
         let bytes = proposal.bytes();
         let held = bytes + proposal.requests.len() * REQUEST_BYTES;
         let room = if proposal.contents.is_empty() {
@@ -570,8 +578,12 @@ impl Task {
             (Role::Leading(then) | Role::Starting(then, _), true) if then.epoch == now.epoch => {}
             (_, true) => {
                 self.clock.stop();
-                let consensus = self.consensus.clone();
-                let sample = Box::pin(async move { consensus.quorum_clock().await });
+                let (consensus, epoch) = (self.consensus.clone(), now.epoch);
+                let sample = Box::pin(async move {
+                    let at = consensus.quorum_clock().await?;
+                    upgrade::start_at_newest(&consensus, epoch, at).await;
+                    Some(at)
+                });
                 self.role = Role::Starting(now, sample);
             }
             (_, false) => {
@@ -662,7 +674,8 @@ impl Task {
         let guessing = mutant!("ack-before-apply").then(|| requests.clone());
         let content_bytes = contents.iter().map(Bytes::len).sum();
         self.counters.entry(requests.len(), content_bytes);
-        let entry = batch::encode(at, &requests, &contents);
+        let version = self.consensus.with_state(quorate_core::Broker::machine_version);
+        let entry = batch::encode(version, at, &requests, &contents);
         drop((requests, contents));
         self.entries += 1;
         self.last_entry_at = now;

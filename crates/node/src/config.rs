@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::MachineVersion;
 use quorate_raft::{Clock, LogEngine, Transport};
 
 use crate::audit::Audit;
@@ -57,6 +58,8 @@ pub struct Config {
     /// Sessions of a node that is not heard of end after this long; so do those
     /// whose connection is gone and whose client has not resumed them.
     pub node_down_after: Duration,
+    /// The newest machine version that this node agrees to.
+    pub machine_version_max: MachineVersion,
     /// Makes the connections between nodes: TCP, but in a simulation.
     pub transport: Arc<dyn Transport>,
     /// The time as this node sees it: the machine's, but in a simulation.
@@ -126,6 +129,7 @@ impl Default for Config {
             log_keep_entries: raft.log_keep_entries,
             journal_bytes: raft.storage.journal_bytes,
             journal_age: raft.storage.journal_age,
+            machine_version_max: MachineVersion::NEWEST,
             node_down_after: Duration::from_secs(10),
             transport: raft.transport,
             clock: raft.clock,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::ids::QueueName;
 use quorate_core::outcome::Rejection;
-use quorate_raft::LeaderInfo;
+use quorate_raft::{Divergence, LeaderInfo};
 
 /// Why a call did not succeed.
 ///
@@ -52,6 +52,12 @@ pub enum BrokerError {
     /// The node is on its way out.
     #[error("the node is shutting down; use another one")]
     ShuttingDown,
+    /// The state of this node differs from the cluster's.
+    #[error("this node serves no clients: {0}; use another one")]
+    Diverged(Divergence),
+    /// The command needs a newer machine version than the one in force.
+    #[error("{0}; try again when all nodes run the new release")]
+    UpgradePending(String),
     /// The session has ended, or moved to another stream.
     #[error("the session has ended or moved to another stream; open a new one")]
     SessionLost,
@@ -81,6 +87,8 @@ impl BrokerError {
             | Self::NoLeader
             | Self::Overloaded
             | Self::ShuttingDown
+            | Self::Diverged(_)
+            | Self::UpgradePending(_)
             | Self::Unknown(_)
             | Self::Internal(_) => true,
         }
@@ -96,7 +104,7 @@ impl BrokerError {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::NoLeader => Some(Duration::from_millis(50)),
+            Self::NoLeader | Self::Diverged(_) => Some(Duration::from_millis(50)),
             Self::Overloaded => Some(Duration::from_millis(100)),
             Self::Rejected(rejection) if lacks_room(rejection) => Some(Duration::from_millis(250)),
             _ => None,

@@ -45,7 +45,8 @@ pub(crate) async fn propose(
         .peer_channel(leader.node_id)
         .ok_or(BrokerError::NoLeader)?;
     let mut client = ForwardClient::new(channel).max_decoding_message_size(CALL_BYTES_MAX);
-    let batch = batch::encode(Timestamp(0), &proposal.requests, &proposal.contents);
+    let version = consensus.with_state(quorate_core::Broker::machine_version);
+    let batch = batch::encode(version, Timestamp(0), &proposal.requests, &proposal.contents);
     let request = ForwardRequest {
         envelope: Some(consensus.envelope(leader.node_id)),
         batch,

@@ -53,6 +53,7 @@ mod node;
 mod nodes;
 mod observers;
 mod ticker;
+mod upgrade;
 
 pub use batcher::Order;
 pub use broker::Broker;
@@ -85,6 +86,6 @@ pub mod types {
     };
     pub use quorate_core::limits::PRIORITY_MAX;
     pub use quorate_core::outcome::{Duplicate, Exit, MessageState, Rejection, Reply, Settled};
-    pub use quorate_core::{QueueCounts, QueueView};
+    pub use quorate_core::{MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_raft::Consensus;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -11,7 +12,7 @@ use crate::broker::Broker;
 use crate::config::Config;
 use crate::dispatch::Dispatch;
 use crate::observers::Observers;
-use crate::{forward, nodes, ticker};
+use crate::{forward, nodes, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -23,7 +24,13 @@ pub struct Node {
 
 impl Node {
     /// Opens the data directory and takes part in the cluster.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
+    // Boxed so that the node's tasks are compiled here once, not in each caller.
+    #[inline(never)]
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_join(config))
+    }
+
+    async fn open_and_join(config: Config) -> Result<Self, StartError> {
         let (dispatch, mut unclaimed) = Dispatch::new();
         // The peer listener serves before the broker exists; until then it says so.
         let forwarded = Arc::new(OnceLock::new());
@@ -42,6 +49,7 @@ impl Node {
             snapshot_log_bytes: config.snapshot_log_bytes,
             log_keep_bytes: config.log_keep_bytes,
             log_keep_entries: config.log_keep_entries,
+            machine_version_max: config.machine_version_max,
             transport: config.transport,
             clock: config.clock,
             ..quorate_raft::Config::default()
@@ -63,6 +71,7 @@ impl Node {
         let give_back = broker.clone();
         let tasks = vec![
             tokio::spawn(ticker::run(broker.clone())),
+            tokio::spawn(upgrade::run(broker.clone())),
             tokio::spawn(nodes::announce(broker.clone())),
             tokio::spawn(nodes::watch(broker.clone(), config.node_down_after)),
             tokio::spawn(nodes::end_abandoned(broker.clone(), config.node_down_after)),

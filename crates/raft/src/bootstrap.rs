@@ -85,7 +85,7 @@ impl Bootstrap {
         let asked = self.config.peers.iter().map(|address| async move {
             (
                 address.clone(),
-                hello(&self.pool, &self.identity, address, ANSWER_WITHIN).await,
+                hello(&self.pool, &self.identity, None, address, ANSWER_WITHIN).await,
             )
         });
         let mut found = BTreeMap::new();
@@ -205,11 +205,12 @@ impl Bootstrap {
 pub(crate) async fn hello(
     pool: &Pool,
     identity: &Identity,
+    node: Option<u64>,
     address: &str,
     within: Duration,
 ) -> Result<wire::HelloResponse, String> {
     let mut client = pool
-        .client(None, address, Use::Forward)
+        .client(node, address, Use::Forward)
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::HelloRequest {
         envelope: Some(identity.envelope(0)),

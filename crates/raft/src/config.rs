@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use quorate_mutants::mutant;
 
+use quorate_core::MachineVersion;
+
 use crate::clock::Clock;
 use crate::error::StartError;
 use crate::transport::{Tcp, Transport};
@@ -60,6 +62,8 @@ pub struct Config {
     pub log_keep_bytes: u64,
     /// Most entries of that kept log.
     pub log_keep_entries: u64,
+    /// The newest machine version that this node agrees to. A lower one than the program's keeps a rollback possible.
+    pub machine_version_max: MachineVersion,
     /// Passed on to storage.
     pub storage: quorate_storage::Options,
     /// Makes the connections between nodes. TCP, but for tests.
@@ -97,6 +101,7 @@ impl Default for Config {
             snapshot_log_bytes: 128 << 20,
             log_keep_bytes: 64 << 20,
             log_keep_entries: 200_000,
+            machine_version_max: MachineVersion::NEWEST,
             storage: quorate_storage::Options::default(),
             transport: Arc::new(Tcp),
             clock: Clock::system(),

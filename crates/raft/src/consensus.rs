@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
-use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, Fatal};
 use openraft::impls::ProgressResponder;
-use openraft::{ReadPolicy, ServerState};
 use parking_lot::Mutex;
 use quorate_core::ids::{Incarnation, MessageId, NodeId, Timestamp};
 use quorate_core::outcome::Outcome;
-use quorate_core::{Broker, Repeated};
+use quorate_core::{Broker, MachineVersion, Repeated};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::PeerServer;
@@ -33,7 +34,10 @@ use crate::clock::Clock;
 use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
 use crate::contents::Reader;
-use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadError, StartError};
+use crate::divergence::{self, Divergence};
+use crate::error::{
+    ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
+};
 use crate::failover::{self, Contact};
 use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Epoch, Leadership, describe};
@@ -42,11 +46,13 @@ use crate::membership::Membership;
 use crate::network::client::Network;
 use crate::network::pool::{Pool, Use};
 use crate::network::server::PeerService;
+use crate::reads;
 use crate::snapshot::Receiver;
 use crate::state_machine::{Observer, Shared, StateMachine, members};
 use crate::status::{MemberStatus, Role, Status};
 use crate::transport::Listener;
 use crate::types::{Batch, Member, Raft, TypeConfig};
+use crate::versions::Versions;
 
 /// A running node. Cheap to clone; stop it with [`Consensus::shutdown`].
 #[derive(Clone)]
@@ -64,6 +70,7 @@ struct Inner {
     membership: Membership,
     leadership: watch::Receiver<Leadership>,
     appended: watch::Receiver<Appended>,
+    divergence: watch::Receiver<Option<Divergence>>,
     contact: Arc<Contact>,
     peer_addr: SocketAddr,
     started: tokio::time::Instant,
@@ -95,7 +102,18 @@ impl Consensus {
     /// cluster from then on. `observer` is told of the entries that are applied
     /// again before this returns, too. `extra` is served on the peer port
     /// beside the peers' own service.
-    pub async fn start(
+    // The box makes this crate compile openraft's generic code. An `async fn` would leave that to each program
+    // and test that calls it, at that caller's optimisation level.
+    #[inline(never)]
+    pub fn start(
+        config: Config,
+        observer: Arc<dyn Observer>,
+        extra: Routes,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_join(config, observer, extra))
+    }
+
+    async fn open_and_join(
         config: Config,
         observer: Arc<dyn Observer>,
         extra: Routes,
@@ -152,6 +170,8 @@ impl Consensus {
             contact: Arc::clone(&contact),
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
             clock: config.clock.clone(),
+            state: Arc::clone(&shared),
+            machine_version_max: config.machine_version_max,
         };
         let (stop_serving, stopped) = watch::channel(false);
         let serving = serve(listener, service, extra, stopped);
@@ -160,7 +180,10 @@ impl Consensus {
             raft: raft.clone(),
             identity: Arc::clone(&identity),
             pool: pool.clone(),
+            state: Arc::clone(&shared),
+            versions: Arc::new(Versions::new(config.machine_version_max)),
         };
+        let (divergence_in, divergence) = watch::channel(None);
 
         let inner = Arc::new(Inner {
             identity: Arc::clone(&identity),
@@ -171,6 +194,7 @@ impl Consensus {
             membership: membership.clone(),
             leadership,
             appended,
+            divergence,
             contact: Arc::clone(&contact),
             peer_addr,
             started: tokio::time::Instant::now(),
@@ -211,6 +235,11 @@ impl Consensus {
             )),
             tokio::spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
             tokio::spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
+            tokio::spawn(watch_members(
+                Arc::downgrade(&inner),
+                membership.clone(),
+                divergence_in,
+            )),
             tokio::spawn(membership.finish_changes()),
             tokio::spawn(bootstrap.run()),
             tokio::spawn(watch_failures(Arc::downgrade(&inner))),
@@ -338,19 +367,19 @@ impl Consensus {
         if mutant!("stale-reads") || (mutant!("lease-reads") && self.heard_quorum_within(LEASE_OF_MUTANT)) {
             return Ok(self.with_state(Broker::index));
         }
-        match self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
-            Ok(read) => Ok(read.index()),
-            Err(RaftError::Fatal(fatal)) => Err(ReadError::Fatal(fatal.to_string())),
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                Err(ReadError::NotLeader { leader: None })
-            }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
-                let leader = to.leader_id.filter(|id| *id != self.inner.identity.node_id);
-                Err(ReadError::NotLeader {
-                    leader: describe(&self.inner.raft, leader),
-                })
-            }
-        }
+        reads::barrier(&self.inner.raft, self.inner.identity.node_id).await
+    }
+
+    /// Succeeds if every member, this one included, supports a machine version. From then on this node adds
+    /// no member that does not. Call it before proposing the upgrade.
+    pub async fn allow_upgrade(&self, to: MachineVersion) -> Result<(), UpgradeBlocked> {
+        self.inner.membership.allow_upgrade(to).await
+    }
+
+    /// Whether this node's state differs from the cluster's, now and at each change.
+    #[must_use]
+    pub fn divergence(&self) -> &watch::Receiver<Option<Divergence>> {
+        &self.inner.divergence
     }
 
     /// It leads, and a quorum has said so in that time.
@@ -585,6 +614,18 @@ async fn watch_failures(inner: std::sync::Weak<Inner>) {
     }
 }
 
+/// Compares this node with the other members, and stops it when they have a newer machine version.
+async fn watch_members(
+    inner: std::sync::Weak<Inner>,
+    membership: Membership,
+    diverged: watch::Sender<Option<Divergence>>,
+) {
+    let unsupported = divergence::run(membership, diverged).await;
+    if let Some(inner) = inner.upgrade() {
+        inner.fail(Failure::Version(unsupported));
+    }
+}
+
 /// Notices when the cluster has removed this node.
 async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
     /// A removed leader still tells the others of its removal.
@@ -613,7 +654,7 @@ impl Inner {
     /// What openraft stopped of.
     fn kind_of(&self, fatal: Option<Fatal<TypeConfig>>) -> Failure {
         if let Some(broken) = self.shared.broken.get() {
-            return Failure::Consensus(broken.clone());
+            return broken.clone();
         }
         if let Some(error) = self.store.log.failed() {
             return Failure::Storage(error.to_string());
@@ -686,9 +727,14 @@ impl Inner {
             ServerState::Learner | ServerState::Shutdown if known.contains_key(&own) => Role::Learner,
             ServerState::Learner | ServerState::Shutdown => Role::Waiting,
         };
-        let (state_index, state_hash, cluster_time) = {
+        let (state_index, state_hash, cluster_time, machine_version) = {
             let broker = self.shared.broker.read();
-            (broker.index(), broker.state_hash(), broker.now())
+            (
+                broker.index(),
+                broker.state_hash(),
+                broker.now(),
+                broker.machine_version(),
+            )
         };
         let disk = self.disk.lock().clone();
         Status {
@@ -705,6 +751,9 @@ impl Inner {
             state_index,
             state_hash,
             cluster_time,
+            machine_version,
+            machine_version_max: self.config.machine_version_max,
+            diverged: *self.divergence.borrow(),
             log_bytes: self.store.log.log_bytes(0),
             disk_bytes: disk.iter().map(|part| part.disk_bytes).sum(),
             disk,

@@ -297,7 +297,12 @@ mod tests {
             let contents: Vec<_> = ids(index..=index).map(body).collect();
             let bytes = encode_record(&Entry {
                 log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index),
-                payload: EntryPayload::Normal(Batch(batch::encode(Timestamp(1), &[], &contents))),
+                payload: EntryPayload::Normal(Batch(batch::encode(
+                    quorate_core::MachineVersion::V1,
+                    Timestamp(1),
+                    &[],
+                    &contents,
+                ))),
             });
             Record { index, bytes }
         });

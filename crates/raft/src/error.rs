@@ -1,6 +1,7 @@
 //! How this crate's operations fail, and what the caller may conclude.
 
 use quorate_core::ids::MessageId;
+use quorate_core::{MachineVersion, UnsupportedVersion};
 
 use crate::leadership::LeaderInfo;
 
@@ -39,9 +40,22 @@ pub enum Failure {
          `quorate cluster add`"
     )]
     Removed,
+    /// The cluster has moved to a machine version that this program does not have.
+    #[error(transparent)]
+    Version(UnsupportedVersion),
     /// Consensus cannot go on: a bug, or a log that does not fit the state.
     #[error("consensus cannot go on: {0}")]
     Consensus(String),
+}
+
+/// Not every member is known to support a machine version.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("machine version {version} needs every member: {}", reasons.join("; "))]
+pub struct UpgradeBlocked {
+    /// The version that was asked for.
+    pub version: MachineVersion,
+    /// One for each member that stands in the way, with its name.
+    pub reasons: Vec<String>,
 }
 
 /// A proposal was not answered with outcomes.
@@ -126,4 +140,13 @@ pub enum MembershipError {
     /// This node has stopped.
     #[error("the node has stopped: {0}")]
     Fatal(String),
+}
+
+impl From<ReadError> for MembershipError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::NotLeader { leader } => Self::NotLeader { leader },
+            ReadError::Fatal(why) => Self::Fatal(why),
+        }
+    }
 }

@@ -247,7 +247,12 @@ impl Node {
 }
 
 fn entry(stamp: u64) -> Batch {
-    Batch(batch::encode(Timestamp(stamp), &[], &[]))
+    Batch(batch::encode(
+        quorate_core::MachineVersion::V1,
+        Timestamp(stamp),
+        &[],
+        &[],
+    ))
 }
 
 async fn leader(wires: &Wires) -> (u64, Raft) {

@@ -29,6 +29,8 @@
 //! `leadership` tells who leads, `failover` shortens an election, `compaction`
 //! decides when to write a snapshot and what to purge, `identity` checks every
 //! request, `contents` finds the bodies of messages, `codec` is every byte we write to disk.
+//! `survey` asks the members about themselves, for `versions`, which guards the machine version, and for `divergence`,
+//! which compares state hashes.
 //!
 //! # What is outside
 //!
@@ -71,6 +73,7 @@ mod compaction;
 mod config;
 mod consensus;
 mod contents;
+mod divergence;
 mod duty_cycle;
 mod error;
 mod failover;
@@ -81,18 +84,24 @@ mod leadership;
 pub mod log_store;
 mod membership;
 mod network;
+mod reads;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod snapshot;
 pub mod state_machine;
 mod status;
+mod survey;
 pub mod transport;
 pub mod types;
+mod versions;
 
 pub use clock::Clock;
 pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
-pub use error::{ContentError, Failure, MembershipError, ProposeError, ReadError, StartError};
+pub use divergence::Divergence;
+pub use error::{
+    ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
+};
 pub use identity::ClusterId;
 pub use leadership::{Epoch, LeaderInfo, Leadership};
 pub use log_store::Appended;

@@ -22,8 +22,9 @@ use crate::failover::Contact;
 use crate::identity::Identity;
 use crate::leadership::describe;
 use crate::network::pool::Pool;
-use crate::state_machine::members;
+use crate::state_machine::{Shared, members};
 use crate::types::{LogId, Member, Raft, StoredMembership, TypeConfig};
+use crate::versions::Versions;
 
 /// A change that is not committed after this may still be.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
@@ -43,6 +44,8 @@ pub(crate) struct Membership {
     pub(crate) raft: Raft,
     pub(crate) identity: Arc<Identity>,
     pub(crate) pool: Pool,
+    pub(crate) state: Arc<Shared>,
+    pub(crate) versions: Arc<Versions>,
 }
 
 impl Membership {
@@ -51,7 +54,7 @@ impl Membership {
     }
 
     /// The effective membership, if this node leads.
-    fn lead(&self) -> Result<StoredMembership, MembershipError> {
+    pub(crate) fn lead(&self) -> Result<StoredMembership, MembershipError> {
         let (state, leader, membership) = {
             let metrics = self.raft.server_metrics();
             let metrics = metrics.borrow_watched();
@@ -109,7 +112,7 @@ impl Membership {
     pub(crate) async fn add(&self, address: &str) -> Result<NodeId, MembershipError> {
         let membership = self.lead()?;
         let refused = |text: String| Err(MembershipError::Refused(text));
-        let hello = bootstrap::hello(&self.pool, &self.identity, address, HELLO_WITHIN)
+        let hello = bootstrap::hello(&self.pool, &self.identity, None, address, HELLO_WITHIN)
             .await
             .map_err(MembershipError::Unreachable)?;
         let node = hello.node.clone().unwrap_or_default();
@@ -145,6 +148,7 @@ impl Membership {
             .map(|(old, _)| *old)
             .collect();
 
+        let no_upgrade = self.admit_version(address, &hello).await?;
         if !known.contains_key(&id) {
             let member = Member {
                 name: node.name,
@@ -157,6 +161,7 @@ impl Membership {
                 .map_err(|_| MembershipError::Unknown(format!("node {id} is not yet known as a learner")))?
                 .map_err(|error| self.failed(error))?;
         }
+        drop(no_upgrade);
         tracing::info!(node = id, address, ?replaced, "a node is coming in as a learner");
         self.caught_up(id).await?;
 

@@ -31,6 +31,8 @@ use quorate_storage::{Journal, Store};
 use tokio::sync::{Notify, watch};
 
 use crate::blocking;
+use crate::divergence::RecentHashes;
+use crate::error::Failure;
 use crate::snapshot::{self, Builder, SnapshotData, View};
 use crate::types::{Answer, Batch, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 
@@ -130,8 +132,9 @@ pub(crate) struct Shared {
     pub(crate) snapshot_at: AtomicU64,
     /// Bytes of the contents of all messages there.
     pub(crate) snapshot_content_bytes: AtomicU64,
-    /// Set when applying an entry broke an invariant: what, and at which entry.
-    pub(crate) broken: OnceLock<String>,
+    /// Set when an entry broke an invariant or has a newer machine version.
+    pub(crate) broken: OnceLock<Failure>,
+    pub(crate) hashes: Mutex<RecentHashes>,
     /// Woken when the log has grown.
     pub(crate) grown: Notify,
     /// True once a membership without this node was applied.
@@ -160,6 +163,7 @@ impl StateMachine {
             snapshot_at: AtomicU64::new(0),
             snapshot_content_bytes: AtomicU64::new(0),
             broken: OnceLock::new(),
+            hashes: Mutex::default(),
             grown: Notify::new(),
             removed: watch::Sender::new(false),
         };
@@ -221,6 +225,9 @@ impl Shared {
         self.snapshot_at.store(broker.now().0, Ordering::Release);
         self.snapshot_content_bytes
             .store(broker.content_bytes(), Ordering::Release);
+        let mut hashes = RecentHashes::default();
+        hashes.record(&broker);
+        *self.hashes.lock() = hashes;
         // The old state goes after the lock: dropping millions of messages takes time.
         let old = std::mem::replace(&mut *self.broker.write(), broker);
         *self.position.lock() = Position {
@@ -233,8 +240,12 @@ impl Shared {
     }
 
     fn apply_batch(&self, id: LogId, bytes: bytes::Bytes) -> io::Result<(Vec<Request>, Applied)> {
-        let unreadable = |error| io::Error::new(io::ErrorKind::InvalidData, format!("entry {id}: {error}"));
-        let batch = batch::Batch::decode(bytes).map_err(unreadable)?;
+        let batch = batch::Batch::decode(bytes).map_err(|error| {
+            if let batch::BatchError::Version(unsupported) = error {
+                let _ = self.broken.set(Failure::Version(unsupported));
+            }
+            io::Error::new(io::ErrorKind::InvalidData, format!("entry {id}: {error}"))
+        })?;
         let (meta, lengths) = (batch.meta(id.index), batch.content_lengths());
         let applied = catch_unwind(AssertUnwindSafe(|| {
             let mut broker = self.broker.write();
@@ -242,11 +253,13 @@ impl Shared {
             if mutant!("double-apply") && broker.index() == self.snapshot_index.load(Ordering::Acquire) {
                 broker.apply(meta, &batch.requests, &lengths);
             }
-            broker.apply(meta, &batch.requests, &lengths)
+            let applied = broker.apply(meta, &batch.requests, &lengths);
+            self.hashes.lock().record(&broker);
+            applied
         }))
         .map_err(|panic| {
             let broken = format!("applying entry {id}: {}", panic_text(&*panic));
-            let _ = self.broken.set(broken.clone());
+            let _ = self.broken.set(Failure::Consensus(broken.clone()));
             io::Error::other(broken)
         })?;
         Ok((batch.requests, applied))

@@ -3,8 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, Timestamp};
 
+use crate::divergence::Divergence;
 use crate::identity::ClusterId;
 use crate::leadership::LeaderInfo;
 
@@ -39,6 +41,12 @@ pub struct Status {
     pub state_hash: u128,
     /// Of its state.
     pub cluster_time: Timestamp,
+    /// In force in its state.
+    pub machine_version: MachineVersion,
+    /// The newest machine version that it agrees to.
+    pub machine_version_max: MachineVersion,
+    /// Set while its state differs from the cluster's.
+    pub diverged: Option<Divergence>,
     /// Bytes of its log in use.
     pub log_bytes: u64,
     /// Bytes of all that is in `disk`.

@@ -21,6 +21,7 @@ use clap::builder::BoolishValueParser;
 use quorate_gateway_grpc::ClientAliases;
 use quorate_load::Size;
 use quorate_node::audit::{Audit, AuditFile};
+use quorate_node::types::MachineVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Fatal;
@@ -190,6 +191,16 @@ pub(crate) struct Settings {
         value_name = "DURATION"
     )]
     node_down_after: Option<Span>,
+    /// Newest machine version that this node agrees to. Set it to the version in force
+    /// to keep a rollback possible after an upgrade [default: the newest]
+    #[arg(
+        long,
+        env = "QUORATE_MACHINE_VERSION_MAX",
+        hide_env_values = true,
+        value_name = "N"
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    machine_version_max: Option<u8>,
     /// A snapshot is taken when the log since the last one is larger than this, and than 32 times that snapshot or 512 MiB
     /// [default: 128MiB]
     #[arg(
@@ -362,6 +373,7 @@ impl Settings {
             election_timeout_min: self.election_timeout_min.or(other.election_timeout_min),
             election_timeout_max: self.election_timeout_max.or(other.election_timeout_max),
             node_down_after: self.node_down_after.or(other.node_down_after),
+            machine_version_max: self.machine_version_max.or(other.machine_version_max),
             snapshot_log_bytes: self.snapshot_log_bytes.or(other.snapshot_log_bytes),
             log_keep_bytes: self.log_keep_bytes.or(other.log_keep_bytes),
             journal_bytes: self.journal_bytes.or(other.journal_bytes),
@@ -399,6 +411,7 @@ impl Settings {
             election_timeout_min: Some(Span(node.election_timeout_min)),
             election_timeout_max: Some(Span(node.election_timeout_max)),
             node_down_after: Some(Span(node.node_down_after)),
+            machine_version_max: None,
             snapshot_log_bytes: Some(Size(node.snapshot_log_bytes)),
             log_keep_bytes: Some(Size(node.log_keep_bytes)),
             journal_bytes: Some(Size(node.journal_bytes)),
@@ -504,7 +517,17 @@ impl Config {
             return refuse("journal-bytes", "must be 0, for none, or at least 1MiB");
         }
 
+        let newest = MachineVersion::NEWEST;
+        let Ok(machine_version_max) = settings
+            .machine_version_max
+            .map_or(newest, MachineVersion)
+            .supported()
+        else {
+            return refuse("machine-version-max", format!("must be 1 to {newest}"));
+        };
+
         let mut node = quorate_node::Config {
+            machine_version_max,
             name: known(settings.name.clone(), "name")?,
             data_dir: known(settings.data.clone(), "data")?,
             log_engine: settings.log_engine.map(Into::into),
@@ -824,6 +847,8 @@ mod tests {
                 "standalone = true\npeers = [\"127.0.0.1:7401\"]",
                 "standalone: cannot be combined with peers",
             ),
+            ("machine-version-max = 0", "machine-version-max: must be 1 to "),
+            ("machine-version-max = 200", "machine-version-max: must be 1 to "),
             (
                 "standalone = true\npeer-port = 0",
                 "standalone: needs a peer-port",

@@ -219,6 +219,10 @@ pub enum Command {
     },
     /// Nothing but the passage of time.
     Tick,
+    /// The machine version is raised.
+    Upgrade {
+        machine_version: u8,
+    },
 }
 
 /// Messages that go to one place.

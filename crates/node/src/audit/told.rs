@@ -263,6 +263,9 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             incarnation: incarnation.0,
         },
         Command::Tick => Told::Tick,
+        Command::Upgrade { to } => Told::Upgrade {
+            machine_version: to.0,
+        },
     }
 }
 

@@ -22,11 +22,12 @@ impl Broker {
     }
 
     /// Resolves when a client's stream has nothing to expect here any more,
-    /// with what to tell it: another node leads, or this one is shutting down.
+    /// with what to tell it: another node leads, or this one is shutting down or has diverged.
     pub async fn gone(&self) -> BrokerError {
         let here = self.0.consensus.node_id();
         let mut leadership = self.0.consensus.leadership();
         let mut closing = self.0.closing.subscribe();
+        let mut divergence = self.0.consensus.divergence().clone();
         let elsewhere =
             |now: &quorate_raft::Leadership| now.leader.clone().filter(|leader| leader.node_id != here);
         tokio::select! {
@@ -35,6 +36,7 @@ impl Broker {
                 elsewhere(&now).map_or(BrokerError::NoLeader, BrokerError::NotLeader)
             }
             _ = closing.wait_for(|closing| *closing) => BrokerError::ShuttingDown,
+            Ok(found) = divergence.wait_for(Option::is_some) => found.map_or(BrokerError::NoLeader, BrokerError::Diverged),
         }
     }
 
@@ -47,8 +49,14 @@ impl Broker {
         if status.cluster_id.is_none() {
             return Err("belongs to no cluster yet".to_owned());
         }
+        if let Some(found) = status.diverged {
+            return Err(format!("diverged: {found}"));
+        }
         if self.0.consensus.leadership().borrow().leader.is_none() {
             return Err("knows no leader".to_owned());
+        }
+        if status.state_index == 0 {
+            return Err("has applied no command yet".to_owned());
         }
         Ok(())
     }

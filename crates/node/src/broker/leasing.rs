@@ -107,7 +107,7 @@ impl Broker {
         settlements: Vec<Settlement>,
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
-        self.check_draining()?;
+        self.check_serving()?;
         let requests = vec![Request {
             id,
             command: Command::Settle { settlements },

@@ -116,7 +116,7 @@ impl Broker {
         contents: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<Committed, BrokerError> {
-        self.check_draining()?;
+        self.check_serving()?;
         self.0
             .batcher
             .propose(Proposal { requests, contents }, deadline)
@@ -166,7 +166,12 @@ impl Broker {
     /// Looks at the state as it is at the leader, or as it is here. The index
     /// is that of what the answer contains.
     async fn look<T>(&self, local: bool, look: impl FnOnce(&State) -> T) -> Result<(u64, T), BrokerError> {
-        let index = if local { 0 } else { self.read_barrier().await? };
+        let index = if local {
+            self.check_not_diverged()?;
+            0
+        } else {
+            self.read_barrier().await?
+        };
         let (applied, seen) = self.0.consensus.with_state(|state| (state.index(), look(state)));
         Ok((index.max(applied), seen))
     }
@@ -176,6 +181,7 @@ impl Broker {
     }
 
     async fn read_barrier_within(&self, patience: Duration) -> Result<u64, BrokerError> {
+        self.check_not_diverged()?;
         match tokio::time::timeout(patience, self.0.consensus.read_barrier()).await {
             Ok(Ok(index)) => Ok(index),
             Ok(Err(ReadError::NotLeader { leader: Some(leader) })) => Err(BrokerError::NotLeader(leader)),
@@ -209,17 +215,26 @@ impl Broker {
         self.0.closing.send_replace(true);
     }
 
-    fn check_draining(&self) -> Result<(), BrokerError> {
-        if !self.is_draining() {
-            return Ok(());
+    fn check_serving(&self) -> Result<(), BrokerError> {
+        if self.is_draining() {
+            return Err(self.redirect_or(BrokerError::ShuttingDown));
         }
-        let leader = self.0.consensus.leadership().borrow().leader.clone();
-        Err(
-            match leader.filter(|leader| leader.node_id != self.0.consensus.node_id()) {
-                Some(leader) => BrokerError::NotLeader(leader),
-                None => BrokerError::ShuttingDown,
-            },
+        self.check_not_diverged()
+    }
+
+    pub(crate) fn check_not_diverged(&self) -> Result<(), BrokerError> {
+        let diverged = *self.0.consensus.divergence().borrow();
+        diverged.map_or(
+            Ok(()),
+            |found| Err(self.redirect_or(BrokerError::Diverged(found))),
         )
+    }
+
+    /// A redirect if another node leads.
+    fn redirect_or(&self, error: BrokerError) -> BrokerError {
+        let leader = self.0.consensus.leadership().borrow().leader.clone();
+        let elsewhere = leader.filter(|leader| leader.node_id != self.0.consensus.node_id());
+        elsewhere.map_or(error, BrokerError::NotLeader)
     }
 
     fn is_draining(&self) -> bool {

@@ -98,7 +98,7 @@ impl Broker {
         let submitted = if requests.is_empty() {
             None
         } else {
-            self.check_draining()?;
+            self.check_serving()?;
             Some(
                 self.0
                     .batcher

@@ -89,6 +89,7 @@ impl Broker {
     /// that it had to look at cannot be read. A damaged journal is no error, but
     /// a gap.
     pub async fn trace(&self, of: TraceOf) -> Result<Trace, BrokerError> {
+        self.check_not_diverged()?;
         let patience = self.limits().request_timeout;
         let turns = Arc::clone(&self.journal().searches);
         let turn = tokio::time::timeout(patience, turns.acquire_owned())

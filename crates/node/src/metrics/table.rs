@@ -26,6 +26,8 @@ metrics! {
         "Bytes of contents in the log entries proposed by this node.";
     DISK_BYTES = Gauge "quorate_disk_bytes":
         "Bytes of this node's files.";
+    DIVERGED = Gauge "quorate_diverged":
+        "1 while this node's state differs from the cluster's; it serves no clients then.";
     ENTRIES = Counter "quorate_entries_total":
         "Log entries proposed by this node.";
     EXCHANGE_DUPLICATES = Counter "quorate_exchange_duplicates_total":
@@ -74,6 +76,8 @@ metrics! {
         "Entries in the largest group commit of this process.";
     LOG_UNFLUSHED = Gauge "quorate_log_unflushed_bytes":
         "Bytes of entries that wait for their flush.";
+    MACHINE_VERSION = Gauge "quorate_machine_version":
+        "Version of the state machine that is in force on this node.";
     MESSAGES = Gauge "quorate_messages":
         "Messages of all queues by state.";
     MESSAGE_BYTES = Gauge "quorate_messages_bytes":

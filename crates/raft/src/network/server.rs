@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
+use quorate_core::MachineVersion;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::Peer;
 use tokio::sync::mpsc;
@@ -22,6 +23,7 @@ use crate::codec::Malformed;
 use crate::failover::Contact;
 use crate::identity::Identity;
 use crate::snapshot::Receiver;
+use crate::state_machine::Shared;
 use crate::types::{Raft, Vote};
 
 /// The service.
@@ -33,6 +35,8 @@ pub(crate) struct PeerService {
     pub(crate) contact: Arc<Contact>,
     pub(crate) receiver: Receiver,
     pub(crate) clock: Clock,
+    pub(crate) state: Arc<Shared>,
+    pub(crate) machine_version_max: MachineVersion,
 }
 
 type Stop = openraft::errors::Fatal<crate::types::TypeConfig>;
@@ -61,6 +65,7 @@ impl Peer for PeerService {
         let initialized = self.raft.is_initialized().await.map_err(|e| stopped(&e))?;
         let member = &self.identity.member;
         let seen = self.seen.lock().clone();
+        let state = self.state.broker.read();
         Ok(Response::new(wire::HelloResponse {
             node: Some(wire::PeerNode {
                 node_id: self.identity.node_id,
@@ -79,6 +84,11 @@ impl Peer for PeerService {
             seen: seen.ids.into_iter().collect(),
             peers: seen.peers,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            machine_version_min: MachineVersion::V1.0.into(),
+            machine_version_max: self.machine_version_max.0.into(),
+            machine_version: state.machine_version().0.into(),
+            state_index: state.index(),
+            state_hash: state.state_hash().to_le_bytes().to_vec().into(),
         }))
     }
 

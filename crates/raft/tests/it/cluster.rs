@@ -176,7 +176,12 @@ impl Cluster {
             .iter()
             .flat_map(|(_, contents)| contents.clone())
             .collect();
-        let entry = batch::encode(Timestamp(1_000), &requests, &contents);
+        let entry = batch::encode(
+            quorate_core::MachineVersion::V1,
+            Timestamp(1_000),
+            &requests,
+            &contents,
+        );
         let deadline = Instant::now() + PATIENCE;
         loop {
             assert!(Instant::now() < deadline, "nobody takes the proposal");

@@ -53,7 +53,12 @@ async fn proposals_are_in_the_log_in_the_order_of_the_calls() {
     cluster.propose(&[declare()]).await;
     let node = cluster.places[0].node();
     let epoch = node.leadership().borrow().epoch;
-    let entry = quorate_core::batch::encode(quorate_core::ids::Timestamp(1), &[], &[]);
+    let entry = quorate_core::batch::encode(
+        quorate_core::MachineVersion::V1,
+        quorate_core::ids::Timestamp(1),
+        &[],
+        &[],
+    );
     let answers: Vec<_> = (0..500).map(|_| node.propose(entry.clone(), epoch)).collect();
     let mut last = 0;
     for answer in answers {
@@ -245,7 +250,12 @@ async fn measure() {
     let epoch = node.leadership().borrow().epoch;
     let (command, contents) = publish(bodies(64, 1_000));
     let request = quorate_core::command::Request { id: None, command };
-    let entry = quorate_core::batch::encode(quorate_core::ids::Timestamp(1), &[request], &contents);
+    let entry = quorate_core::batch::encode(
+        quorate_core::MachineVersion::V1,
+        quorate_core::ids::Timestamp(1),
+        &[request],
+        &contents,
+    );
     let started = Instant::now();
     let mut flying = std::collections::VecDeque::new();
     for _ in 0..500 {

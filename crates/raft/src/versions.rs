@@ -1,0 +1,88 @@
+//! Keeps the machine version within what every member supports.
+//!
+//! Two things could break that, and a leader does both: raising the version, and adding a node.
+//! Each holds [`Versions::required`] from its check until the other can see its result.
+
+use std::ops::RangeInclusive;
+
+use quorate_core::MachineVersion;
+use quorate_proto::internal as wire;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::error::{MembershipError, UpgradeBlocked};
+use crate::membership::Membership;
+use crate::reads;
+
+pub(crate) struct Versions {
+    /// The newest version that this node agrees to.
+    pub(crate) own_max: MachineVersion,
+    /// The newest version that this node has allowed an upgrade to, applied or not.
+    required: Mutex<MachineVersion>,
+}
+
+impl Versions {
+    pub(crate) fn new(own_max: MachineVersion) -> Self {
+        Self {
+            own_max,
+            required: Mutex::default(),
+        }
+    }
+}
+
+/// A version on the wire. A node that names none has version 1.
+pub(crate) fn from_wire(version: u32) -> MachineVersion {
+    MachineVersion(u8::try_from(version).unwrap_or(u8::MAX)).max(MachineVersion::V1)
+}
+
+fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
+    from_wire(hello.machine_version_min)..=from_wire(hello.machine_version_max)
+}
+
+impl Membership {
+    /// Succeeds if every member says now that it supports `version`. A member that is silent may have been rolled back.
+    pub(crate) async fn allow_upgrade(&self, version: MachineVersion) -> Result<(), UpgradeBlocked> {
+        let mut required = self.versions.required.lock().await;
+        let too_old = |label: &str, max| format!("node {label} supports versions up to {max}");
+        let mut reasons = Vec::new();
+        if self.versions.own_max < version {
+            let label = format!("{} ({})", self.identity.member.name, self.identity.node_id);
+            reasons.push(too_old(&label, self.versions.own_max));
+        }
+        for peer in self.survey().await.peers {
+            match peer.hello.as_ref().map(supported) {
+                Some(range) if range.contains(&version) => {}
+                Some(range) => reasons.push(too_old(&peer.label, *range.end())),
+                None => reasons.push(format!("node {} does not answer", peer.label)),
+            }
+        }
+        if !reasons.is_empty() {
+            return Err(UpgradeBlocked { version, reasons });
+        }
+        *required = version.max(*required);
+        Ok(())
+    }
+
+    /// Refuses a node that could not apply the log. No upgrade is allowed while the guard lives.
+    pub(crate) async fn admit_version(
+        &self,
+        address: &str,
+        hello: &wire::HelloResponse,
+    ) -> Result<MutexGuard<'_, MachineVersion>, MembershipError> {
+        let required = self.versions.required.lock().await;
+        let range = supported(hello);
+        if *range.end() < MachineVersion::NEWEST {
+            // An earlier leader's upgrade may be in the log and not applied yet.
+            reads::barrier(&self.raft, self.identity.node_id).await?;
+        }
+        let needed = self.state.broker.read().machine_version().max(*required);
+        if range.contains(&needed) {
+            return Ok(required);
+        }
+        Err(MembershipError::Refused(format!(
+            "the node at {address} supports machine versions {} to {}, and the cluster has version {needed}; \
+             run the same release on it as on the members",
+            range.start(),
+            range.end(),
+        )))
+    }
+}
