@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
 use std::process::{Command, Output};
 
 use anyhow::{Context, Result, ensure};
@@ -35,7 +36,16 @@ pub fn run<A: AsRef<OsStr>>(cluster: &Cluster, arguments: &[A]) -> Result<Told> 
 ///
 /// When it cannot be run, or was ended by a signal.
 pub fn at<A: AsRef<OsStr>>(endpoints: &str, arguments: &[A]) -> Result<Told> {
-    let mut command = Command::new(path()?);
+    of(&path()?, endpoints, arguments)
+}
+
+/// As [`at`], with another build of the program.
+///
+/// # Errors
+///
+/// When it cannot be run, or was ended by a signal.
+pub fn of<A: AsRef<OsStr>>(program: &Path, endpoints: &str, arguments: &[A]) -> Result<Told> {
+    let mut command = Command::new(program);
     command.args(arguments).env("QUORATE_ENDPOINT", endpoints);
     told(command.output().context("run quorate")?)
 }

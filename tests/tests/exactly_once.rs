@@ -18,7 +18,6 @@ use rusqlite::Connection;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-const PACKAGE: &str = "quorate-client";
 const CHAIN: [&str; 3] = ["first", "second", "last"];
 const ITEMS: u64 = 300;
 /// What a killed worker held comes again after this.
@@ -36,7 +35,7 @@ struct Program {
 async fn the_last_queue_of_a_pipeline_holds_each_item_once() -> Result<()> {
     let seed = seed("the_last_queue_of_a_pipeline_holds_each_item_once");
     let mut rng = StdRng::seed_from_u64(seed);
-    let path = find_example(PACKAGE, "transact_pipeline", &[])?;
+    let path = find_example("transact_pipeline")?;
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;
     publish_items(&client, CHAIN[0]).await?;
@@ -80,7 +79,7 @@ async fn the_last_queue_of_a_pipeline_holds_each_item_once() -> Result<()> {
 async fn a_database_has_the_effect_of_each_message_once() -> Result<()> {
     let seed = seed("a_database_has_the_effect_of_each_message_once");
     let mut rng = StdRng::seed_from_u64(seed);
-    let path = find_example(PACKAGE, "idempotent_consumer", &["sqlite"])?;
+    let path = find_example("idempotent_consumer")?;
     let folder = tempfile::tempdir()?;
     let database = folder.path().join("counts.db");
     let mut cluster = Cluster::start(3).await?;
@@ -112,7 +111,7 @@ async fn a_database_has_the_effect_of_each_message_once() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_whose_output_nobody_reads_ends_quietly() -> Result<()> {
-    let path = find_example(PACKAGE, "transact_pipeline", &[])?;
+    let path = find_example("transact_pipeline")?;
     let cluster = Cluster::start(3).await?;
     let worker = Program::new(&path, &cluster, &["--from", CHAIN[0], "--to", CHAIN[1]]);
     let (nobody, output) = io::pipe()?;

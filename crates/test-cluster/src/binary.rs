@@ -10,8 +10,8 @@ use std::sync::OnceLock;
 use anyhow::{Context, Result, ensure};
 
 /// The binary that tests run: `$QUORATE_BIN`, else the one beside this
-/// executable, which is built if it is missing or older than its sources. Looked
-/// up once per process.
+/// executable, which `cargo test --workspace` builds. A program that is no test builds it
+/// if it is missing or older than its sources. Looked up once per process.
 ///
 /// # Errors
 ///
@@ -36,45 +36,41 @@ fn look() -> Result<PathBuf> {
         );
         return Ok(path);
     }
-    let target = own_target_directory().context("set QUORATE_BIN")?;
+    let (target, is_test) = own_place().context("set QUORATE_BIN")?;
     let binary = target.join("quorate");
-    built(&target, binary, &["--package", "quorate-server"])
+    if !is_test && is_fresh(&binary) != Some(true) {
+        build(&target)?;
+    }
+    already_built(binary)
 }
 
-/// An example program of one of our packages, which is built if it is missing or
-/// older than its sources, with these features.
+/// An example program that `cargo test --workspace` has built.
 ///
 /// # Errors
 ///
-/// When this executable is in no cargo target directory, or the build fails.
-pub fn find_example(package: &str, name: &str, features: &[&str]) -> Result<PathBuf> {
-    let target = own_target_directory()?;
-    let binary = target.join("examples").join(name);
-    let features = features.join(",");
-    let what = [
-        "--package",
-        package,
-        "--example",
-        name,
-        "--features",
-        features.as_str(),
-    ];
-    built(&target, binary, &what).with_context(|| format!("find the example {name}"))
+/// When it is missing or older than its sources.
+pub fn find_example(name: &str) -> Result<PathBuf> {
+    let (target, _) = own_place()?;
+    already_built(target.join("examples").join(name))
 }
 
-/// The binary, after a build of `what` if it is not fresh.
-fn built(target: &Path, binary: PathBuf, what: &[&str]) -> Result<PathBuf> {
-    if !is_fresh(&binary) {
-        build(target, what)?;
-    }
-    ensure!(binary.is_file(), "the build left no {}", binary.display());
+/// Tests never run cargo: it would build the workspace a second time, with other features.
+fn already_built(binary: PathBuf) -> Result<PathBuf> {
+    ensure!(
+        binary.is_file() && is_fresh(&binary) != Some(false),
+        "{} is missing or older than its sources: run `cargo test --workspace`, with a filter if you like",
+        binary.display()
+    );
     Ok(binary)
 }
 
-fn own_target_directory() -> Result<PathBuf> {
+/// The target directory of this executable, and whether that is a test.
+fn own_place() -> Result<(PathBuf, bool)> {
     let executable = env::current_exe().context("find this executable")?;
-    target_directory(&executable)
-        .with_context(|| format!("{} is in no cargo target directory", executable.display()))
+    let target = target_directory(&executable)
+        .with_context(|| format!("{} is in no cargo target directory", executable.display()))?;
+    let is_test = executable.starts_with(target.join("deps"));
+    Ok((target, is_test))
 }
 
 /// `target/debug` of `target/debug/deps/some_test-0123`, or of a program
@@ -93,30 +89,27 @@ fn target_directory(executable: &Path) -> Option<PathBuf> {
 }
 
 /// Whether no source is newer than the binary: cargo leaves their list beside
-/// it, for make. A test of yesterday's binary proves nothing.
-fn is_fresh(binary: &Path) -> bool {
+/// it, for make. None without that list, which `cargo test` does not write.
+fn is_fresh(binary: &Path) -> Option<bool> {
     let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    let (Some(built), Ok(list)) = (modified(binary), fs::read_to_string(binary.with_extension("d"))) else {
-        return false;
-    };
+    let built = modified(binary)?;
+    let list = fs::read_to_string(binary.with_extension("d")).ok()?;
     let sources = list.split_once(':').map_or("", |(_, sources)| sources);
     // Spaces within a path are escaped.
     let sources = sources.replace("\\ ", "\0");
-    sources.split_whitespace().all(|source| {
+    Some(sources.split_whitespace().all(|source| {
         let changed = modified(Path::new(&source.replace('\0', " ")));
-        changed.is_some_and(|changed| changed <= built)
-    })
+        // A source that is gone was dropped from the build after the list was written.
+        changed.is_none_or(|changed| changed <= built)
+    }))
 }
 
-/// `cargo test` builds no binaries of other packages: on a fresh clone this is
-/// what makes the end-to-end tests find one. Two test programs that both come
-/// here wait for each other at cargo's own lock.
-fn build(directory: &Path, what: &[&str]) -> Result<()> {
+/// `cargo run` builds no binaries of other packages.
+fn build(directory: &Path) -> Result<()> {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo"));
     let mut command = Command::new(cargo);
     command
-        .args(["build", "--quiet"])
-        .args(what)
+        .args(["build", "--quiet", "--package", "quorate-server"])
         .arg("--manifest-path");
     command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../Cargo.toml"));
     if let Some(target) = directory.parent() {
@@ -126,7 +119,7 @@ fn build(directory: &Path, what: &[&str]) -> Result<()> {
         command.arg("--release");
     }
     let status = command.status().context("run cargo")?;
-    ensure!(status.success(), "cargo build {}: {status}", what.join(" "));
+    ensure!(status.success(), "cargo build --package quorate-server: {status}");
     Ok(())
 }
 
@@ -156,12 +149,12 @@ mod tests {
         };
         written(&source, 10);
         written(&binary, 20);
-        assert!(!is_fresh(&binary), "without a list nothing is known");
+        assert_eq!(is_fresh(&binary), None, "without a list nothing is known");
         let escaped = source.display().to_string().replace(' ', "\\ ");
         fs::write(file("quorate.d"), format!("{}: {escaped}\n", binary.display()))
             .expect("a writable directory");
-        assert!(is_fresh(&binary));
+        assert_eq!(is_fresh(&binary), Some(true));
         written(&source, 30);
-        assert!(!is_fresh(&binary));
+        assert_eq!(is_fresh(&binary), Some(false));
     }
 }

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
-use quorate_client::{Client, NodeStatus};
+use quorate_client::{Client, NodeDetails, NodeStatus};
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -163,6 +163,15 @@ impl Cluster {
     ///
     /// When it does not run or does not answer within a second.
     pub async fn status(&self, node: usize) -> Result<NodeStatus> {
+        Ok(self.details(node).await?.status)
+    }
+
+    /// As [`status`](Self::status), with the details.
+    ///
+    /// # Errors
+    ///
+    /// When it does not run or does not answer within a second.
+    pub async fn details(&self, node: usize) -> Result<NodeDetails> {
         ensure!(self.is_running(node), "node {node} does not run");
         let endpoint = self.endpoint(node);
         let client = Client::builder()
@@ -171,7 +180,7 @@ impl Cluster {
             .connect_lazy()?;
         client
             .cluster()
-            .status_of(&endpoint)
+            .details_of(&endpoint)
             .await
             .with_context(|| format!("status of node {node}"))
     }
@@ -370,6 +379,13 @@ impl Cluster {
     /// Runs another binary from the node's next start on.
     pub fn set_binary(&mut self, node: usize, path: impl Into<PathBuf>) {
         self.nodes[node].binary = Some(path.into());
+    }
+
+    /// Gives a node the flag `--key value` from its next start on.
+    pub fn set_setting(&mut self, node: usize, key: &str, value: impl Into<String>) {
+        self.builder
+            .node_settings
+            .insert((node, key.to_owned()), value.into());
     }
 
     /// Waits until a node ends by itself and says how.

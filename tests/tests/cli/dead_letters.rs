@@ -7,7 +7,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::program::{self, run};
 use serde_json::{Value, json};
 
-use crate::{DONE, REFUSED, done, ids, many, one, publish, text};
+use super::{DONE, REFUSED, done, ids, many, one, publish, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_set_is_redriven_and_that_is_undone() -> Result<()> {

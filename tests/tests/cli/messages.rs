@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use quorate_test_cluster::Cluster;
 use serde_json::{Value, json};
 
-use crate::{has_fields, ids, many, one, publish, refused, shown, text};
+use super::{has_fields, ids, many, one, publish, refused, shown, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_is_looked_at_and_stopped() -> Result<()> {

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
 use quorate_tests::program::{at, run};
 
-use crate::{REFUSED, UNREACHABLE, USAGE, one, refused, text};
+use super::{REFUSED, UNREACHABLE, USAGE, one, refused, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_not_there_is_refused_with_a_way_on() -> Result<()> {

@@ -5,7 +5,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::program::run;
 use serde_json::json;
 
-use crate::{DONE, REFUSED, many, one, publish, refused, shown};
+use super::{DONE, REFUSED, many, one, publish, refused, shown};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_are_led_by_commands() -> Result<()> {

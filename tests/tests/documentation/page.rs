@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use crate::shell;
+use crate::documentation::shell;
 
 /// Words after a fence that say "this is for a shell".
 const SHELLS: &[&str] = &["sh", "bash", "zsh", "shell", "console", "shell-session"];

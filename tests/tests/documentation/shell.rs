@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use tempfile::TempDir;
 
-use crate::page::{Command, Page};
+use crate::documentation::page::{Command, Page};
 
 /// Exit code of a shell that does not find a program.
 const EXIT_NO_PROGRAM: i32 = 127;

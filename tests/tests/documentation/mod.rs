@@ -40,8 +40,8 @@ use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::{Cluster, wait_until};
 use quorate_tests::program;
 
-use crate::page::Page;
-use crate::shell::{Failure, Shell};
+use self::page::Page;
+use self::shell::{Failure, Shell};
 
 /// How long a page may take: what takes longer hangs. All of them together are
 /// meant to take less than a minute.

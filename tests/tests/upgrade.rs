@@ -1,0 +1,254 @@
+//! Releases upgrade in place: old data opens, and a cluster changes its nodes one at a time.
+//!
+//! The ignored tests need the released binary; `.ci/released` builds it:
+//! `QUORATE_BIN_OLD=$(.ci/released) cargo test --workspace released_binary -- --ignored`.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use quorate_test_cluster::Cluster;
+use quorate_tests::trial::{Trial, small_snapshots};
+use quorate_tests::{alive, harm, program, seed};
+use serde_json::Value;
+
+const NEWEST: u32 = 2;
+const HOLD: &str = "machine-version-max";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Result<()> {
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples/format-5");
+    let folder = tempfile::tempdir()?;
+    let data = folder.path().join("node-0");
+    fs::create_dir(&data)?;
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(sample.join("data.tar.gz"))
+        .arg("-C")
+        .arg(&data);
+    ensure!(tar.status()?.success(), "{tar:?} failed");
+    let answers = fs::read_to_string(sample.join("answers.tsv"))?;
+
+    let mut cluster = Cluster::builder(1).data_dir(folder.path()).start().await?;
+    wait_for_version(&cluster, NEWEST).await?;
+    answers_as_recorded(&cluster, &answers).context("from the released snapshot and log")?;
+
+    program::run(&cluster, &["cluster", "snapshot"])?.exits(0)?;
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    answers_as_recorded(&cluster, &answers).context("from a snapshot of the newest version")?;
+    alive::serves(&cluster.client().await?).await
+}
+
+/// Each recorded command prints as many objects as it did, with every field that they had.
+fn answers_as_recorded(cluster: &Cluster, answers: &str) -> Result<()> {
+    let mut recorded: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for line in answers.lines() {
+        let (command, json) = line.split_once('\t').context("a line without a tab")?;
+        let mut value: Value = serde_json::from_str(json)?;
+        // It grows with the log.
+        value
+            .as_object_mut()
+            .context("not an object")?
+            .remove("read_index");
+        recorded.entry(command).or_default().push(value);
+    }
+    ensure!(recorded.len() > 10, "the sample is incomplete");
+    for (command, expected) in recorded {
+        let arguments: Vec<_> = command.split(' ').chain(["--json"]).collect();
+        let printed = program::run(cluster, &arguments)?.exits(0)?.json()?;
+        assert_eq!(printed.len(), expected.len(), "{command}");
+        for (printed, expected) in printed.iter().zip(&expected) {
+            assert!(
+                includes(printed, expected),
+                "{command}:\n{printed}\nwas\n{expected}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Equal, but for fields that objects have gained.
+fn includes(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => then
+            .iter()
+            .all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then))),
+        (Value::Array(now), Value::Array(then)) => {
+            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| includes(now, then))
+        }
+        _ => now == then,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_starts_at_the_newest_version() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let status = &program::run(&cluster, &["cluster", "status", "--json"])?.json()?[0];
+    assert_eq!(status["machine_version"], NEWEST);
+    for node in 0..3 {
+        assert_eq!(status["nodes"][node]["machine_version"], NEWEST, "{status}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<()> {
+    let builder = small_snapshots(3)
+        .setting_of(1, HOLD, "1")
+        .setting_of(2, HOLD, "1");
+    let mut trial = Trial::on(builder.start().await?, seed("the_version_waits")).await?;
+    trial.progress().await?;
+    wait_for_log(&trial.cluster, "node node-2 (", "supports versions up to 1").await?;
+    let status = program::run(&trial.cluster, &["cluster", "status"])?.exits(0)?;
+    let line = format!("{} supports versions up to 1", trial.cluster.endpoint(2));
+    assert!(status.output.contains(&line), "{}", status.output);
+
+    // Node 1 is the last one that is held back when it stops.
+    let cluster = &mut trial.cluster;
+    cluster.set_setting(2, HOLD, NEWEST.to_string());
+    cluster.restart(2).await?;
+    cluster.ready().await?;
+    cluster.kill(1).await?;
+    wait_for_log(cluster, "node node-1 (", "does not answer").await?;
+    assert_eq!(versions(cluster).await, [1, 1]);
+
+    cluster.set_setting(1, HOLD, NEWEST.to_string());
+    cluster.restart(1).await?;
+    wait_for_version(cluster, NEWEST).await?;
+    trial.progress().await?;
+    trial.finish().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_too_old_is_not_added() -> Result<()> {
+    let mut cluster = Cluster::builder(3).setting_of(3, HOLD, "1").start().await?;
+    let spare = cluster.start_spare().await?;
+    is_refused_as_too_old(&cluster, spare).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_last_node() -> Result<()> {
+    let (old, new) = (released()?, program::path()?);
+    let cluster = small_snapshots(3).binary(&old).start().await?;
+    let mut trial = Trial::on(cluster, seed("the_released_binary_is_upgraded")).await?;
+    for (node, binary) in [
+        (0, &new),
+        (1, &new),
+        (0, &old),
+        (1, &old),
+        (2, &new),
+        (1, &new),
+        (0, &new),
+    ] {
+        trial.progress().await?;
+        assert_eq!(versions(&trial.cluster).await, [1, 1, 1]);
+        ensure!(trial.cluster.terminate(node).await?.success());
+        trial.cluster.set_binary(node, binary);
+        trial.restart_together(&[node]).await?;
+        // Each release writes entries and snapshots that the other one reads.
+        harm::lead(&trial.cluster, &trial.cluster.client().await?, node).await?;
+    }
+    wait_for_version(&trial.cluster, NEWEST).await?;
+    trial.progress().await?;
+    let (_, mut cluster) = trial.finish().await?;
+
+    let spare = cluster.start_spare().await?;
+    is_refused_as_too_old(&cluster, spare).await?;
+
+    // Too late for a rollback: the old binary refuses the data, and the new one still opens it.
+    program::run(&cluster, &["cluster", "snapshot", &cluster.endpoint(0)])?.exits(0)?;
+    cluster.set_binary(0, &old);
+    let refused = cluster.restart(0).await.expect_err("it cannot read version 2");
+    assert!(refused.to_string().contains("exit status: 11"), "{refused}");
+    cluster.set_binary(0, &new);
+    cluster.restart(0).await?;
+    alive::serves(&cluster.client().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Result<()> {
+    let (old, cluster) = (released()?, Cluster::start(3).await?);
+    let follower = cluster.endpoint((cluster.leader().await? + 1) % 3);
+    let run = |command: &str, code: i32, prints: &str| {
+        let arguments: Vec<_> = command.split(' ').collect();
+        let told = program::of(&old, &follower, &arguments)?.exits(code)?;
+        ensure!(
+            format!("{}{}", told.output, told.error).contains(prints),
+            "{command}: {told:?}"
+        );
+        Ok(told)
+    };
+    run("cluster status", 0, "leader")?;
+    run("queue declare jobs --max-deliveries 1 --lease 45s", 0, "jobs")?;
+    run("queue declare jobs --lease 1s", 1, "QUEUE_CONFLICT")?;
+    run("queue update jobs --max-length 500", 0, "jobs")?;
+    run("exchange declare orders --kind topic", 0, "orders")?;
+    run("bind orders jobs --key order.*", 0, "jobs")?;
+    run(
+        "publish --exchange orders --routing-key order.placed --body chairs --dedup-id a",
+        0,
+        "",
+    )?;
+    run("consume jobs --count 1 --exec false", 0, "")?;
+    run("browse jobs --state dead --body", 0, "chairs")?;
+    run("redrive jobs", 0, "1")?;
+    let leased = run("lease jobs --json", 0, "chairs")?.json()?;
+    let ack = format!("ack {}", leased[0]["token"].as_str().context("no token")?);
+    run(&ack, 0, "")?;
+    run(&ack, 1, "STALE_LEASE")?;
+    run("trace --dedup-id a", 0, "acked")?;
+    run("publish jobs --count 100", 0, "100")?;
+    run("cluster transfer-leader", 0, "leads now")?;
+    run("consume jobs --count 100", 0, "")?;
+    run("queue show jobs --json", 0, r#""acked":101"#)?;
+    run("queue delete jobs", 0, "jobs").map(drop)
+}
+
+fn released() -> Result<PathBuf> {
+    let path =
+        std::env::var_os("QUORATE_BIN_OLD").context("QUORATE_BIN_OLD must name the released binary")?;
+    Ok(path.into())
+}
+
+async fn is_refused_as_too_old(cluster: &Cluster, spare: usize) -> Result<()> {
+    let address = format!("127.0.0.1:{}", cluster.ports(spare).peer);
+    let told = program::run(cluster, &["cluster", "add", &address])?.exits(1)?;
+    assert!(
+        told.error.contains("supports machine versions 1 to 1"),
+        "{told:?}"
+    );
+    assert_eq!(cluster.status(cluster.leader().await?).await?.members.len(), 3);
+    Ok(())
+}
+
+/// Of the nodes that answer.
+async fn versions(cluster: &Cluster) -> Vec<u32> {
+    let mut versions = Vec::new();
+    for node in 0..cluster.node_count() {
+        versions.extend(cluster.details(node).await.map(|node| node.machine_version));
+    }
+    versions
+}
+
+async fn wait_for_version(cluster: &Cluster, version: u32) -> Result<()> {
+    let everywhere = vec![version; cluster.node_count()];
+    let reached = async || (versions(cluster).await == everywhere).then_some(());
+    cluster.wait_until("the machine version", reached).await
+}
+
+/// Waits until a leader has said why the version stays.
+async fn wait_for_log(cluster: &Cluster, node: &str, reason: &str) -> Result<()> {
+    let says = |line: &str| {
+        line.split("; ")
+            .any(|part| part.contains(node) && part.contains(reason))
+    };
+    let logs =
+        || (0..cluster.node_count()).filter_map(|node| fs::read_to_string(cluster.log_file(node)).ok());
+    let logged = async || logs().any(|log| log.lines().any(says)).then_some(());
+    cluster.wait_until(reason, logged).await
+}
