@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::cluster::Cluster;
 use jepsen_lite_core::judge::judge;
 use jepsen_lite_core::run::Run;
-use jepsen_lite_core::schedule::Schedule;
+use jepsen_lite_core::schedule::{Fault, Schedule};
 use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_processes::containers::engine::Engine;
 use jepsen_lite_processes::containers::{self, Containers, image};
@@ -115,12 +115,15 @@ async fn on_processes(
     binary: &Path,
     voice: Option<Voice>,
 ) -> Result<Run> {
+    let upgrades = schedule.steps.iter().any(|step| step.fault == Fault::Upgrade);
     let plan = Plan {
         nodes: schedule.nodes,
         settings: schedule.settings.clone(),
         folder: folder.to_owned(),
         binary: Some(binary.to_owned()),
-        other_binary: None,
+        old_binary: std::env::var_os("QUORATE_BIN_OLD")
+            .filter(|_| upgrades)
+            .map(PathBuf::from),
     };
     let mut machines = Machines::start(&plan).await.context("start a cluster")?;
     let access = Access::tcp(machines.endpoints());

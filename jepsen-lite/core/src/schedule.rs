@@ -162,7 +162,8 @@ pub enum Fault {
     Transfer,
     /// A snapshot is written, and the log shortened.
     Snapshot,
-    /// Stopped, and started with the other build, one after the other. Undo: with the first build.
+    /// Stopped, and started with the new build, one after the other. Undo: with the old build, unless the
+    /// machine version is raised.
     Upgrade,
     /// The workers that hold leases are killed with all that they have in hand.
     KillWorkers,

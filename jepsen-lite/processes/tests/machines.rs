@@ -37,7 +37,7 @@ fn plan(folder: &Path, nodes: usize) -> Plan {
         ]),
         folder: folder.to_owned(),
         binary: None,
-        other_binary: None,
+        old_binary: None,
     }
 }
 

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use futures_util::future::join_all;
 use jepsen_lite_core::cluster::{Cluster, Done};
 use jepsen_lite_core::schedule::Fault;
+use quorate_client::NodeDetails;
 use quorate_disk_shim::{Counters as DiskCounters, Fault as DiskFault, Names, PowerLoss, Variant};
 use quorate_test_cluster::{Signaller, wait_until};
 use tokio::task::JoinSet;
@@ -354,6 +356,7 @@ impl Machines {
                 let ms = u64::try_from(open.began.elapsed().as_millis()).unwrap_or(u64::MAX);
                 add(&mut counted, "lasted_ms", ms);
             }
+            Fault::Upgrade if self.has_outgrown_old_build().await? => add(&mut counted, "version_raised", 1),
             Fault::Upgrade => {
                 let program = self.binaries[0].clone();
                 let back = self.exchange(nodes, &program).await?;
@@ -504,6 +507,24 @@ impl Machines {
                 u64::from(id.is_some_and(|id| process::program(id).is_ok_and(|path| path == program)));
         }
         Ok(exchanged)
+    }
+
+    /// Whether all members support a newer machine version than the old build. Then there is no way back, and
+    /// this waits until the version is raised.
+    async fn has_outgrown_old_build(&self) -> Result<bool> {
+        let members = (0..self.nodes.node_count()).filter(|node| !self.outside.contains(node));
+        let members: Vec<usize> = members.collect();
+        let all_newer = async |version: fn(&NodeDetails) -> u32| {
+            let answers = join_all(members.iter().map(|&node| self.nodes.details(node))).await;
+            let is_newer = |node: &NodeDetails| version(node) > self.old_machine_version;
+            answers.iter().all(|answer| answer.as_ref().is_ok_and(is_newer))
+        };
+        if !all_newer(|node| node.machine_version_max).await {
+            return Ok(false);
+        }
+        let raised = async || all_newer(|node| node.machine_version).await.then_some(());
+        wait_until("a raised machine version", READY_LIMIT, raised).await?;
+        Ok(true)
     }
 
     /// Harms the data of nodes, which are killed before.

@@ -63,8 +63,8 @@ pub struct Plan {
     pub folder: PathBuf,
     /// The binary; `None` = the one that belongs to this program.
     pub binary: Option<PathBuf>,
-    /// The other build, for upgrades; `None` = `$QUORATE_BIN_OLD`, or a copy of the binary.
-    pub other_binary: Option<PathBuf>,
+    /// The build that the nodes run until an upgrade gives them `binary`; `None` = a copy of that.
+    pub old_binary: Option<PathBuf>,
 }
 
 /// A cluster of processes, to be harmed. Dropped, it ends.
@@ -75,8 +75,10 @@ pub struct Machines {
     disks: Disks,
     clocks: Vec<Clock>,
     folder: PathBuf,
-    /// The first build, and the other one.
+    /// The build that nodes start with, and the one that they are upgraded to.
     binaries: [PathBuf; 2],
+    /// The newest machine version of the first of them.
+    old_machine_version: u32,
     /// Nodes that were added and have to go again, or were removed and have not come back.
     outside: BTreeSet<usize>,
     /// Nodes whose data was harmed and not replaced since.
@@ -160,6 +162,7 @@ impl Machines {
         }
         // The processes of nodes that come later get theirs too: the disks were made for all.
         let nodes = builder.start().await?;
+        let old_machine_version = nodes.details(0).await?.machine_version_max;
         let roll = Roll::default();
         let samples = Samples::start(roll.clone(), &below("nodes")?)?;
         let machines = Self {
@@ -169,6 +172,7 @@ impl Machines {
             clocks,
             folder: plan.folder.clone(),
             binaries,
+            old_machine_version,
             outside: BTreeSet::new(),
             damaged: BTreeSet::new(),
             paused: BTreeSet::new(),
@@ -420,14 +424,13 @@ impl Machines {
     }
 }
 
-/// The first build and the other, at two paths, so that a process tells by its path which it is.
+/// The old build and the new one, at two paths, so that a process tells by its path which it is.
 fn binaries(plan: &Plan, folder: &Path) -> Result<[PathBuf; 2]> {
-    let first = match &plan.binary {
+    let new = match &plan.binary {
         Some(path) => path.clone(),
         None => quorate_test_cluster::find_binary()?,
     };
-    let old = std::env::var_os("QUORATE_BIN_OLD").map(PathBuf::from);
-    let other = plan.other_binary.clone().or(old).unwrap_or_else(|| first.clone());
+    let old = plan.old_binary.as_ref().unwrap_or(&new);
     let place = |from: &Path, name: &str| -> Result<PathBuf> {
         let to = folder.join(name);
         // A link costs nothing; on another file system it takes a copy.
@@ -436,7 +439,7 @@ fn binaries(plan: &Plan, folder: &Path) -> Result<[PathBuf; 2]> {
         }
         Ok(to)
     };
-    Ok([place(&first, "quorate")?, place(&other, "quorate-other")?])
+    Ok([place(old, "quorate")?, place(&new, "quorate-upgraded")?])
 }
 
 fn local(port: u16) -> String {
