@@ -24,8 +24,8 @@ COPY . .
 RUN set -eu; \
     case "$QUORATE_BUILD" in \
         source) \
-            CARGO_PROFILE_RELEASE_STRIP=debuginfo cargo build --release --locked -p quorate-server; \
-            cp target/release/quorate /quorate; \
+            cargo build --profile dist --locked -p quorate-server; \
+            cp target/dist/quorate /quorate; \
             rm -rf target ;; \
         prebuilt) \
             if [ ! -f deploy/prebuilt/quorate ]; then \

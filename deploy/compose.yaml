@@ -1,15 +1,19 @@
 # Three nodes on one machine, for trying things out and for tests:
 #
-#   docker compose -f deploy/compose.yaml up --build     (or docker-compose)
-#   deploy/smoke.sh                                      kills the leader, counts
-#   docker compose -f deploy/compose.yaml down           add -v to delete the data too
+#   docker compose up --build     in the repository's root (or docker-compose)
+#   deploy/smoke.sh               kills the leader, counts
+#   docker compose down           add -v to delete the data too
+#
+# With `-f deploy/compose.yaml` it is the same project, `deploy`, with the same volumes.
 #
 # For production put each node on a machine of its own: three nodes on one disk
 # survive the crash of a node, not that of the disk.
 #
 # Nodes speak to each other on the peer port, by service name, inside a private
-# network; that port is not published. Clients are on the host, so each node
-# advertises the address under which the host reaches it.
+# network; that port is not published. Any one node is enough as a client's endpoint:
+#
+#   on the host                        127.0.0.1:7400, 127.0.0.1:7410, 127.0.0.1:7420
+#   on the network `deploy_cluster`    quorate-1:7400, quorate-2:7400, quorate-3:7400
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:local}
@@ -24,6 +28,8 @@ x-node: &node
   environment:
     # The first members, the same list on each. Only nodes without data look at it.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
+    # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.
+    QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400
   restart: unless-stopped
   # Longer than the server's own deadline for leaving in order (20 s).
   stop_grace_period: 30s

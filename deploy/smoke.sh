@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Kills the leader of the running compose cluster under load, and counts.
 #
-#   docker compose -f deploy/compose.yaml up --build -d
+#   docker compose up --build -d
 #   deploy/smoke.sh [--restart]
 #
 # Publishes before, while and after the leader's container is killed; starts it
@@ -10,7 +10,8 @@
 # its volumes, with messages in it. Exits non-zero if anything is lost.
 #
 # The commands run as `$QUORATE` if that is set (a binary on this machine), else in
-# a container of the same image on the host's network.
+# a container of the same image on the host's network. Containers on the compose
+# network publish too, each with a single node as its endpoint.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,6 +19,7 @@ before=2000
 while_killed=20000
 after=2000
 queue=smoke-$$
+services=(quorate-1 quorate-2 quorate-3)
 export QUORATE_ENDPOINT=127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420
 
 if docker compose version >/dev/null 2>&1; then
@@ -57,7 +59,7 @@ container_of() { # service
 
 wait_until_healthy() {
     local service id state deadline=$((SECONDS + 90))
-    for service in quorate-1 quorate-2 quorate-3; do
+    for service in "${services[@]}"; do
         while :; do
             id=$(container_of "$service")
             state=$(docker inspect --format '{{if .State.Health}}{{.State.Health.Status}}{{end}}' "$id" 2>/dev/null || true)
@@ -79,6 +81,18 @@ leader() { # the address that leads
     echo "$address"
 }
 
+on_network() { # service, arguments: a client in a container that knows only this node
+    docker run --rm --network "$network" --env "QUORATE_ENDPOINT=$1:7400" --no-healthcheck "$image" "${@:2}"
+}
+
+each_node_is_an_endpoint() { # services
+    local service
+    for service; do
+        on_network "$service" publish "$queue-network" --body "through $service" >/dev/null ||
+            fail "a container cannot publish through $service:7400"
+    done
+}
+
 publish() { # count, file for the result
     # A part that failed is told in the result; what counts is what was confirmed.
     quorate publish "$queue" --count "$1" --size 1KiB --timeout 30s --json >"$2" || true
@@ -97,6 +111,13 @@ ids_in() { # file: how many different messages
 say "waiting for three healthy nodes"
 wait_until_healthy
 quorate queue declare "$queue" --max-deliveries 0
+
+first=$(container_of quorate-1)
+image=$(docker inspect --format '{{.Image}}' "$first")
+network=$(docker inspect --format '{{.HostConfig.NetworkMode}}' "$first")
+say "publishing from containers on $network, through each node"
+quorate queue declare "$queue-network"
+each_node_is_an_endpoint "${services[@]}"
 
 say "publishing $before"
 publish $before "$work/before"
@@ -122,6 +143,9 @@ kill -0 $publishing 2>/dev/null || say "(all was published before the kill: this
 wait $publishing
 say "$(leader) leads; publishing $after with two nodes"
 publish $after "$work/after"
+for survivor in "${services[@]}"; do
+    [ "$survivor" = $service ] || each_node_is_an_endpoint "$survivor"
+done
 
 # `docker kill` counts as stopped by hand: the restart policy leaves it alone.
 docker start "$killed" >/dev/null
@@ -169,4 +193,5 @@ if [ "${1:-}" = --restart ]; then
 fi
 
 quorate queue delete "$queue" >/dev/null
+quorate queue delete "$queue-network" >/dev/null
 say "nothing was lost"
