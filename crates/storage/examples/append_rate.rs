@@ -1,7 +1,7 @@
 //! How fast does the log take entries on this disk?
 //!
 //! ```text
-//! cargo run --release -p quorate-storage --example append_rate [-- DIR [ENTRY_BYTES [GROUP [SECONDS]]]]
+//! cargo run --release -p quorate-storage --example append_rate [-- DIR [ENTRY_BYTES [GROUP [SECONDS [sled|segments]]]]]
 //! ```
 //!
 //! Appends groups of entries, each when the one before is durable, so every group costs one flush; then the
@@ -15,7 +15,7 @@ use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_storage::{Options, Record, StorageError, Store, hook};
+use quorate_storage::{LogEngine, Options, Record, StorageError, Store, hook};
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = std::env::args().skip(1);
@@ -25,10 +25,18 @@ fn main() -> Result<(), Box<dyn Error>> {
     let entry_bytes: usize = arguments.next().map_or(Ok(1024), |text| text.parse())?;
     let group: u64 = arguments.next().map_or(Ok(64), |text| text.parse())?;
     let seconds: u64 = arguments.next().map_or(Ok(5), |text| text.parse())?;
+    let engine = arguments
+        .next()
+        .map(|name| LogEngine::from_name(&name).ok_or("the engine is sled or segments"));
+    let options = Options {
+        log_engine: engine.transpose()?,
+        ..Options::default()
+    };
 
-    let store = Store::open(&dir, Options::default())?;
+    let store = Store::open(&dir, options)?;
     println!(
-        "{entry_bytes} B entries, groups of {group}, {seconds} s each, in {}",
+        "{}: {entry_bytes} B entries, groups of {group}, {seconds} s each, in {}",
+        store.log_engine().name(),
         dir.display()
     );
     for in_flight in [1, 4, 16] {

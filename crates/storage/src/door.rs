@@ -7,10 +7,14 @@
 //!
 //! ```text
 //! quorate data directory
-//! format 5
+//! format 6
 //! node 1f6d07c5a4b3e298
-//! check 4c6a4f27
+//! engine sled
+//! check 9ecee3f3
 //! ```
+//!
+//! Format 5 has no `engine` line and means the segments engine. Directories of that engine are also created in format 5, so
+//! that a release that reads only format 5 can open them.
 
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -19,11 +23,13 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use crate::error::{OpenError, StorageError};
-use crate::files;
+use crate::{LogEngine, files};
 
-/// The format this program writes and reads. No release wrote the earlier ones: in 1 to 3, log or contents were kept in other ways,
+/// The newest format that this program reads.
+const FORMAT: u32 = 6;
+/// The oldest one. No release wrote the earlier ones: in 1 to 3, log or contents were kept in other ways,
 /// and a log of 4 was applied by other rules.
-pub(crate) const FORMAT: u32 = 5;
+const FORMAT_SEGMENTS: u32 = 5;
 
 const TITLE: &str = "quorate data directory";
 /// Names that do not make a directory foreign: what an interrupted creation leaves, and a file system's own.
@@ -39,6 +45,9 @@ pub(crate) struct Paths {
     pub(crate) progress: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) log: PathBuf,
+    /// The two names that a rewrite of the log uses: see `sled_log`.
+    pub(crate) log_new: PathBuf,
+    pub(crate) log_old: PathBuf,
     pub(crate) contents: PathBuf,
     pub(crate) contents_progress: PathBuf,
     pub(crate) images: PathBuf,
@@ -55,6 +64,8 @@ impl Paths {
             creating: dir.join("CREATING"),
             progress: dir.join("progress"),
             log: data.join("log"),
+            log_new: data.join("log.new"),
+            log_old: data.join("log.old"),
             contents: data.join("contents"),
             contents_progress: dir.join("progress-contents"),
             images: data.join("snap"),
@@ -69,8 +80,8 @@ impl Paths {
 pub(crate) enum Found {
     /// Nothing yet, or what an interrupted creation left.
     Nothing,
-    /// A whole directory of ours.
-    Node(u64),
+    /// A whole directory of ours: its node id and its engine.
+    Node(u64, LogEngine),
 }
 
 /// Keeps others out as long as it lives. The kernel opens it when the process dies.
@@ -87,7 +98,8 @@ impl Door {
         refuse_foreign(paths)?;
         let door = Door { _lock: lock(paths)? };
         if paths.identity.exists() {
-            return Ok((door, Found::Node(read_identity(&paths.identity)?)));
+            let (node, engine) = read_identity(&paths.identity)?;
+            return Ok((door, Found::Node(node, engine)));
         }
         if paths.data.exists() && !paths.creating.exists() {
             return Err(OpenError::damaged(&paths.identity, "it is missing"));
@@ -131,17 +143,22 @@ fn lock(paths: &Paths) -> Result<Flock<fs::File>, OpenError> {
 }
 
 /// Writes `IDENTITY`. From here on the directory is a node's.
-pub(crate) fn write_identity(path: &Path, node: u64) -> Result<(), StorageError> {
-    files::replace(path, identity_text(FORMAT, node).as_bytes())
+pub(crate) fn write_identity(path: &Path, node: u64, engine: LogEngine) -> Result<(), StorageError> {
+    let text = match engine {
+        LogEngine::Segments => identity_text(FORMAT_SEGMENTS, node, None),
+        LogEngine::Sled => identity_text(FORMAT, node, Some(engine.name())),
+    };
+    files::replace(path, text.as_bytes())
 }
 
-fn identity_text(format: u32, node: u64) -> String {
-    let body = format!("{TITLE}\nformat {format}\nnode {node:016x}\n");
+fn identity_text(format: u32, node: u64, engine: Option<&str>) -> String {
+    let engine = engine.map_or_else(String::new, |name| format!("engine {name}\n"));
+    let body = format!("{TITLE}\nformat {format}\nnode {node:016x}\n{engine}");
     let check = crc32fast::hash(body.as_bytes());
     format!("{body}check {check:08x}\n")
 }
 
-fn read_identity(path: &Path) -> Result<u64, OpenError> {
+fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
     let bytes = fs::read(path).map_err(StorageError::io(format!("read {}", path.display())))?;
     let damaged = |what| OpenError::damaged(path, what);
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
@@ -156,7 +173,7 @@ fn read_identity(path: &Path) -> Result<u64, OpenError> {
     let format = format
         .strip_prefix("format ")
         .and_then(|number| number.parse().ok());
-    match format {
+    let engine = match format {
         Some(found) if found > FORMAT => {
             return Err(OpenError::NewerFormat {
                 file: path.to_owned(),
@@ -164,18 +181,23 @@ fn read_identity(path: &Path) -> Result<u64, OpenError> {
                 known: FORMAT,
             });
         }
-        Some(FORMAT) => {}
+        Some(FORMAT) => others
+            .get(1)
+            .and_then(|line| LogEngine::from_name(line.strip_prefix("engine ")?))
+            .ok_or_else(|| damaged("its engine line makes no sense"))?,
+        Some(FORMAT_SEGMENTS) => LogEngine::Segments,
         Some(found) if found > 0 => {
             return Err(OpenError::OlderFormat {
                 file: path.to_owned(),
                 found,
-                known: FORMAT,
+                known: FORMAT_SEGMENTS,
             });
         }
         _ => return Err(damaged("its format line makes no sense")),
-    }
+    };
     let node = others.first().and_then(|line| line.strip_prefix("node "));
     node.and_then(|node| u64::from_str_radix(node, 16).ok())
+        .map(|node| (node, engine))
         .ok_or_else(|| damaged("its node line makes no sense"))
 }
 
@@ -186,17 +208,37 @@ mod tests {
     #[test]
     fn identity_looks_like_this() {
         let expected = "quorate data directory\nformat 2\nnode 1f6d07c5a4b3e298\ncheck ";
-        let text = identity_text(2, 0x1f6d_07c5_a4b3_e298);
+        let text = identity_text(2, 0x1f6d_07c5_a4b3_e298, None);
         assert!(text.starts_with(expected), "{text}");
         assert_eq!(text, format!("{expected}4c6a4f27\n"));
+    }
+
+    #[test]
+    fn segments_are_format_5_and_sled_is_format_6() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("IDENTITY");
+        for (engine, lines) in [
+            (
+                LogEngine::Segments,
+                "format 5\nnode 000000000000004d\ncheck 993dc3cd",
+            ),
+            (
+                LogEngine::Sled,
+                "format 6\nnode 000000000000004d\nengine sled\ncheck 187f150c",
+            ),
+        ] {
+            write_identity(&path, 77, engine).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), format!("{TITLE}\n{lines}\n"));
+            assert_eq!(read_identity(&path).unwrap(), (77, engine));
+        }
     }
 
     #[test]
     fn identity_comes_back_and_damage_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("IDENTITY");
-        write_identity(&path, 77).unwrap();
-        assert_eq!(read_identity(&path).unwrap(), 77);
+        write_identity(&path, 77, LogEngine::Sled).unwrap();
+        assert_eq!(read_identity(&path).unwrap(), (77, LogEngine::Sled));
         let text = fs::read(&path).unwrap();
         for bit in 0..text.len() * 8 {
             let mut damaged = text.clone();
@@ -209,16 +251,16 @@ mod tests {
         }
         fs::write(&path, &text[..text.len() / 2]).unwrap();
         assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
-        fs::write(&path, identity_text(6, 77)).unwrap();
+        fs::write(&path, identity_text(7, 77, None)).unwrap();
         assert!(matches!(
             read_identity(&path),
             Err(OpenError::NewerFormat {
-                found: 6,
-                known: 5,
+                found: 7,
+                known: 6,
                 ..
             })
         ));
-        fs::write(&path, identity_text(2, 77)).unwrap();
+        fs::write(&path, identity_text(2, 77, None)).unwrap();
         assert!(matches!(
             read_identity(&path),
             Err(OpenError::OlderFormat {
@@ -227,7 +269,9 @@ mod tests {
                 ..
             })
         ));
-        fs::write(&path, identity_text(0, 77)).unwrap();
-        assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
+        for (format, engine) in [(0, None), (6, None), (6, Some("paper"))] {
+            fs::write(&path, identity_text(format, 77, engine)).unwrap();
+            assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
+        }
     }
 }

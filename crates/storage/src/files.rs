@@ -128,6 +128,14 @@ pub(crate) fn has_one_name(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
 }
 
+/// Bytes that an unprivileged process can still write to the file system of `dir`.
+#[allow(clippy::useless_conversion)] // the count has 32 bits on macOS
+pub(crate) fn free_bytes(dir: &Path) -> Result<u64, StorageError> {
+    let disk = nix::sys::statvfs::statvfs(dir)
+        .map_err(|errno| StorageError::io(format!("measure the disk of {}", dir.display()))(errno.into()))?;
+    Ok(u64::from(disk.blocks_available()).saturating_mul(disk.fragment_size().into()))
+}
+
 /// Bytes that the files under `path` occupy on disk. A file of several names counts with each in part.
 pub(crate) fn disk_bytes(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else {

@@ -75,6 +75,7 @@ mod panics;
 mod progress;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+mod sled_log;
 mod snapshots;
 mod store;
 mod throttle;

@@ -18,8 +18,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::engine::{Engine, Space, VALUE_LEN_MAX};
 use crate::error::StorageError;
 
-/// How many spaces the log database has: [`META`] and [`LOG`].
-pub(crate) const SPACES: usize = 2;
+/// The spaces of the log database, [`META`] and [`LOG`]. sled has the names on disk: never change one.
+pub(crate) const SPACE_NAMES: [&str; 2] = ["meta", "log"];
+pub(crate) const SPACES: usize = SPACE_NAMES.len();
 pub(crate) const META: Space = Space(0);
 pub(crate) const LOG: Space = Space(1);
 

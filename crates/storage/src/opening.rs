@@ -17,13 +17,14 @@ use crate::medium::{Files, Medium};
 use crate::meta::{self, MetaKey};
 use crate::progress::{Progress, Witness};
 use crate::snapshots::{self, SnapshotInfo};
-use crate::{Identity, Options, files, hook};
+use crate::{Identity, LogEngine, Options, files, hook, sled_log};
 
 /// A directory, or a simulated disk, that passed every check, with this run noted in it.
 pub(crate) struct Opened {
     pub(crate) paths: Paths,
     pub(crate) medium: Arc<dyn Medium>,
     pub(crate) identity: Identity,
+    pub(crate) log_engine: LogEngine,
     pub(crate) log: Arc<dyn Engine>,
     pub(crate) recovered: Recovered,
     pub(crate) progress: Box<dyn Witness>,
@@ -44,30 +45,37 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     let paths = Paths::new(dir);
     let medium: Arc<dyn Medium> = Arc::new(Files);
     let (door, found) = Door::open(&paths)?;
-    let (node, created) = match found {
-        Found::Node(node) => (node, false),
-        Found::Nothing => (create(&paths, &medium, options)?, true),
+    let wanted = options.log_engine.unwrap_or_default();
+    let (node, log_engine, created) = match found {
+        Found::Node(node, engine) => (node, engine, false),
+        Found::Nothing => (create(&paths, &medium, wanted, options)?, wanted, true),
     };
 
     let (reached, contents_reached) = look_around(&paths, &*medium)?;
-    let log = Segments::open(&paths.log, meta::SPACES, options.log_segment_bytes, Trust::Disk)?;
-    let (recovered, past, image) = check_log(&paths, &log, node, reached, options)?;
+    let contents = OpenVolumes::open(&medium, &paths.contents, node, contents_reached, options)?;
+    // As late as can be, because sled writes to a database while it opens it.
+    let mut log = open_log(&paths, log_engine, options)?;
+    let (recovered, past, image) = check_log(&paths, &*log, node, reached, options)?;
     if let Some(image) = &image {
         disk::inspect(&snapshots::path_of(&paths.images, image))?;
     }
-    let contents = OpenVolumes::open(&medium, &paths.contents, node, contents_reached, options)?;
 
     // All is well: from here on the directory is written to.
     clean_up(&paths)?;
     contents.clean_up()?;
-    let identity = begin_run(&log, &recovered, &past, created)?;
+    let identity = begin_run(&*log, &recovered, &past, created)?;
+    if log_engine == LogEngine::Sled {
+        log = sled_log::shrink(log, &paths, &recovered, options)?;
+    }
+    report_engine(dir, log_engine, options.log_engine);
     let progress = Box::new(Progress::open(&paths.progress, recovered.sequence)?);
     let contents_progress = Box::new(Progress::open(&paths.contents_progress, contents.sequence)?);
     Ok(Opened {
         paths,
         medium,
         identity,
-        log: Arc::new(log),
+        log_engine,
+        log,
         recovered,
         progress,
         pace: Pace::Thread,
@@ -76,6 +84,34 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         contents_progress,
         door: Some(Arc::new(door)),
     })
+}
+
+fn open_log(paths: &Paths, engine: LogEngine, options: &Options) -> Result<Arc<dyn Engine>, OpenError> {
+    Ok(match engine {
+        LogEngine::Sled => Arc::new(sled_log::open(paths)?),
+        LogEngine::Segments if !paths.log.is_dir() => {
+            return Err(OpenError::damaged(&paths.log, "it is missing"));
+        }
+        LogEngine::Segments => Arc::new(Segments::open(
+            &paths.log,
+            meta::SPACES,
+            options.log_segment_bytes,
+            Trust::Disk,
+        )?),
+    })
+}
+
+/// Logs the engine in use, and warns if the settings name the other.
+fn report_engine(dir: &Path, engine: LogEngine, wanted: Option<LogEngine>) {
+    let (dir, name) = (dir.display(), engine.name());
+    match wanted.filter(|wanted| *wanted != engine).map(LogEngine::name) {
+        None => tracing::info!(%dir, engine = name, "opened the log"),
+        Some(wanted) => tracing::warn!(
+            %dir,
+            "log-engine is {wanted}, but this data directory was created with {name} and keeps it. To change the engine, \
+             replace the node: start it with an empty data directory, add it to the cluster, and remove the old node id"
+        ),
+    }
 }
 
 /// Notes this run in the log database that was checked: it has a number.
@@ -105,7 +141,7 @@ fn look_around(paths: &Paths, medium: &dyn Medium) -> Result<(u64, u64), OpenErr
         Progress::read(&paths.progress)?,
         Progress::read(&paths.contents_progress)?,
     );
-    for dir in [&paths.log, &paths.images, &paths.contents] {
+    for dir in [&paths.images, &paths.contents] {
         if !dir.is_dir() {
             return Err(OpenError::damaged(dir, "it is missing"));
         }
@@ -147,24 +183,35 @@ pub(crate) fn check_log(
 /// Removes what interrupted work left beside the data. The images are the business of `Snapshots`.
 fn clean_up(paths: &Paths) -> Result<(), StorageError> {
     // Were it there when IDENTITY is lost one day, the next open would take all this for a new directory.
-    files::remove_file(&paths.creating)
+    files::remove_file(&paths.creating)?;
+    sled_log::clean_up(paths)
 }
 
 /// Writes the directory of a new node. `IDENTITY` comes last: until it is there, the next open starts again.
-fn create(paths: &Paths, medium: &Arc<dyn Medium>, options: &Options) -> Result<u64, OpenError> {
+fn create(
+    paths: &Paths,
+    medium: &Arc<dyn Medium>,
+    engine: LogEngine,
+    options: &Options,
+) -> Result<u64, OpenError> {
     files::replace(&paths.creating, b"this directory is being created\n")?;
     files::remove_dir(&paths.data)?;
     let node = random_id();
     files::create_dir(&paths.data)?;
     files::create_dir(&paths.images)?;
     files::create_dir(&paths.contents)?;
-    let log = Segments::create(&paths.log, meta::SPACES, options.log_segment_bytes)?;
-    create_log(&log, node)?;
+    match engine {
+        LogEngine::Sled => create_log(&sled_log::create(&paths.log)?, node)?,
+        LogEngine::Segments => {
+            let log = Segments::create(&paths.log, meta::SPACES, options.log_segment_bytes)?;
+            create_log(&log, node)?;
+        }
+    }
     OpenVolumes::create(medium, &paths.contents, node)?;
     Progress::create(&paths.progress)?;
     Progress::create(&paths.contents_progress)?;
     files::sync(&paths.dir)?;
-    door::write_identity(&paths.identity, node)?;
+    door::write_identity(&paths.identity, node, engine)?;
     files::remove_file(&paths.creating)?;
     files::sync(&paths.dir)?;
     tracing::info!(dir = %paths.dir.display(), node = format!("{node:016x}"), "created a data directory");

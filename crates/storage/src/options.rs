@@ -48,17 +48,20 @@ pub struct Options {
     /// Entries of the log kept in memory after they are on disk, so that followers and the state machine
     /// read them without touching it. Entries that are not flushed yet come on top. Default 32 MiB.
     pub tail_bytes: u64,
-    /// The log is kept in files of this size and a little more. They are given back, or used again, one by one: smaller ones
+    /// The segments engine keeps the log in files of this size and a little more. They are given back, or used again, one by one: smaller ones
     /// sooner. Default 16 MiB.
     pub log_segment_bytes: u64,
+    /// A log in sled is rewritten at open if its file is more than this many bytes larger than twice its live entries.
+    /// Default 32 MiB.
+    pub log_unused_bytes_max: u64,
     /// Volumes of contents that are not the newest stay open while they take no more memory than this together; two of them do in
     /// any case. Default 64 MiB.
     pub contents_cache_bytes: u64,
     /// A volume of contents that holds this many bytes is followed by a new one. Smaller ones give space back sooner and
     /// take less memory while they are open. Default 16 MiB.
     pub contents_volume_bytes: u64,
-    /// How to find contents in the entries of the log. With it, segments of the log in which most is alive are kept, instead
-    /// of copying what is alive in them ([`Contents::keep`](crate::Contents::keep)). Default none.
+    /// How to find contents in the entries of the log. With it, the segments engine keeps files in which most is alive,
+    /// instead of copying what is alive in them ([`Contents::keep`](crate::Contents::keep)). Default none.
     pub split: Option<Split>,
     /// Page cache of each open snapshot image. Default 4 MiB.
     pub snapshot_cache_bytes: u64,
@@ -85,6 +88,7 @@ impl Default for Options {
             log_engine: None,
             tail_bytes: 32 << 20,
             log_segment_bytes: 16 << 20,
+            log_unused_bytes_max: 32 << 20,
             contents_cache_bytes: 64 << 20,
             contents_volume_bytes: 16 << 20,
             split: None,

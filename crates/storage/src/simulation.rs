@@ -395,6 +395,8 @@ impl Disk {
             contents,
             paths,
             medium,
+            // Like that engine, a simulated log gives its space back while it runs.
+            log_engine: crate::LogEngine::Segments,
             log,
             recovered,
             pace: Pace::Steps(steps),

@@ -16,7 +16,7 @@ use crate::medium::Medium;
 use crate::meta::MetaKey;
 use crate::opening::Opened;
 use crate::snapshots::Snapshots;
-use crate::{Options, opening};
+use crate::{LogEngine, Options, opening};
 
 /// Who this node is. It lives and dies with the data: an empty directory is a new node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,6 +61,7 @@ pub struct Store {
 
 struct Inner {
     identity: Mutex<Identity>,
+    log_engine: LogEngine,
     paths: Paths,
     medium: Arc<dyn Medium>,
 }
@@ -68,7 +69,8 @@ struct Inner {
 impl Store {
     /// Opens the directory, or makes a new node of an empty one. Blocks on the disk: sled reads what was
     /// written since the last open, at worst its whole files, about one to two and a half seconds per
-    /// gigabyte; then every live entry of the log is read and checked.
+    /// gigabyte; then every live entry of the log is read and checked. A log in sled whose file is mostly
+    /// unused is then rewritten.
     ///
     /// What is foreign, of a newer format, locked, or visibly damaged is refused before anything is changed.
     /// What only shows once sled has opened a database (a hole in the log, a wrong checksum, less than was
@@ -118,6 +120,7 @@ impl Store {
         let snapshots = Snapshots::open(medium, &paths.images, log.clone(), opened.image)?;
         let inner = Arc::new(Inner {
             identity: Mutex::new(opened.identity),
+            log_engine: opened.log_engine,
             paths,
             medium: opened.medium,
         });
@@ -133,6 +136,11 @@ impl Store {
     /// Who this node is.
     pub fn identity(&self) -> Identity {
         *self.inner.identity.lock()
+    }
+
+    /// The engine that the directory was created with.
+    pub fn log_engine(&self) -> LogEngine {
+        self.inner.log_engine
     }
 
     /// Makes this node a member of a cluster, for good and durably. Again with the same id is fine; another

@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use quorate_storage::{Content, Options, Record, StorageError, Store};
+use quorate_storage::{Content, LogEngine, Options, Record, StorageError, Store};
 use tempfile::{TempDir, tempdir};
 
 const LENS: [usize; 8] = [0, 1, 100, 16_363, 16_364, 32_750, 100_000, 3 << 20];
@@ -37,6 +37,7 @@ fn volumes_of(bytes: u64) -> Options {
 /// The same with a log whose segments are small, and kept.
 fn keeping(bytes: u64) -> Options {
     Options {
+        log_engine: Some(LogEngine::Segments),
         log_segment_bytes: 50_000,
         split: Some(split),
         ..volumes_of(bytes)

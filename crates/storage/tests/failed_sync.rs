@@ -6,20 +6,22 @@ mod common;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use common::{Acks, append, indexes, record};
+use common::{Acks, append, indexes, record, with};
 use quorate_storage::hook::{self, Mode};
-use quorate_storage::{OpenError, Options, Store};
+use quorate_storage::{LogEngine, OpenError, Store};
 use tempfile::tempdir;
 
 #[test]
 fn syncs_that_fail_or_are_not_there() {
-    a_failed_sync_is_fatal_and_final();
-    without_the_hook_nothing_opens();
+    for engine in LogEngine::ALL {
+        a_failed_sync_is_fatal_and_final(engine);
+        without_the_hook_nothing_opens(engine);
+    }
 }
 
-fn a_failed_sync_is_fatal_and_final() {
+fn a_failed_sync_is_fatal_and_final(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let acks = Acks::default();
     append(&store, 1..=10, 1000, &acks);
     acks.expect(1);
@@ -59,7 +61,7 @@ fn a_failed_sync_is_fatal_and_final() {
     );
     drop(store);
 
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let found = indexes(&store);
     assert!(
         found.starts_with(&(1..=10).collect::<Vec<_>>()),
@@ -69,7 +71,7 @@ fn a_failed_sync_is_fatal_and_final() {
     drop(store);
 
     // The contents database fails for itself, and takes the log with it.
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     hook::set_mode_for_test(Mode::Failing);
     let mut items = [(1, 0, vec![1; 100].into())].into_iter();
     let failed = store
@@ -82,16 +84,16 @@ fn a_failed_sync_is_fatal_and_final() {
     assert!(store.log.flush().is_err());
 }
 
-fn without_the_hook_nothing_opens() {
+fn without_the_hook_nothing_opens(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    drop(Store::open(dir.path(), Options::default()).unwrap());
+    drop(Store::open(dir.path(), with(engine)).unwrap());
     hook::set_mode_for_test(Mode::Absent);
-    let opened = Store::open(dir.path(), Options::default());
+    let opened = Store::open(dir.path(), with(engine));
     hook::set_mode_for_test(Mode::Active);
     assert!(
         matches!(opened, Err(OpenError::HookInactive)),
         "{:?}",
         opened.err()
     );
-    Store::open(dir.path(), Options::default()).unwrap();
+    Store::open(dir.path(), with(engine)).unwrap();
 }

@@ -13,13 +13,16 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use common::record;
-use quorate_storage::{Options, Store};
+use common::{on_each_engine, record};
+use quorate_storage::{LogEngine, Options, Store};
 use tempfile::tempdir;
 
 const DIR: &str = "QUORATE_STORAGE_KILL_DIR";
 const SEED: &str = "QUORATE_STORAGE_KILL_SEED";
+const ENGINE: &str = "QUORATE_STORAGE_KILL_ENGINE";
 const ROUNDS: u64 = 8;
+
+on_each_engine!(kill_nine_loses_nothing_that_was_answered,);
 
 /// Everything an order can do, in a form that fits on a line.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -118,6 +121,11 @@ fn child() {
     let store = Store::open(
         Path::new(&dir),
         Options {
+            log_engine: std::env::var(ENGINE)
+                .ok()
+                .and_then(|name| LogEngine::from_name(&name)),
+            // So that kills also fall into rewrites of a log in sled.
+            log_unused_bytes_max: 0,
             tail_bytes: 100_000,
             ..Options::default()
         },
@@ -199,8 +207,7 @@ fn parse(words: &[&str]) -> Order {
     }
 }
 
-#[test]
-fn kill_nine_loses_nothing_that_was_answered() {
+fn kill_nine_loses_nothing_that_was_answered(engine: LogEngine) {
     let dir = tempdir().unwrap();
     let mut model = Model {
         first: 1,
@@ -212,6 +219,7 @@ fn kill_nine_loses_nothing_that_was_answered() {
             .args(["child", "--exact", "--nocapture", "--test-threads=1"])
             .env(DIR, dir.path())
             .env(SEED, (round * 7919 + 1).to_string())
+            .env(ENGINE, engine.name())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();

@@ -5,19 +5,33 @@ mod common;
 use std::fs;
 use std::path::Path;
 
-use common::{Acks, append, copy_dir, fingerprint, record};
-use quorate_storage::{OpenError, Options, Store};
+use common::{Acks, append, copy_dir, fingerprint, on_each_engine, record, with};
+use quorate_storage::{LogEngine, OpenError, Options, Store};
 use tempfile::{TempDir, tempdir};
 
-/// The segment of a log that is not long.
-const LOG: &str = "data/log/0000000000000001";
+on_each_engine!(
+    a_second_store_is_locked_out,
+    a_newer_format,
+    missing_and_damaged_files,
+    the_log_of_another_node,
+    an_older_copy_of_a_database,
+    damage_inside_the_log_is_never_silent,
+);
+
+/// The file that holds a log that is not long.
+fn log_file(engine: LogEngine) -> &'static str {
+    match engine {
+        LogEngine::Sled => "data/log/db",
+        LogEngine::Segments => "data/log/0000000000000001",
+    }
+}
 
 /// A directory with some of everything, closed in an orderly way.
-fn filled() -> TempDir {
+fn filled(engine: LogEngine) -> TempDir {
     let dir = tempdir().unwrap();
     let options = Options {
         snapshot_bytes_per_second: None,
-        ..Options::default()
+        ..with(engine)
     };
     let store = Store::open(dir.path(), options).unwrap();
     let acks = Acks::default();
@@ -47,15 +61,14 @@ fn refused_untouched(dir: &Path, file: &str) -> OpenError {
     let error = Store::open(dir, Options::default())
         .err()
         .expect("opening must be refused");
-    assert_eq!(fingerprint(dir), before, "a refused open changed something");
+    assert!(fingerprint(dir) == before, "a refused open changed something");
     assert!(error.to_string().contains(file), "{error}");
     error
 }
 
-#[test]
-fn a_second_store_is_locked_out() {
+fn a_second_store_is_locked_out(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let error = Store::open(dir.path(), Options::default()).err().unwrap();
     assert!(matches!(error, OpenError::Locked { .. }), "{error}");
     let log = store.log.clone();
@@ -81,10 +94,9 @@ fn foreign_directories() {
     Store::open(dir.path(), Options::default()).unwrap();
 }
 
-#[test]
-fn a_newer_format() {
-    let dir = filled();
-    let body = "quorate data directory\nformat 6\nnode 0000000000000001\nsomething new\n";
+fn a_newer_format(engine: LogEngine) {
+    let dir = filled(engine);
+    let body = "quorate data directory\nformat 7\nnode 0000000000000001\nsomething new\n";
     let text = format!("{body}check {:08x}\n", crc32fast::hash(body.as_bytes()));
     fs::write(dir.path().join("IDENTITY"), text).unwrap();
     let error = refused_untouched(dir.path(), "IDENTITY");
@@ -92,8 +104,8 @@ fn a_newer_format() {
         matches!(
             error,
             OpenError::NewerFormat {
-                found: 6,
-                known: 5,
+                found: 7,
+                known: 6,
                 ..
             }
         ),
@@ -101,9 +113,8 @@ fn a_newer_format() {
     );
 }
 
-#[test]
-fn missing_and_damaged_files() {
-    let dir = filled();
+fn missing_and_damaged_files(engine: LogEngine) {
+    let dir = filled(engine);
     let image = fs::read_dir(dir.path().join("data/snap"))
         .unwrap()
         .next()
@@ -116,11 +127,11 @@ fn missing_and_damaged_files() {
         .to_str()
         .unwrap()
         .to_owned();
-    let files = [
+    let mut files = vec![
         "IDENTITY".into(),
         "progress".into(),
         "progress-contents".into(),
-        LOG.into(),
+        log_file(engine).into(),
         "data/contents/VOLUMES".into(),
         "data/contents/0000000000000001/0000000000000001".into(),
         "data/contents/0000000000000001/end".into(),
@@ -128,6 +139,9 @@ fn missing_and_damaged_files() {
         format!("{image}/conf"),
         format!("{image}/db"),
     ];
+    if engine == LogEngine::Sled {
+        files.push("data/log/conf".into());
+    }
     for file in &files {
         let copy = tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
@@ -141,7 +155,11 @@ fn missing_and_damaged_files() {
             );
         } else {
             // How many segments there were is not known then.
-            let named = if file == LOG { "data/log" } else { file };
+            let named = if file == log_file(LogEngine::Segments) {
+                "data/log"
+            } else {
+                file
+            };
             let error = refused_untouched(copy.path(), named);
             assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
         }
@@ -166,9 +184,8 @@ fn missing_and_damaged_files() {
     }
 }
 
-#[test]
-fn the_log_of_another_node() {
-    let (one, other) = (filled(), filled());
+fn the_log_of_another_node(engine: LogEngine) {
+    let (one, other) = (filled(engine), filled(engine));
     for part in ["data/log", "data/contents"] {
         let mixed = tempdir().unwrap();
         copy_dir(one.path(), mixed.path());
@@ -182,10 +199,9 @@ fn the_log_of_another_node() {
     }
 }
 
-#[test]
-fn an_older_copy_of_a_database() {
+fn an_older_copy_of_a_database(engine: LogEngine) {
     for part in ["data/log", "data/contents"] {
-        let dir = filled();
+        let dir = filled(engine);
         let old = tempdir().unwrap();
         copy_dir(dir.path(), old.path());
         let store = Store::open(dir.path(), Options::default()).unwrap();
@@ -211,7 +227,8 @@ fn an_older_copy_of_a_database() {
 
 #[test]
 fn volumes_that_are_missing_foreign_or_not_at_their_end() {
-    let dir = filled();
+    let engine = LogEngine::default();
+    let dir = filled(engine);
     let volumes = Path::new("data/contents");
     let (first, second) = ("0000000000000001", "0000000000000002");
     let copy = |name: &str| {
@@ -227,7 +244,7 @@ fn volumes_that_are_missing_foreign_or_not_at_their_end() {
         refused_untouched(copy.path(), name);
     }
 
-    let other = filled();
+    let other = filled(engine);
     for name in [first, second] {
         let (copy, path) = copy(name);
         fs::remove_dir_all(&path).unwrap();
@@ -284,25 +301,24 @@ fn damage(original: &[u8], attempt: usize, of: usize) -> Vec<u8> {
     if attempt % 4 == 3 {
         bytes.truncate(bytes.len() * (attempt + 1) / (of + 4));
     } else {
-        let at = bytes.len() / of * attempt + attempt * 37;
+        let at = (bytes.len() / of * attempt + attempt * 37) % bytes.len();
         bytes[at] ^= 1 << (attempt % 8);
     }
     bytes
 }
 
 /// Flipped bits and cut ends in the log database: either nothing of value was hit, and everything is there,
-/// or opening is refused. Nothing is ever silently lost.
-#[test]
-fn damage_inside_the_log_is_never_silent() {
-    let dir = filled();
-    let db = Path::new(LOG);
+/// or opening is refused. Nothing is ever silently lost. `QUORATE_DAMAGE_TRIES` makes the run longer.
+fn damage_inside_the_log_is_never_silent(engine: LogEngine) {
+    let dir = filled(engine);
+    let db = Path::new(log_file(engine));
     let original = fs::read(dir.path().join(db)).unwrap();
     let mut refused = 0;
-    const TRIES: usize = 40;
-    for attempt in 0..TRIES {
+    let tries = std::env::var("QUORATE_DAMAGE_TRIES").map_or(40, |tries| tries.parse().expect("a number"));
+    for attempt in 0..tries {
         let copy = tempdir().unwrap();
         copy_dir(dir.path(), copy.path());
-        fs::write(copy.path().join(db), damage(&original, attempt, TRIES)).unwrap();
+        fs::write(copy.path().join(db), damage(&original, attempt, tries)).unwrap();
         match Store::open(copy.path(), Options::default()) {
             Ok(store) => {
                 let records = store.log.read(0, u64::MAX, usize::MAX).unwrap();
@@ -334,9 +350,23 @@ fn damage_inside_the_log_is_never_silent() {
         }
     }
     assert!(
-        refused > TRIES / 4,
-        "only {refused} of {TRIES} were refused: the test tested nothing"
+        refused > tries / 4,
+        "only {refused} of {tries} were refused: the test tested nothing"
     );
+}
+
+/// sled skips a segment whose header is damaged, and applies the segments after it.
+#[test]
+fn a_damaged_segment_header_in_sled_is_refused_before_anything_changes() {
+    let dir = filled(LogEngine::Sled);
+    let path = dir.path().join(log_file(LogEngine::Sled));
+    let original = fs::read(&path).unwrap();
+    for at in (0..original.len()).step_by(2 << 20) {
+        let mut damaged = original.clone();
+        damaged[at + 5] ^= 1;
+        fs::write(&path, damaged).unwrap();
+        refused_untouched(dir.path(), "data/log/db");
+    }
 }
 
 /// The same for the contents, which are not all read at open: a damaged one is an error when it is read.
@@ -348,7 +378,7 @@ fn damage_inside_the_contents_is_never_silent() {
 }
 
 fn damage_inside(volume: &Path) {
-    let dir = filled();
+    let dir = filled(LogEngine::default());
     let db = volume.join("0000000000000001");
     let original = fs::read(dir.path().join(&db)).unwrap();
     let mut noticed = 0;

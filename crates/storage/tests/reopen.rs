@@ -2,14 +2,23 @@
 
 mod common;
 
-use common::{Acks, append, indexes, record};
-use quorate_storage::{Options, StorageError, Store};
+use common::{Acks, append, indexes, on_each_engine, record, with};
+use quorate_storage::{LogEngine, Options, StorageError, Store};
 use tempfile::tempdir;
 
-#[test]
-fn everything_acknowledged_is_there_after_a_clean_stop() {
+on_each_engine!(
+    everything_acknowledged_is_there_after_a_clean_stop,
+    dropping_without_closing_loses_nothing,
+    truncation_then_append,
+    a_purge_survives_a_restart_and_goes_on_after_it,
+    entries_of_every_size,
+    a_closed_store_refuses,
+    a_callback_may_drop_the_last_handle,
+);
+
+fn everything_acknowledged_is_there_after_a_clean_stop(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let first = store.identity();
     assert!(first.created && first.node_id != 0 && first.cluster_id.is_none());
     assert_eq!(first.incarnation, 1);
@@ -27,7 +36,7 @@ fn everything_acknowledged_is_there_after_a_clean_stop() {
     ));
     store.close().unwrap();
 
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let second = store.identity();
     assert_eq!(
         (second.node_id, second.incarnation, second.created),
@@ -46,11 +55,10 @@ fn everything_acknowledged_is_there_after_a_clean_stop() {
     );
 }
 
-#[test]
-fn dropping_without_closing_loses_nothing() {
+fn dropping_without_closing_loses_nothing(engine: LogEngine) {
     let dir = tempdir().unwrap();
     for round in 0..3_u64 {
-        let store = Store::open(dir.path(), Options::default()).unwrap();
+        let store = Store::open(dir.path(), with(engine)).unwrap();
         assert_eq!(store.log.last_index(), round.checked_sub(1).map(|r| r * 10 + 9));
         let acks = Acks::default();
         append(&store, round * 10..=round * 10 + 9, 100, &acks);
@@ -58,10 +66,9 @@ fn dropping_without_closing_loses_nothing() {
     }
 }
 
-#[test]
-fn truncation_then_append() {
+fn truncation_then_append(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let acks = Acks::default();
     append(&store, 1..=50, 100, &acks);
     store.log.truncate_from(31, acks.done("truncate"));
@@ -74,21 +81,20 @@ fn truncation_then_append() {
         .collect();
     assert_eq!(store.log.read(1, 99, usize::MAX).unwrap(), expected);
     drop(store);
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     assert_eq!(store.log.read(1, 99, usize::MAX).unwrap(), expected);
     store.log.truncate_from(0, acks.done("all"));
     assert_eq!(store.log.last_index(), None);
     append(&store, 7..=8, 10, &acks);
     acks.expect(2);
     drop(store);
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     assert_eq!(indexes(&store), [7, 8]);
 }
 
-#[test]
-fn a_purge_survives_a_restart_and_goes_on_after_it() {
+fn a_purge_survives_a_restart_and_goes_on_after_it(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let acks = Acks::default();
     append(&store, 1..=4000, 1000, &acks);
     store.log.purge_to(3990, "term 3".into(), acks.done("purge"));
@@ -96,7 +102,7 @@ fn a_purge_survives_a_restart_and_goes_on_after_it() {
     assert_eq!(store.log.read(1, 3993, usize::MAX).unwrap()[0].index, 3991);
     acks.expect(2);
     drop(store);
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     assert_eq!(store.log.purged().unwrap(), (3990, "term 3".into()));
     assert_eq!(indexes(&store), (3991..=4000).collect::<Vec<_>>());
     // Beyond the end, as after the installation of a snapshot.
@@ -106,17 +112,16 @@ fn a_purge_survives_a_restart_and_goes_on_after_it() {
     append(&store, 5001..=5002, 10, &acks);
     acks.expect(3);
     drop(store);
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     assert_eq!(store.log.purged().unwrap(), (5000, "term 4".into()));
     assert_eq!(indexes(&store), [5001, 5002]);
 }
 
-#[test]
-fn entries_of_every_size() {
+fn entries_of_every_size(engine: LogEngine) {
     let dir = tempdir().unwrap();
     let options = Options {
         tail_bytes: 0,
-        ..Options::default()
+        ..with(engine)
     };
     let store = Store::open(dir.path(), options.clone()).unwrap();
     let acks = Acks::default();
@@ -163,10 +168,9 @@ fn entries_of_every_size() {
     assert_eq!(store.log.read(0, 99, usize::MAX).unwrap(), records[..8]);
 }
 
-#[test]
-fn a_closed_store_refuses() {
+fn a_closed_store_refuses(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let log = store.log.clone();
     store.close().unwrap();
     assert!(matches!(log.flush(), Err(StorageError::Closed)));
@@ -176,10 +180,9 @@ fn a_closed_store_refuses() {
     acks.expect(1);
 }
 
-#[test]
-fn a_callback_may_drop_the_last_handle() {
+fn a_callback_may_drop_the_last_handle(engine: LogEngine) {
     let dir = tempdir().unwrap();
-    let store = Store::open(dir.path(), Options::default()).unwrap();
+    let store = Store::open(dir.path(), with(engine)).unwrap();
     let (sender, receiver) = std::sync::mpsc::channel();
     let log = store.log.clone();
     let held = store.clone();
@@ -192,4 +195,33 @@ fn a_callback_may_drop_the_last_handle() {
     );
     drop((log, store));
     receiver.recv().unwrap().unwrap();
+}
+
+#[test]
+fn a_new_directory_is_sled_unless_told_otherwise() {
+    let dir = tempdir().unwrap();
+    let store = Store::open(dir.path(), Options::default()).unwrap();
+    assert_eq!(store.log_engine(), LogEngine::Sled);
+    assert!(dir.path().join("data/log/db").is_file());
+}
+
+#[test]
+fn a_directory_keeps_its_engine_and_its_identity_file() {
+    for engine in LogEngine::ALL {
+        let dir = tempdir().unwrap();
+        let store = Store::open(dir.path(), with(engine)).unwrap();
+        store.log.append(vec![record(1, 10)], Box::new(drop));
+        store.close().unwrap();
+        let identity = || std::fs::read(dir.path().join("IDENTITY")).unwrap();
+        let before = identity();
+        for options in [
+            Options::default(),
+            with(LogEngine::Sled),
+            with(LogEngine::Segments),
+        ] {
+            let store = Store::open(dir.path(), options).unwrap();
+            assert_eq!((store.log_engine(), indexes(&store)), (engine, vec![1]));
+            assert_eq!(identity(), before);
+        }
+    }
 }

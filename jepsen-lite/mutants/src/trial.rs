@@ -118,6 +118,7 @@ impl Programs {
             .env("RUST_BACKTRACE", "0");
         if hunt.scenario == POWER_CUTS {
             command.arg("everything_acknowledged_survives");
+            command.env("QUORATE_POWER_LOSS_CUTS", "120");
         }
         Ok(command)
     }

@@ -13,7 +13,7 @@ use quorate_raft::log_store::LogStore;
 use quorate_raft::state_machine::StateMachine;
 use quorate_raft::types::TypeConfig;
 use quorate_raft::{Journal, Observed, Observer};
-use quorate_storage::{Options, Store};
+use quorate_storage::{LogEngine, Options, Store};
 
 struct Nobody;
 
@@ -24,26 +24,35 @@ impl Observer for Nobody {
     fn keep(&self, _: u64) {}
 }
 
-struct Builder;
+struct Builder(LogEngine);
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let store = Arc::new(Store::open(dir.path(), Options::default()).unwrap());
+        let options = Options {
+            log_engine: Some(self.0),
+            ..Options::default()
+        };
+        let store = Arc::new(Store::open(dir.path(), options).unwrap());
         let machine = StateMachine::new(0, Arc::clone(&store), Arc::new(Nobody));
         Ok((dir, LogStore::new(store.log.clone()), machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_store_passes_openrafts_suite() {
-    Suite::test_all(Builder).await.unwrap();
+async fn the_store_passes_openrafts_suite_on_sled() {
+    Suite::test_all(Builder(LogEngine::Sled)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_store_passes_openrafts_suite_on_segments() {
+    Suite::test_all(Builder(LogEngine::Segments)).await.unwrap();
 }
 
 /// They would follow on an entry that is not the one before them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn entries_behind_a_purged_one_are_not_sent_in_its_place() {
-    let (_dir, mut log, _machine) = Builder.build().await.unwrap();
+    let (_dir, mut log, _machine) = Builder(LogEngine::default()).build().await.unwrap();
     let entries = (1..10).map(|index| blank_ent::<TypeConfig>(1, 7, index));
     log.blocking_append(entries).await.unwrap();
     log.purge(log_id::<TypeConfig>(1, 7, 5)).await.unwrap();

@@ -14,6 +14,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -281,6 +282,26 @@ pub(crate) fn inspect(path: &Path) -> Result<(), OpenError> {
             conf,
             "its contents or checksum are not what this program writes",
         ));
+    }
+    inspect_segment_headers(&path.join("db"))
+}
+
+/// sled skips a segment whose header is damaged and applies the later ones, which leaves a gap in the order of writes. A
+/// header is a checksum and 16 bytes, or zeros in a free segment; it lies within one sector, so no crash tears it.
+fn inspect_segment_headers(path: &Path) -> Result<(), OpenError> {
+    let unreadable = || StorageError::io(format!("read {}", path.display()));
+    let file = fs::File::open(path).map_err(unreadable())?;
+    let mut header = [0; 20];
+    for at in (0..).step_by(SEGMENT_BYTES) {
+        match file.read_exact_at(&mut header, at) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
+            read => read.map_err(unreadable())?,
+        }
+        let (checksum, rest) = header.split_at(4);
+        if header != [0; 20] && checksum != (!crc32fast::hash(rest)).to_le_bytes() {
+            let what = format!("the segment header at byte {at} has a wrong checksum");
+            return Err(OpenError::damaged(path, what));
+        }
     }
     Ok(())
 }

@@ -90,7 +90,13 @@ impl Recovered {
         records
     }
 
-    pub(super) fn purged_index(&self) -> Option<u64> {
+    /// Bytes of the live entries, about.
+    pub(crate) fn live_bytes(&self) -> u64 {
+        self.sizes.since(0)
+    }
+
+    /// The last entry that is purged.
+    pub(crate) fn purged_index(&self) -> Option<u64> {
         self.position.purged.as_ref().map(|marker| marker.index)
     }
 

@@ -1,5 +1,5 @@
 //! What the tests share.
-#![allow(dead_code, unreachable_pub)] // each test program uses a part
+#![allow(dead_code, unreachable_pub, unused_macros, unused_imports)] // each test program uses a part
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,28 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_storage::{Done, Record, Store};
+use quorate_storage::{Done, LogEngine, Options, Record, Store};
+
+/// Makes two tests of each function that takes a [`LogEngine`]: `sled::name` and `segments::name`.
+macro_rules! on_each_engine {
+    ($($test:ident),+ $(,)?) => {
+        mod sled {
+            $(#[test] fn $test() { super::$test(quorate_storage::LogEngine::Sled); })+
+        }
+        mod segments {
+            $(#[test] fn $test() { super::$test(quorate_storage::LogEngine::Segments); })+
+        }
+    };
+}
+pub(crate) use on_each_engine;
+
+/// The default options, with this engine for a new directory.
+pub fn with(engine: LogEngine) -> Options {
+    Options {
+        log_engine: Some(engine),
+        ..Options::default()
+    }
+}
 
 /// Collects answers, and insists that they are as expected and in order.
 pub struct Acks {

@@ -8,11 +8,13 @@
 //! refuse, but not break what it promised before. After a failed sync the power does not always go at once:
 //! what the disk did not take is then still in the page cache, and the next process must not build on it.
 //!
+//! Each log engine gets cuts of its own. With sled, some fall into each step of the rewrite of its file at open.
+//!
 //! The same cuts with the sync hook switched off must lose data; else the test would not notice if the hook
 //! were gone.
 //!
 //! ```text
-//! QUORATE_POWER_LOSS_CUTS=1000 QUORATE_POWER_LOSS_SEED=7 cargo test -p quorate-storage --test power_loss -- --nocapture
+//! QUORATE_POWER_LOSS_CUTS=5000 QUORATE_POWER_LOSS_SEED=7 cargo test -p quorate-storage --test power_loss -- --nocapture
 //! ```
 
 #![cfg(target_os = "linux")]
@@ -27,13 +29,14 @@ mod snapshots_book;
 
 use std::fs;
 use std::ops::RangeInclusive;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_disk_shim::{Control, Fault, FaultyDisk, Names, Report, Variant};
-use quorate_storage::{Options, Store, hook};
+use quorate_storage::{LogEngine, Options, Record, Store, hook};
 
 use crate::ledger::{Book, Facts, Ledger};
 
@@ -43,20 +46,27 @@ const LEDGER: &str = "QUORATE_POWER_LOSS_LEDGER";
 const WORK_SEED: &str = "QUORATE_POWER_LOSS_WORK_SEED";
 /// If set, it only looks whether the store notices a sync that failed elsewhere.
 const NOTICE: &str = "QUORATE_POWER_LOSS_NOTICE";
+/// If set, it only opens a store on a disk that has no space for a rewrite.
+const NO_SPACE: &str = "QUORATE_POWER_LOSS_NO_SPACE";
 /// If set, it keeps segments of the log, and does nothing else.
 const KEEPING: &str = "QUORATE_POWER_LOSS_KEEPING";
+/// If set, it rewrites a log in sled at every open.
+const REWRITING: &str = "QUORATE_POWER_LOSS_REWRITING";
 /// If set, its sync hook is switched off.
 const NO_HOOK: &str = "QUORATE_POWER_LOSS_NO_HOOK";
 
-/// How many cuts the test makes, and with which seed.
+/// The engine of its log.
+const ENGINE: &str = "QUORATE_POWER_LOSS_ENGINE";
+
+/// How many cuts the test makes on each engine, and with which seed.
 const CUTS: &str = "QUORATE_POWER_LOSS_CUTS";
 const SEED: &str = "QUORATE_POWER_LOSS_SEED";
 /// What becomes of unsynced names: kept, lost or drawn. By default mostly drawn, sometimes lost.
 const NAMES: &str = "QUORATE_POWER_LOSS_NAMES";
 
-const CUTS_DEFAULT: u64 = 120;
+const CUTS_DEFAULT: u64 = 48;
 /// If their number is not set, no disk is begun after this long: a busy machine makes fewer cuts.
-const TIME_DEFAULT: Duration = Duration::from_secs(35);
+const TIME_DEFAULT: Duration = Duration::from_secs(10);
 /// Cuts after which a disk is replaced by a new one.
 const CUTS_PER_DISK: u64 = 6;
 /// A program that has not opened its store after this long hangs.
@@ -124,6 +134,9 @@ fn program() {
     if std::env::var_os(NOTICE).is_some() {
         return notice_a_sync_that_failed_elsewhere();
     }
+    if std::env::var_os(NO_SPACE).is_some() {
+        return open_without_space_for_a_rewrite();
+    }
     let facts = fs::read_to_string(&path).unwrap_or_default();
     let ledger = Arc::new(Ledger::open(&path));
     if let Err(what) = check_and_work(&facts, &ledger) {
@@ -152,6 +165,53 @@ fn notice_a_sync_that_failed_elsewhere() {
         .expect_err("pages of the database may have been given up");
 }
 
+/// Ends well if the store goes on with its old file, and rewrites it once there is space.
+fn open_without_space_for_a_rewrite() {
+    let data = PathBuf::from(std::env::var_os(quorate_disk_shim::DATA_VARIABLE).expect("a disk"));
+    let options = Options {
+        log_unused_bytes_max: 0,
+        ..Options::default()
+    };
+    let open = || Store::open(&data, options.clone()).expect("open the store");
+    let file = || {
+        fs::metadata(data.join("data/log/db"))
+            .expect("the log's file")
+            .ino()
+    };
+    let record = |index| Record {
+        index,
+        bytes: filled(0, index, 10_000).into(),
+    };
+    let store = open();
+    store.log.append((1..=2000).map(record).collect(), Box::new(drop));
+    store.log.purge_to(1200, "marker".into(), Box::new(drop));
+    store.close().expect("the disk is well");
+    let live: Vec<_> = (1201..=2000).map(record).collect();
+
+    let (old, control) = (file(), Control::of_this_process().expect("the control file"));
+    let grown = control.counters().expect("the counters").grown_bytes;
+    // Enough to open the old file, and half of what the copy takes.
+    control
+        .set_quota(Some(grown as u64 + (5 << 20)))
+        .expect("set a switch");
+    let store = open();
+    assert!(
+        control.counters().expect("the counters").faults > 0,
+        "the disk was full"
+    );
+    assert_eq!(file(), old);
+    assert!(!data.join("data/log.new").exists());
+    assert!(store.log.read(0, u64::MAX, usize::MAX).expect("read the log") == live);
+    control.heal().expect("switch the faults off");
+    store.log.put_vote("vote".into(), Box::new(drop));
+    store.close().expect("the store has not failed");
+
+    let store = open();
+    assert_ne!(file(), old);
+    assert_eq!(store.log.vote().expect("a vote"), "vote");
+    assert!(store.log.read(0, u64::MAX, usize::MAX).expect("read the log") == live);
+}
+
 fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String> {
     let seed = std::env::var(WORK_SEED)
         .ok()
@@ -162,6 +222,14 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     }
     let data = PathBuf::from(std::env::var_os(quorate_disk_shim::DATA_VARIABLE).expect("a disk"));
     let options = Options {
+        log_engine: std::env::var(ENGINE)
+            .ok()
+            .and_then(|name| LogEngine::from_name(&name)),
+        log_unused_bytes_max: if std::env::var_os(REWRITING).is_some() {
+            0
+        } else {
+            u64::MAX
+        },
         tail_bytes: 1 << 20,
         log_segment_bytes: 256 << 10,
         contents_cache_bytes: 16 << 20,
@@ -239,6 +307,7 @@ fn check_identity(store: &Store, ledger_text: &str, ledger: &Ledger) -> Result<(
 struct Bench {
     folder: tempfile::TempDir,
     disk: FaultyDisk,
+    engine: LogEngine,
     with_hook: bool,
     /// The program keeps segments of the log.
     keeping: bool,
@@ -249,13 +318,14 @@ struct Bench {
 struct Broken(String);
 
 impl Bench {
-    fn new(with_hook: bool, keeping: bool) -> Bench {
+    fn new(engine: LogEngine, with_hook: bool, keeping: bool) -> Bench {
         let folder = tempfile::tempdir().expect("a folder");
         let disk =
             FaultyDisk::create(folder.path().join("data"), folder.path().join("journal")).expect("a disk");
         Bench {
             folder,
             disk,
+            engine,
             with_hook,
             keeping,
         }
@@ -280,6 +350,7 @@ impl Bench {
         command
             .env(LEDGER, self.ledger())
             .env(WORK_SEED, seed.to_string())
+            .env(ENGINE, self.engine.name())
             .env("RUST_BACKTRACE", "0");
         if !self.with_hook {
             command.env(NO_HOOK, "1");
@@ -298,14 +369,22 @@ impl Bench {
         let control = self.disk.control().expect("the control file");
         control.set_sync_delay(plan.sync_delay).expect("set a switch");
         let (ready, from) = (self.count("ready"), self.text().len());
-        let mut child = self.command(seed).spawn().expect("start the program");
+        let mut command = self.command(seed);
+        if plan.rewriting {
+            command.env(REWRITING, "1");
+        }
+        let mut child = command.spawn().expect("start the program");
         let deadline = Instant::now() + PATIENCE;
         let until = match plan.end {
             End::WhileOpening(after) => Some(Instant::now() + after),
-            End::WhileWorking(_) | End::AfterFault(..) => None,
+            End::WhileRewriting(_) | End::WhileWorking(_) | End::AfterFault(..) => None,
+        };
+        let is_due = || match plan.end {
+            End::WhileRewriting(step) => self.rewrite_step() == Some(step),
+            _ => until.is_some_and(|until| Instant::now() >= until),
         };
         let mut outcome = Ok(());
-        while self.count("ready") == ready && until.is_none_or(|until| Instant::now() < until) {
+        while self.count("ready") == ready && !is_due() {
             if let Some(status) = child.try_wait().expect("wait for the program") {
                 outcome = Err(Broken(format!("the program ended before it was ready: {status}")));
                 break;
@@ -318,7 +397,7 @@ impl Bench {
         }
         match plan.end {
             _ if outcome.is_err() => {}
-            End::WhileOpening(_) => {}
+            End::WhileOpening(_) | End::WhileRewriting(_) => {}
             End::WhileWorking(after) => std::thread::sleep(after),
             End::AfterFault(after, fault) => {
                 std::thread::sleep(after);
@@ -330,11 +409,25 @@ impl Bench {
         child.kill().expect("kill the program");
         child.wait().expect("wait for the program");
         control.heal().expect("switch the faults off");
+        if let Some(torn) = ledger::drop_torn_line(&self.ledger()) {
+            println!("the kill cut a line of the ledger short: {torn:.40}");
+        }
         let text = self.text();
         judge(&text[from..], matches!(plan.end, End::AfterFault(..)))?;
         match status {
             Some(status) if outcome.is_ok() => Err(Broken(format!("the program ended by itself: {status}"))),
             _ => outcome,
+        }
+    }
+
+    /// How far a rewrite of the log has come, if one is under way or was interrupted.
+    fn rewrite_step(&self) -> Option<RewriteStep> {
+        let has = |name| self.disk.data().join("data").join(name).exists();
+        match (has("log.new"), has("log.old")) {
+            (false, false) => None,
+            (true, false) => Some(RewriteStep::Copying),
+            (true, true) => Some(RewriteStep::BetweenRenames),
+            (false, true) => Some(RewriteStep::Replaced),
         }
     }
 
@@ -371,13 +464,31 @@ fn judge(lines: &str, fault: bool) -> Result<(), Broken> {
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     sync_delay: Duration,
+    /// A log in sled is rewritten at open, however little that gains.
+    rewriting: bool,
     end: End,
 }
+
+/// The states that a rewrite of a log in sled goes through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RewriteStep {
+    Copying,
+    BetweenRenames,
+    Replaced,
+}
+
+const REWRITE_STEPS: [RewriteStep; 3] = [
+    RewriteStep::Copying,
+    RewriteStep::BetweenRenames,
+    RewriteStep::Replaced,
+];
 
 /// When the power goes.
 #[derive(Clone, Copy, Debug)]
 enum End {
     WhileOpening(Duration),
+    /// When this step is seen; if it never is, when the store is open.
+    WhileRewriting(RewriteStep),
     WhileWorking(Duration),
     /// A little while after the disk has begun to fail.
     AfterFault(Duration, DiskFault),
@@ -408,7 +519,16 @@ impl DiskFault {
 }
 
 impl Plan {
-    fn draw(rng: &mut Rng) -> Plan {
+    fn draw(engine: LogEngine, rng: &mut Rng) -> Plan {
+        let is_sled = engine == LogEngine::Sled;
+        if is_sled && rng.chance(12) {
+            return Plan {
+                // Makes each step last long enough to be seen.
+                sync_delay: Duration::from_millis(5),
+                rewriting: true,
+                end: End::WhileRewriting(REWRITE_STEPS[rng.within(0..=2) as usize]),
+            };
+        }
         let sync_delay = if rng.chance(30) { rng.within(1..=5) } else { 0 };
         let mut within = |range| Duration::from_micros(rng.within(range));
         let (opening, working, long) = (
@@ -426,6 +546,7 @@ impl Plan {
         };
         Plan {
             sync_delay: Duration::from_millis(sync_delay),
+            rewriting: is_sled && rng.chance(25),
             end,
         }
     }
@@ -433,6 +554,7 @@ impl Plan {
     /// The end of a disk: only a look whether all is there.
     const LOOK: Plan = Plan {
         sync_delay: Duration::ZERO,
+        rewriting: false,
         end: End::WhileWorking(Duration::ZERO),
     };
 }
@@ -440,6 +562,9 @@ impl Plan {
 impl std::fmt::Display for Plan {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:?}", self.end)?;
+        if self.rewriting {
+            write!(f, " with a rewrite")?;
+        }
         if self.sync_delay.is_zero() {
             Ok(())
         } else {
@@ -456,6 +581,8 @@ struct Tally {
     pages: u64,
     pages_lost: u64,
     names_undone: u64,
+    /// Cuts in each of the [`REWRITE_STEPS`].
+    in_rewrite: [u64; 3],
     broken: Vec<String>,
 }
 
@@ -473,35 +600,39 @@ impl Tally {
         self.pages += other.pages;
         self.pages_lost += other.pages_lost;
         self.names_undone += other.names_undone;
+        for (sum, cuts) in self.in_rewrite.iter_mut().zip(other.in_rewrite) {
+            *sum += cuts;
+        }
         self.broken.append(&mut other.broken);
         self
     }
 
     fn print(&self, title: &str, took: Duration) {
         println!(
-            "{title}: {} cuts, {} bad, {} acknowledged orders, {} of {} unsynced pages lost, {} names undone, {took:.1?}",
+            "{title}: {} cuts, {} bad, {} acknowledged orders, {} of {} unsynced pages lost, {} names undone, {:?} cuts in the steps of a rewrite, {took:.1?}",
             self.cuts,
             self.broken.len(),
             self.acknowledged,
             self.pages_lost,
             self.pages,
             self.names_undone,
+            self.in_rewrite,
         );
     }
 }
 
 /// Cuts the power of one disk after another. Ends after so many cuts, or when `enough` says so.
-fn cut(cuts: u64, seed: u64, with_hook: bool, enough: impl Fn(&Tally) -> bool) -> Tally {
+fn cut(engine: LogEngine, cuts: u64, seed: u64, with_hook: bool, enough: impl Fn(&Tally) -> bool) -> Tally {
     let mut tally = Tally::default();
     let mut rng = Rng::new(seed);
     while tally.cuts < cuts && !enough(&tally) {
-        let bench = Bench::new(with_hook, with_hook && rng.chance(30));
+        let bench = Bench::new(engine, with_hook, with_hook && rng.chance(30));
         let mut history = Vec::new();
         for number in 0..=CUTS_PER_DISK {
             let plan = if number == CUTS_PER_DISK {
                 Plan::LOOK
             } else {
-                Plan::draw(&mut rng)
+                Plan::draw(engine, &mut rng)
             };
             if let Err(Broken(what)) = bench.run(rng.next(), plan, &mut rng) {
                 tally.acknowledged += bench.count("done ");
@@ -536,6 +667,9 @@ fn cut(cuts: u64, seed: u64, with_hook: bool, enough: impl Fn(&Tally) -> bool) -
                     }
                 }
             };
+            if let Some(step) = bench.rewrite_step() {
+                tally.in_rewrite[step as usize] += 1;
+            }
             let report = bench.disk.lose_power(loss, variant, names).expect("lose power");
             history.push(format!("{plan}: {variant} ({report})"));
             tally.add(report);
@@ -562,7 +696,16 @@ fn rerun(seed: u64, cuts: u64) -> String {
 }
 
 #[test]
-fn everything_acknowledged_survives() {
+fn everything_acknowledged_survives_on_sled() {
+    everything_acknowledged_survives(LogEngine::Sled);
+}
+
+#[test]
+fn everything_acknowledged_survives_on_segments() {
+    everything_acknowledged_survives(LogEngine::Segments);
+}
+
+fn everything_acknowledged_survives(engine: LogEngine) {
     let (seed, cuts) = (seed(), setting(CUTS).unwrap_or(CUTS_DEFAULT));
     println!("rerun: {}", rerun(seed, cuts));
     let start = Instant::now();
@@ -571,12 +714,12 @@ fn everything_acknowledged_survives() {
     let tally = std::thread::scope(|scope| {
         let lanes = [0, 1].map(|lane| {
             let enough = move |tally: &Tally| tally.broken.len() > 2 || time_is_up();
-            scope.spawn(move || cut(cuts.div_ceil(2), seed << 1 | lane, true, enough))
+            scope.spawn(move || cut(engine, cuts.div_ceil(2), seed << 1 | lane, true, enough))
         });
         let tallies = lanes.into_iter().map(|lane| lane.join().expect("a lane"));
         tallies.reduce(Tally::and).expect("two lanes")
     });
-    tally.print("with the hook", start.elapsed());
+    tally.print(&format!("{}, seed {seed}", engine.name()), start.elapsed());
     assert!(
         tally.broken.is_empty(),
         "I1: {}\nrerun: {}",
@@ -593,9 +736,18 @@ fn everything_acknowledged_survives() {
 /// kernel gave up were taken for durable as soon as the next sync succeeded.
 #[test]
 fn a_failed_sync_that_sled_does_not_look_at_is_fatal() {
-    let bench = Bench::new(true, false);
+    program_ends_well(NOTICE);
+}
+
+#[test]
+fn a_start_without_space_for_a_rewrite_goes_on_with_the_old_file() {
+    program_ends_well(NO_SPACE);
+}
+
+fn program_ends_well(variable: &str) {
+    let bench = Bench::new(LogEngine::Sled, true, false);
     let mut command = bench.command(0);
-    let status = command.env(NOTICE, "1").status().expect("start the program");
+    let status = command.env(variable, "1").status().expect("start the program");
     assert!(
         status.success(),
         "{}",
@@ -605,11 +757,17 @@ fn a_failed_sync_that_sled_does_not_look_at_is_fatal() {
 
 #[test]
 fn without_the_sync_hook_the_same_cuts_lose_data() {
+    LogEngine::ALL
+        .into_iter()
+        .for_each(cuts_without_the_hook_lose_data);
+}
+
+fn cuts_without_the_hook_lose_data(engine: LogEngine) {
     let seed = seed();
     println!("rerun: {}", rerun(seed, 0));
     let start = Instant::now();
-    let tally = cut(24, seed, false, |tally| !tally.broken.is_empty());
-    tally.print("without the hook", start.elapsed());
+    let tally = cut(engine, 24, seed, false, |tally| !tally.broken.is_empty());
+    tally.print(&format!("{} without the hook", engine.name()), start.elapsed());
     for broken in &tally.broken {
         println!("{broken}");
         remove_kept(broken);

@@ -1,0 +1,138 @@
+//! The log database in sled: opening it, and rewriting it to give disk space back.
+//!
+//! sled reuses the space of purged entries but hardly ever shortens its file, so the file stays as large as the log once
+//! was. A start that finds it mostly unused replaces it with a copy of what is live:
+//!
+//! | step | a crash leaves | the next start |
+//! |---|---|---|
+//! | 1. copy into `data/log.new` and flush it | `log`, and some of `log.new` | removes `log.new` |
+//! | 2. rename `log` to `log.old` | `log.old` and `log.new` | renames `log.old` back, removes `log.new` |
+//! | 3. rename `log.new` to `log` | `log` and `log.old` | removes `log.old` |
+//! | 4. remove `log.old` | `log`, and some of `log.old` | removes `log.old` |
+//!
+//! Each step is durable before the next begins, and the log takes no write in between, so both databases hold the same.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::door::Paths;
+use crate::engine::disk::{self, Disk};
+use crate::engine::{Engine, Pair, Space};
+use crate::error::{OpenError, StorageError};
+use crate::log::{Recovered, chunk_of};
+use crate::meta::{self, LOG, META};
+use crate::{Options, files};
+
+/// sled's page cache. Recent entries are read from the log's own tail, so it is small.
+const CACHE_BYTES: u64 = 4 << 20;
+/// A file of up to this many times its live bytes is not worth rewriting: appends alone make it 1.8 times as large.
+const OVERHEAD: u64 = 2;
+/// Free space that a rewrite needs beyond [`OVERHEAD`] times the live bytes: sled allocates whole segments.
+const HEADROOM_BYTES: u64 = 16 << 20;
+/// Values that are copied together: at most 4 MiB.
+const COPY_BATCH: usize = 256;
+
+/// Creates an empty log database.
+pub(crate) fn create(path: &Path) -> Result<Disk, OpenError> {
+    Disk::open(path, &meta::SPACE_NAMES, CACHE_BYTES)
+}
+
+/// Opens the log database of an existing directory. What can be checked without sled is checked before anything changes.
+pub(crate) fn open(paths: &Paths) -> Result<Disk, OpenError> {
+    let interrupted = !paths.log.exists() && paths.log_old.exists();
+    disk::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
+    if interrupted {
+        files::rename(&paths.log_old, &paths.log)?;
+    }
+    Disk::open(&paths.log, &meta::SPACE_NAMES, CACHE_BYTES)
+}
+
+/// Removes what a rewrite left beside the log. Must precede the first write to the log.
+pub(crate) fn clean_up(paths: &Paths) -> Result<(), StorageError> {
+    // A process that was killed after a rename has not made it durable.
+    files::sync(&paths.data)?;
+    files::remove_dir(&paths.log_new)?;
+    files::remove_dir(&paths.log_old)?;
+    files::sync(&paths.data)
+}
+
+/// Rewrites the database if most of its file is unused, and returns the one to go on with. That is `log` itself if the copy
+/// cannot be made. `log` must be flushed, and be the only handle.
+pub(crate) fn shrink(
+    log: Arc<dyn Engine>,
+    paths: &Paths,
+    recovered: &Recovered,
+    options: &Options,
+) -> Result<Arc<dyn Engine>, OpenError> {
+    let (file_bytes, live_bytes) = (files::disk_bytes(&paths.log), recovered.live_bytes());
+    if file_bytes <= (OVERHEAD * live_bytes).saturating_add(options.log_unused_bytes_max) {
+        return Ok(log);
+    }
+    let copied = require_space(&paths.data, OVERHEAD * live_bytes + HEADROOM_BYTES)
+        .map_err(OpenError::from)
+        .and_then(|()| copy(&*log, &paths.log_new, recovered));
+    if let Err(error) = copied {
+        tracing::warn!(
+            file_bytes,
+            live_bytes,
+            "could not rewrite the log to give disk space back; going on with the file as it is, and trying again at the next start: {error}"
+        );
+        files::remove_dir(&paths.log_new)?;
+        return Ok(log);
+    }
+    drop(log);
+    files::rename(&paths.log, &paths.log_old)?;
+    files::rename(&paths.log_new, &paths.log)?;
+    let log = open(paths)?;
+    clean_up(paths)?;
+    tracing::info!(
+        bytes_before = file_bytes,
+        bytes_after = files::disk_bytes(&paths.log),
+        "rewrote the log to give disk space back"
+    );
+    Ok(Arc::new(log))
+}
+
+/// Fails early where the copy would fill the disk, which would also stop other programs that write to it.
+fn require_space(dir: &Path, needed: u64) -> Result<(), StorageError> {
+    let free = files::free_bytes(dir)?;
+    if free < needed {
+        let action = format!("find {needed} bytes in {}, where {free} are free", dir.display());
+        return Err(StorageError::io(action)(std::io::ErrorKind::StorageFull.into()));
+    }
+    Ok(())
+}
+
+/// Copies the metadata and the entries that are not purged into a new database, durably.
+fn copy(log: &dyn Engine, path: &Path, recovered: &Recovered) -> Result<(), OpenError> {
+    let new = create(path)?;
+    let first = chunk_of(log, recovered.purged_index().map_or(0, |index| index + 1))?;
+    copy_space(log, &new, META, &[])?;
+    copy_space(log, &new, LOG, &first.encode())?;
+    new.flush()?;
+    Ok(new.check()?)
+}
+
+fn copy_space(from: &dyn Engine, to: &dyn Engine, space: Space, first: &[u8]) -> Result<(), StorageError> {
+    let mut walk = from.ascend(space, first);
+    loop {
+        let batch: Vec<Pair> = walk.by_ref().take(COPY_BATCH).collect::<Result<_, _>>()?;
+        if batch.is_empty() {
+            return Ok(());
+        }
+        to.put_all(space, &batch)?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_that_would_not_fit_is_not_begun() {
+        let dir = tempfile::tempdir().unwrap();
+        require_space(dir.path(), 1).unwrap();
+        let error = require_space(dir.path(), u64::MAX).unwrap_err();
+        assert!(error.to_string().contains("are free"), "{error}");
+    }
+}
