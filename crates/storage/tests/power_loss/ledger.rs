@@ -88,6 +88,32 @@ impl Ledger {
     }
 }
 
+/// Removes a last line that a kill cut short, and returns it. SIGKILL can end a `write` at a page boundary, and the next
+/// process would append its first fact to that line, where no reader finds it.
+pub(crate) fn drop_torn_line(path: &Path) -> Option<String> {
+    let mut text = std::fs::read_to_string(path).ok()?;
+    let torn = text.split_off(text.rfind('\n').map_or(0, |end| end + 1));
+    if torn.is_empty() {
+        return None;
+    }
+    std::fs::write(path, text).expect("write the ledger");
+    Some(torn)
+}
+
+#[test]
+fn the_fact_after_a_line_that_a_kill_cut_short_is_read() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let path = folder.path().join("ledger");
+    std::fs::write(&path, "order log 0 vote\ndone lo").expect("write the ledger");
+    drop_torn_line(&path);
+    Ledger::open(&path).adopt(Book::Log, "found");
+    let facts = Facts::read(
+        &std::fs::read_to_string(&path).expect("read the ledger"),
+        Book::Log,
+    );
+    assert_eq!((facts.adopted.as_deref(), facts.orders.len()), (Some("found"), 0));
+}
+
 /// The facts of one book, since the state of that book was last known for sure.
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
