@@ -265,7 +265,7 @@ impl Contents {
     /// half of which is. `live` are ids of live contents of entries of the log, in ascending order, and `bytes` what
     /// they come to for each entry. All must be durable. Answers those of other segments, which are still to be put.
     ///
-    /// Keeps none without [`Options::split`], or on a file system that cannot give a file two names.
+    /// Keeps none of a log in sled, without [`Options::split`], or on a file system that cannot give a file two names.
     pub fn keep(
         &self,
         log: &Log,
@@ -295,21 +295,7 @@ impl Contents {
                 };
                 kept.push(volume);
             }
-            let mut volumes = self.volumes();
-            // What is empty needs no end.
-            let empty = volumes.pop_if(|newest| newest.held().ids.is_none());
-            if empty.is_none() {
-                self.newest().seal()?;
-            }
-            volumes.extend(kept.into_iter().map(Arc::new));
-            number += 1;
-            let path = list::path_of(&inner.dir, number);
-            let newest = Volume::create(&inner.shelf, path, number, flushes.sequence)?;
-            volumes.push(Arc::new(newest));
-            self.list(volumes)?;
-            if let Some(empty) = empty {
-                empty.remove_when_dropped();
-            }
+            self.start_next_volume(kept, &flushes)?;
             Ok(others)
         })
     }
@@ -359,17 +345,29 @@ impl Contents {
         if newest.held().ids.is_none() && !newest.held().sealed {
             return Ok(newest);
         }
-        self.write(|| {
-            let inner = &self.inner;
-            newest.seal()?;
-            let number = newest.number + 1;
-            let path = list::path_of(&inner.dir, number);
-            let volume = Arc::new(Volume::create(&inner.shelf, path, number, flushes.sequence)?);
-            let mut volumes = self.volumes();
-            volumes.push(Arc::clone(&volume));
-            self.list(volumes)?;
-            Ok(volume)
-        })
+        self.write(|| self.start_next_volume(Vec::new(), &flushes))
+    }
+
+    /// Ends the newest volume, and lists `kept` and a new, empty volume behind it, durably. Returns the new one. The caller
+    /// holds `writing`.
+    fn start_next_volume(&self, kept: Vec<Volume>, flushes: &Flushes) -> Result<Arc<Volume>, StorageError> {
+        let previous = self.newest();
+        let number = kept.last().map_or(previous.number, |volume| volume.number) + 1;
+        let mut volumes = self.volumes();
+        // An empty volume is dropped, and needs no end.
+        let empty = volumes.pop_if(|previous| previous.held().ids.is_none());
+        if empty.is_none() {
+            previous.seal()?;
+        }
+        let path = list::path_of(&self.inner.dir, number);
+        let newest = Arc::new(Volume::create(&self.inner.shelf, path, number, flushes.sequence)?);
+        volumes.extend(kept.into_iter().map(Arc::new));
+        volumes.push(Arc::clone(&newest));
+        self.list(volumes)?;
+        if let Some(empty) = empty {
+            empty.remove_when_dropped();
+        }
+        Ok(newest)
     }
 
     /// Has these be the volumes, durably.
