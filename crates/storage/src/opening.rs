@@ -182,6 +182,8 @@ pub(crate) fn check_log(
 
 /// Removes what interrupted work left beside the data. The images are the business of `Snapshots`.
 fn clean_up(paths: &Paths) -> Result<(), StorageError> {
+    // An earlier process may have ended between writing IDENTITY and making its name durable.
+    files::sync(&paths.dir)?;
     // Were it there when IDENTITY is lost one day, the next open would take all this for a new directory.
     files::remove_file(&paths.creating)?;
     sled_log::clean_up(paths)

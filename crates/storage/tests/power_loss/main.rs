@@ -48,6 +48,8 @@ const WORK_SEED: &str = "QUORATE_POWER_LOSS_WORK_SEED";
 const NOTICE: &str = "QUORATE_POWER_LOSS_NOTICE";
 /// If set, it only opens a store on a disk that has no space for a rewrite.
 const NO_SPACE: &str = "QUORATE_POWER_LOSS_NO_SPACE";
+/// If set, it only appends to a store in which the name of this file is not durable.
+const UNSYNCED: &str = "QUORATE_POWER_LOSS_UNSYNCED";
 /// If set, it keeps segments of the log, and does nothing else.
 const KEEPING: &str = "QUORATE_POWER_LOSS_KEEPING";
 /// If set, it rewrites a log in sled at every open.
@@ -137,6 +139,9 @@ fn program() {
     if std::env::var_os(NO_SPACE).is_some() {
         return open_without_space_for_a_rewrite();
     }
+    if let Some(file) = std::env::var_os(UNSYNCED) {
+        return append_after_an_unsynced_rename(Path::new(&file));
+    }
     let facts = fs::read_to_string(&path).unwrap_or_default();
     let ledger = Arc::new(Ledger::open(&path));
     if let Err(what) = check_and_work(&facts, &ledger) {
@@ -212,6 +217,31 @@ fn open_without_space_for_a_rewrite() {
     assert!(store.log.read(0, u64::MAX, usize::MAX).expect("read the log") == live);
 }
 
+/// Leaves `file` as a process does that ends between renaming it and syncing the directory; then opens the store and appends.
+fn append_after_an_unsynced_rename(file: &Path) {
+    let data = PathBuf::from(std::env::var_os(quorate_disk_shim::DATA_VARIABLE).expect("a disk"));
+    let options = Options {
+        log_engine: engine_of_this_process(),
+        ..Options::default()
+    };
+    let open = || Store::open(&data, options.clone()).expect("open the store");
+    open().close().expect("the disk is well");
+    let (file, draft) = (data.join(file), data.join(file).with_extension("draft"));
+    fs::rename(&file, &draft).expect("rename the file");
+    let parent = fs::File::open(file.parent().expect("a directory")).expect("open the directory");
+    parent.sync_all().expect("sync the directory");
+    fs::rename(&draft, &file).expect("rename the file");
+
+    let store = open();
+    let (index, bytes) = (1, "confirmed".into());
+    store.log.append(vec![Record { index, bytes }], Box::new(drop));
+    store.log.flush().expect("the disk is well");
+}
+
+fn engine_of_this_process() -> Option<LogEngine> {
+    LogEngine::from_name(&std::env::var(ENGINE).ok()?)
+}
+
 fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String> {
     let seed = std::env::var(WORK_SEED)
         .ok()
@@ -222,9 +252,7 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     }
     let data = PathBuf::from(std::env::var_os(quorate_disk_shim::DATA_VARIABLE).expect("a disk"));
     let options = Options {
-        log_engine: std::env::var(ENGINE)
-            .ok()
-            .and_then(|name| LogEngine::from_name(&name)),
+        log_engine: engine_of_this_process(),
         log_unused_bytes_max: if std::env::var_os(REWRITING).is_some() {
             0
         } else {
@@ -736,23 +764,46 @@ fn everything_acknowledged_survives(engine: LogEngine) {
 /// kernel gave up were taken for durable as soon as the next sync succeeded.
 #[test]
 fn a_failed_sync_that_sled_does_not_look_at_is_fatal() {
-    program_ends_well(NOTICE);
+    run_to_its_end(LogEngine::Sled, NOTICE, "1");
 }
 
 #[test]
 fn a_start_without_space_for_a_rewrite_goes_on_with_the_old_file() {
-    program_ends_well(NO_SPACE);
+    run_to_its_end(LogEngine::Sled, NO_SPACE, "1");
 }
 
-fn program_ends_well(variable: &str) {
-    let bench = Bench::new(LogEngine::Sled, true, false);
+#[test]
+fn names_that_an_earlier_process_did_not_sync_are_synced_before_the_first_write() {
+    let mut lost = Vec::new();
+    for (engine, file) in [
+        (LogEngine::Segments, "data/log/0000000000000001"),
+        (LogEngine::Segments, "IDENTITY"),
+        (LogEngine::Sled, "data/log"),
+    ] {
+        let bench = run_to_its_end(engine, UNSYNCED, file);
+        bench
+            .disk
+            .lose_power(0, Variant::None, Names::Lost)
+            .expect("lose power");
+        let last = Store::open(bench.disk.data(), Options::default()).map(|store| store.log.last_index());
+        if !matches!(last, Ok(Some(1))) {
+            lost.push((file, last));
+        }
+    }
+    assert!(lost.is_empty(), "{lost:?}");
+}
+
+/// Runs the program with one of its variables set, and expects it to succeed.
+fn run_to_its_end(engine: LogEngine, variable: &str, value: &str) -> Bench {
+    let bench = Bench::new(engine, true, false);
     let mut command = bench.command(0);
-    let status = command.env(variable, "1").status().expect("start the program");
+    let status = command.env(variable, value).status().expect("start the program");
     assert!(
         status.success(),
         "{}",
         fs::read_to_string(bench.folder.path().join("output")).expect("its output")
     );
+    bench
 }
 
 #[test]

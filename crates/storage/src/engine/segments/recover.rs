@@ -14,6 +14,10 @@ use crate::files;
 
 /// Reads all segments of a directory.
 pub(super) fn read(dir: &Path, spaces: usize, trust: Trust) -> Result<State, OpenError> {
+    if trust == Trust::Disk {
+        // An earlier process may have ended between beginning a segment and making its name durable.
+        files::sync(dir)?;
+    }
     let mut numbers = Vec::new();
     let mut state = State::new(spaces);
     for name in files::names(dir)? {
