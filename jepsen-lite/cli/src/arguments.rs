@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
+use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_workload::generate;
 
 /// Where a schedule is carried out.
@@ -17,6 +18,24 @@ pub(crate) enum Layer {
     /// The shipped image under a container engine.
     #[value(alias = "docker")]
     Containers,
+}
+
+/// The log engine of real nodes.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct LogEngine {
+    /// What real nodes keep their log in; as the schedule has it, or sled, if none is given.
+    #[arg(long, value_name = "ENGINE", value_parser = ["sled", "segments"])]
+    log_engine: Option<String>,
+}
+
+impl LogEngine {
+    /// Makes it a setting of the schedule, so that it is stored with the run, and repeated with it.
+    pub(crate) fn apply(&self, mut schedule: Schedule) -> Schedule {
+        if let Some(engine) = &self.log_engine {
+            schedule.settings.insert("log-engine".to_owned(), engine.clone());
+        }
+        schedule
+    }
 }
 
 /// Seeds from the first on; without an end, as many as there is time for.

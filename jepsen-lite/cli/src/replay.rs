@@ -7,7 +7,7 @@ use clap::Args;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::Verdict;
 
-use crate::arguments::Layer;
+use crate::arguments::{Layer, LogEngine};
 use crate::layer::Ground;
 use crate::run::once;
 use crate::table::Sum;
@@ -25,6 +25,8 @@ pub(crate) struct Options {
     /// How often. In the simulation, each time with the next seed.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     times: u32,
+    #[command(flatten)]
+    engine: LogEngine,
     /// Runs are kept below this folder, unless they are valid.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
@@ -34,7 +36,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
-    let schedule = schedules::read(&options.schedule)?;
+    let schedule = options.engine.apply(schedules::read(&options.schedule)?);
     schedules::fits(&schedule, options.layer.into())?;
     let ground = Ground::prepare(options.layer.into())?;
     let mut sum = Sum::default();

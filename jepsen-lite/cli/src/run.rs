@@ -9,7 +9,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_workload::generate;
 
-use crate::arguments::{Layer, duration, millis};
+use crate::arguments::{Layer, LogEngine, duration, millis};
 use crate::layer::{self, Ground};
 use crate::table::{self, Sum};
 use crate::voice::Voice;
@@ -35,6 +35,8 @@ pub(crate) struct Options {
     /// Length of the load, such as 25s; as the schedule has it if none is given.
     #[arg(long, value_parser = duration)]
     time: Option<Duration>,
+    #[command(flatten)]
+    engine: LogEngine,
     /// Runs are kept below this folder.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
@@ -116,7 +118,7 @@ impl Options {
         schedule.seed = seed;
         schedule.nodes = self.nodes.unwrap_or(schedule.nodes);
         schedules::fits(&schedule, layer)?;
-        Ok(schedule)
+        Ok(self.engine.apply(schedule))
     }
 }
 

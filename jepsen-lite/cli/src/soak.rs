@@ -12,7 +12,7 @@ use jepsen_lite_sim::run::Order;
 use jepsen_lite_workload::generate::{self, Layer};
 use jepsen_lite_workload::scenarios;
 
-use crate::arguments::{duration, millis};
+use crate::arguments::{LogEngine, duration, millis};
 use crate::folder;
 use crate::layer::{Ground, SIMULATION_LIMIT};
 use crate::run::{Ended, once, with_another_try};
@@ -38,6 +38,8 @@ pub(crate) struct Options {
     /// Where seeds and scenarios begin; drawn if it is not given.
     #[arg(long)]
     seed: Option<u64>,
+    #[command(flatten)]
+    engine: LogEngine,
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
@@ -70,13 +72,13 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
             None => None,
         };
         soak.on_processes(&|seed| {
-            Ok(match &scenario {
+            Ok(options.engine.apply(match &scenario {
                 Some(scenario) => Schedule {
                     seed,
                     ..scenario.clone()
                 },
                 None => generate::schedule(seed, Layer::Processes, PROCESSES_LOAD_MS),
-            })
+            }))
         })?;
     }
     Ok(soak.end())
