@@ -4,6 +4,8 @@
 //! the configured amount and than 32 times the last image: to write a byte of an
 //! image costs more than to write one of the log. But a restart should not replay
 //! much more than it reads: beyond 512 MiB of log, one image's worth is enough.
+//! With sled that is so beyond 128 MiB, because its file stays about twice as
+//! large as the log ever was until the next start.
 //!
 //! The disk gets space of contents back behind a snapshot. So one is due earlier when most of what is kept is needed no
 //! more, as when a deep queue was emptied, and nothing else might happen for a while.
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
-use quorate_storage::DiskUse;
+use quorate_storage::{DiskUse, LogEngine};
 
 use crate::blocking;
 use crate::config::Config;
@@ -29,6 +31,8 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const IMAGES: u64 = 32;
 /// unless it is longer than this.
 const REPLAYED_BYTES: u64 = 512 << 20;
+/// The same for a log in sled.
+const REPLAYED_BYTES_SLED: u64 = 128 << 20;
 /// A snapshot for the sake of the disk is due after the log has grown by one part in so many of what makes one due
 /// otherwise, or when more than half of what was alive at the last one is gone: how much is alive of what is kept is known about, and
 /// it must not be written over and over for nothing.
@@ -66,7 +70,11 @@ fn is_due(shared: &Shared, config: &Config) -> bool {
         .snapshots
         .current()
         .map_or(0, |current| current.bytes);
-    let paid = (IMAGES * image).min(image.max(REPLAYED_BYTES));
+    let replayed = match shared.store.log_engine() {
+        LogEngine::Sled => REPLAYED_BYTES_SLED,
+        LogEngine::Segments => REPLAYED_BYTES,
+    };
+    let paid = (IMAGES * image).min(image.max(replayed));
     let (log, enough) = (
         shared.store.log.log_bytes(index + 1),
         config.snapshot_log_bytes.max(paid),

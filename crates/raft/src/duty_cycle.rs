@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_storage::Log;
+use quorate_storage::{Log, LogEngine, Store};
 
 /// Work between two rests, unless one step is longer.
 const BURST: Duration = Duration::from_micros(500);
@@ -26,6 +26,8 @@ pub(crate) struct DutyCycle<'a> {
     /// The last entry that the snapshot covers.
     index: u64,
     written_bytes: u64,
+    /// Whether the log may grow by what is written of the snapshot. A log in sled may not: its file keeps the peak size.
+    credits_written_bytes: bool,
     /// Of the log behind it, and when they were last seen to grow.
     log_bytes: u64,
     grown_at: Instant,
@@ -33,12 +35,13 @@ pub(crate) struct DutyCycle<'a> {
 }
 
 impl<'a> DutyCycle<'a> {
-    pub(crate) fn new(log: &'a Log, index: u64) -> Self {
+    pub(crate) fn new(store: &'a Store, index: u64) -> Self {
         let now = Instant::now();
         Self {
-            log,
+            log: &store.log,
             index,
             written_bytes: 0,
+            credits_written_bytes: store.log_engine() == LogEngine::Segments,
             log_bytes: 0,
             grown_at: now,
             burst_began: now,
@@ -47,7 +50,9 @@ impl<'a> DutyCycle<'a> {
 
     /// Takes note of a small step that writes so many bytes, and sleeps if it is time to; never in a simulation.
     pub(crate) fn step(&mut self, bytes: usize) {
-        self.written_bytes += bytes as u64;
+        if self.credits_written_bytes {
+            self.written_bytes += bytes as u64;
+        }
         let burst = self.burst_began.elapsed();
         if burst < BURST || !self.log.blocks() {
             return;

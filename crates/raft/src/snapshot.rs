@@ -216,7 +216,7 @@ fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
 
     let started = std::time::Instant::now();
     store.log.flush().map_err(io::Error::other)?;
-    let mut duty = DutyCycle::new(&store.log, index);
+    let mut duty = DutyCycle::new(store, index);
     let live = Live::of(&state, covered, &mut duty);
     save_contents(store, &live, covered, &mut duty)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
