@@ -191,7 +191,7 @@ fn disk_text(answers: &Answers) -> String {
     ];
     let why = |part: &str| match part {
         "log" => {
-            "entries since the last snapshot, and some before it for followers that lag; in files of 16 MiB, of which up to four empty ones are kept"
+            "entries since the last snapshot, and some before it for followers that lag; sled gives unused space back at the next start, segments 16 MiB at a time"
         }
         "contents" => {
             "bodies of messages that outlived the log, some in the files that the log left; given back by the file, when the next snapshot finds little in it needed"

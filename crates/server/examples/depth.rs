@@ -34,6 +34,9 @@ struct Arguments {
     /// Leave the followers alone
     #[arg(long)]
     no_wipe: bool,
+    /// What the nodes keep their log in
+    #[arg(long, default_value = "sled", value_parser = ["sled", "segments"])]
+    log_engine: String,
 }
 
 /// Messages a second beside the replacing of a follower.
@@ -49,10 +52,11 @@ async fn main() -> Result<()> {
         messages,
         size,
         no_wipe,
+        log_engine,
     } = Arguments::parse();
     let dir = std::env::temp_dir();
     room::check(&dir, 3, room::needed(3, messages, size as u64), room::free(&dir)?)?;
-    let mut cluster = Cluster::start(3).await?;
+    let mut cluster = Cluster::builder(3).log_engine(&log_engine).start().await?;
     let client = cluster.client().await?;
     let mut deep = workload(&client, "deep", size, None, Some(messages)).await?;
 
@@ -208,16 +212,20 @@ async fn report(what: &str, cluster: &Cluster, began: Instant, messages: Option<
     let rate = messages.map_or_else(String::new, |messages| {
         format!(" {:.0}/s", messages as f64 / seconds)
     });
-    let nodes = (0..).zip(cluster.usage().await?).map(|(node, used)| {
-        format!(
-            "{}/{}",
+    let mut nodes = Vec::new();
+    for (node, used) in (0..).zip(cluster.usage().await?) {
+        let parts = cluster.status(node).await?.disk;
+        let log = parts.iter().find(|part| part.part == "log");
+        nodes.push(format!(
+            "{}/{}/{}",
             used.resident_peak_bytes >> 20,
-            cluster.disk_bytes(node) >> 20
-        )
-    });
+            cluster.disk_bytes(node) >> 20,
+            log.map_or(0, |log| log.disk_bytes >> 20)
+        ));
+    }
     println!(
-        "{what:28} {seconds:6.1} s{rate}, MiB of peak memory/disk: {}",
-        nodes.collect::<Vec<_>>().join(" ")
+        "{what:28} {seconds:6.1} s{rate}, MiB of peak memory/disk/log on disk: {}",
+        nodes.join(" ")
     );
     Ok(())
 }

@@ -33,6 +33,9 @@ struct Arguments {
     /// Publishers that offer it, each with 1,000 publishes under way
     #[arg(long, default_value_t = 160)]
     publishers: usize,
+    /// What the nodes keep their log in
+    #[arg(long, default_value = "sled", value_parser = ["sled", "segments"])]
+    log_engine: String,
 }
 
 /// How long the peak is measured, and how long a line covers.
@@ -46,8 +49,9 @@ async fn main() -> Result<()> {
         seconds,
         times,
         publishers,
+        log_engine,
     } = Arguments::parse();
-    let cluster = Cluster::start(3).await?;
+    let cluster = Cluster::builder(3).log_engine(&log_engine).start().await?;
     let client = cluster.client().await?;
     let term = client.cluster().status().await?.term;
 
