@@ -8,8 +8,9 @@
 //!    together, in the order in which they were made. No write is there without all those before it.
 //! 3. A write is visible to every reader when it returns.
 //!
-//! There are three engines: [`segments`], which the log is kept in; [`disk`], which is sled, for all that outlives the log;
-//! and `memory`, a model for tests and simulations that can crash at any write. All pass the suite in `suite`.
+//! There are three engines: [`disk`], which is sled, for images and by default the log; [`segments`], for volumes of contents
+//! and optionally the log; and `memory`, a model for tests and simulations that can crash at any write.
+//! All pass the suite in `suite`.
 
 use std::path::Path;
 

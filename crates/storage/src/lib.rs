@@ -3,7 +3,18 @@
 //! Quorate confirms a message when a majority of nodes has it on disk. This crate is "on disk". It keeps the
 //! Raft log with vote and identity, the contents of messages that outlived their log entry, and images of
 //! the state machine. All of these are bytes to it: it knows neither Raft nor the broker, and it is the only
-//! crate that knows sled, the embedded database in which it keeps the images.
+//! crate that knows sled, the embedded database in which it keeps the images and, by default, the log.
+//!
+//! # Two log engines
+//!
+//! Entries, vote and metadata are in one database of either [`LogEngine`]; everything above the `Engine` trait is the same
+//! for both. A directory records its engine in `IDENTITY` and keeps it.
+//!
+//! | | sled | segments |
+//! |---|---|---|
+//! | format of the directory | 6 | 5 |
+//! | space of purged entries | reused; given back at the next open | given back file by file |
+//! | contents that outlive their entry | copied to a volume | stay in their file, if most of it is live |
 //!
 //! # What it promises
 //!
@@ -21,10 +32,11 @@
 //!
 //! ```text
 //! LOCK              locked while a process has the directory open
-//! IDENTITY          format and node id; written last at creation       (see door)
+//! IDENTITY          format, node id, engine; written last at creation  (see door)
 //! progress          how far the log was flushed, as a witness          (see progress)
 //! progress-contents the same for the contents
-//! data/log/         segments: Raft log and meta                        (see engine::segments, meta, chunk)
+//! data/log/         Raft log and meta, in sled or in segments          (see engine, meta, chunk)
+//! data/log.new/     only while a log in sled is rewritten; log.old too (see sled_log)
 //! data/contents/N/  one segment per volume of message contents         (see contents)
 //! data/contents/VOLUMES  which volumes there are
 //! data/snap/N/      one database per image                             (see snapshots)
@@ -52,9 +64,12 @@
 //!
 //! # Limits worth knowing
 //!
-//! Plan the peak of the retained log and some segments, what waits in queues, and two images at twice their size. The log gives its
-//! space back segment by segment, contents volume by volume. A full disk stops the node, and it cannot start again before there is
-//! space. Use a local ext4 or xfs on a disk that honours flushes.
+//! Plan for the peak of the retained log (2.5 times that with sled), what waits in queues, and two images at twice their size.
+//! A full disk stops the node, and it cannot start again before there is space. Use a local ext4 or xfs on a disk that honours
+//! flushes.
+//!
+//! A directory that is refused is left as it is, with one exception: sled writes to its database while it opens it, and
+//! overwrites whatever follows the first damaged record. See [`Store::open`].
 
 mod chunk;
 mod contents;

@@ -8,7 +8,7 @@
 //! | 1. copy into `data/log.new` and flush it | `log`, and some of `log.new` | removes `log.new` |
 //! | 2. rename `log` to `log.old` | `log.old` and `log.new` | renames `log.old` back, removes `log.new` |
 //! | 3. rename `log.new` to `log` | `log` and `log.old` | removes `log.old` |
-//! | 4. remove `log.old` | `log`, and some of `log.old` | removes `log.old` |
+//! | 4. open `log`, remove `log.old` | `log`, and some of `log.old` | removes `log.old` |
 //!
 //! Each step is durable before the next begins, and the log takes no write in between, so both databases hold the same.
 

@@ -420,7 +420,7 @@ impl Rng {
 fn beside_a_model() {
     let seeds = match std::env::var("QUORATE_CONTENTS_SEED") {
         Ok(seed) => vec![seed.parse().expect("a number")],
-        Err(_) => (0..5).collect(),
+        Err(_) => (0..6).collect(),
     };
     for seed in seeds {
         println!("QUORATE_CONTENTS_SEED={seed}");
@@ -432,6 +432,12 @@ fn model(seed: u64) {
     let mut rng = Rng(seed);
     let dir = tempdir().unwrap();
     let options = Options {
+        // A log in sled has no segments to keep, so one seed in six is enough for it.
+        log_engine: Some(if seed % 6 == 5 {
+            LogEngine::Sled
+        } else {
+            LogEngine::Segments
+        }),
         // Of the first, hardly any volume stays open.
         contents_cache_bytes: if seed == 0 { 0 } else { 128 << 20 },
         ..keeping(20_000 + rng.below(100_000))
