@@ -59,9 +59,25 @@ instructions *ARGS:
 accept-instructions WHY:
     .ci/instructions --accept {{quote(WHY)}}
 
-# What survives when everything not fsynced is forgotten, in release
-power-loss *ARGS:
-    cargo test --release -p quorate-storage --test power_loss {{ARGS}}
+# What survives when everything not fsynced is forgotten: so many power cuts on each log engine, in release
+power-loss CUTS="5000" *ARGS:
+    QUORATE_POWER_LOSS_CUTS={{CUTS}} cargo test --release -p quorate-storage --test power_loss {{ARGS}}
+
+# Flipped bits and steady load on both log engines, many more rounds than in `just test`
+storage-long:
+    QUORATE_DAMAGE_TRIES=400 QUORATE_STEADY_ROUNDS=2000 cargo test --release -p quorate-storage --test refusals --test compaction
+
+# The end-to-end tests with so many rounds of each fault
+faults ROUNDS="20":
+    QUORATE_ROUNDS={{ROUNDS}} cargo test --workspace faults::
+
+# A rolling upgrade from the released binary, and its commands against this build
+upgrade:
+    QUORATE_BIN_OLD=$(.ci/released) cargo test --workspace released_binary -- --ignored
+
+# Packages of the client, the server and the crates that they need
+package:
+    cargo package --workspace --exclude 'jepsen-lite*' --exclude quorate-tests --exclude quorate-disk-shim
 
 # openraft's own suite for logs and state machines, in release
 storage-suite *ARGS:
@@ -69,7 +85,7 @@ storage-suite *ARGS:
 
 # Three containers, the leader's is killed, everything is counted
 compose:
-    docker compose -f deploy/compose.yaml up --build -d
+    docker compose up --build -d
     deploy/smoke.sh
 
 # Licences, advisories, sources (needs `cargo install --locked cargo-deny`)
