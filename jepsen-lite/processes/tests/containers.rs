@@ -1,6 +1,6 @@
 //! The cluster in containers, each fault with the effect that it must have.
 //!
-//! `cargo test -p jepsen-lite-processes --test containers -- --ignored --nocapture`
+//! `cargo build && cargo test -p jepsen-lite-processes --test containers -- --ignored --nocapture`
 //!
 //! Where no engine answers, this says so in letters that are seen, and tests nothing. One cluster serves all
 //! steps: containers are slow to come and go.

@@ -1,11 +1,11 @@
 //! Every fault is done to a cluster of processes, has an effect that can be counted, and can be undone.
 //!
-//! `cargo test -p jepsen-lite-processes --test machines` does each fault once. The named scenarios, with their
+//! `cargo test --workspace` does each fault once. The named scenarios, with their
 //! load, take about half a minute each and run by name, or all of them, with the seeds of their files or others:
 //!
 //! ```text
 //! JEPSEN_LITE_SCENARIOS=kill-leader-loop,bitflip-minority JEPSEN_LITE_SEEDS=1,2,3 \
-//!     cargo test -p jepsen-lite-processes --test machines scenarios -- --ignored --nocapture
+//!     cargo build && cargo test -p jepsen-lite-processes --test machines scenarios -- --ignored --nocapture
 //! ```
 
 use std::collections::BTreeMap;
