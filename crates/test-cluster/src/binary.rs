@@ -82,7 +82,7 @@ fn target_directory(executable: &Path) -> Option<PathBuf> {
     } else {
         parent
     };
-    let is_target = ["debug", "release"]
+    let is_target = ["debug", "release", "dist"]
         .iter()
         .any(|profile| directory.ends_with(profile));
     is_target.then(|| directory.to_path_buf())
@@ -115,8 +115,8 @@ fn build(directory: &Path) -> Result<()> {
     if let Some(target) = directory.parent() {
         command.arg("--target-dir").arg(target);
     }
-    if directory.ends_with("release") {
-        command.arg("--release");
+    if let Some(profile) = directory.file_name().filter(|name| *name != "debug") {
+        command.arg("--profile").arg(profile);
     }
     let status = command.status().context("run cargo")?;
     ensure!(status.success(), "cargo build --package quorate-server: {status}");
