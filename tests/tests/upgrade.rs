@@ -185,7 +185,7 @@ async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Res
     };
     run("cluster status", 0, "leader")?;
     run("queue declare jobs --max-deliveries 1 --lease 45s", 0, "jobs")?;
-    run("queue declare jobs --lease 1s", 1, "QUEUE_CONFLICT")?;
+    run("queue declare jobs --lease 1s --json", 1, "QUEUE_CONFLICT")?;
     run("queue update jobs --max-length 500", 0, "jobs")?;
     run("exchange declare orders --kind topic", 0, "orders")?;
     run("bind orders jobs --key order.*", 0, "jobs")?;
