@@ -17,6 +17,7 @@ mod limits;
 mod lost_worker;
 mod many_queues;
 mod membership;
+mod overuse;
 mod power_loss;
 mod recreate;
 mod requests;

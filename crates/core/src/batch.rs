@@ -114,6 +114,17 @@ pub fn encode(in_force: MachineVersion, at: Timestamp, requests: &[Request], con
     bytes.freeze()
 }
 
+/// The bytes that these add to a batch. Settings take a few bytes more under machine version 1.
+#[must_use]
+pub fn encoded_len(requests: &[Request], contents: &[Bytes]) -> usize {
+    let size = |request| {
+        postcard::serialize_with_flavor(request, postcard::ser_flavors::Size::default())
+            .expect("counting cannot fail")
+    };
+    let contents = contents.iter().map(|content| PLACE_BYTES + content.len());
+    requests.iter().map(size).chain(contents).sum()
+}
+
 /// The content of that number, as a slice of the batch. Looks at nothing else.
 ///
 /// # Errors

@@ -287,6 +287,14 @@ fn a_command_that_comes_again_keeps_its_own_id() {
 }
 
 #[test]
+fn the_length_of_a_batch_is_known_before_it_is_encoded() {
+    let length =
+        |requests: &[Request], contents: &[Bytes]| batch::encode(V2, Timestamp(1), requests, contents).len();
+    let added = length(&requests(), &contents()) - length(&[], &[]);
+    assert_eq!(batch::encoded_len(&requests(), &contents()), added);
+}
+
+#[test]
 fn an_empty_batch_is_one_too() {
     let encoded = batch::encode(V1, Timestamp(5), &[], &[]);
     assert_eq!(Batch::decode(encoded).unwrap().requests, []);

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
-use quorate_core::command::{Command, Publish, Request, Selector, Settlement, Verdict};
+use quorate_core::command::{Command, Request};
 use quorate_core::ids::Timestamp;
 use quorate_core::outcome::Outcome;
 use quorate_core::{Repeated, batch};
@@ -42,7 +42,7 @@ use tracing::{info, warn};
 use crate::balance::Balance;
 use crate::broker::Position;
 use crate::clock::ClusterClock;
-use crate::config::Limits;
+use crate::config::{Limits, PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
 use crate::error::BrokerError;
 use crate::guess;
 use crate::metrics::Counters;
@@ -55,28 +55,22 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Bytes of contents, and of texts in the commands that have no small bound.
-    fn bytes(&self) -> usize {
-        let contents: usize = self.contents.iter().map(Bytes::len).sum();
-        let texts: usize = self
-            .requests
-            .iter()
-            .map(|request| text_bytes(&request.command))
-            .sum();
-        contents + texts
-    }
-}
-
-fn text_bytes(command: &Command) -> usize {
-    match command {
-        Command::Publish(publish) => label_bytes(publish),
-        Command::Settle { settlements } => reason_bytes(settlements),
-        Command::Transact {
-            settlements,
-            publishes,
-        } => reason_bytes(settlements) + publishes.iter().map(label_bytes).sum::<usize>(),
-        Command::Operate { messages, .. } => messages.iter().map(selector_bytes).sum(),
-        _ => 0,
+    /// Its encoded size, if one entry can hold it.
+    fn checked_bytes(&self) -> Result<usize, BrokerError> {
+        let (bytes, messages) = (
+            batch::encoded_len(&self.requests, &self.contents),
+            self.contents.len(),
+        );
+        if bytes <= PROPOSAL_BYTES_MAX && messages <= PROPOSAL_MESSAGES_MAX {
+            return Ok(bytes);
+        }
+        Err(BrokerError::Invalid {
+            field: "request",
+            problem: format!(
+                "one request or frame may put {PROPOSAL_MESSAGES_MAX} messages and {PROPOSAL_BYTES_MAX} bytes into the \
+                 log, not {messages} and {bytes}; send it in smaller parts"
+            ),
+        })
     }
 }
 
@@ -85,35 +79,6 @@ fn settlement_count(request: &Request) -> usize {
         Command::Settle { settlements } | Command::Transact { settlements, .. } => settlements.len(),
         _ => 0,
     }
-}
-
-fn label_bytes(publish: &Publish) -> usize {
-    let labels = publish
-        .messages
-        .iter()
-        .filter_map(|message| message.labels.as_ref());
-    labels
-        .map(|labels| {
-            let headers = labels.headers.iter();
-            let headers: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
-            labels.routing_key.len() + labels.group.len() + labels.dedup_id.len() + headers
-        })
-        .sum()
-}
-
-fn selector_bytes(selector: &Selector) -> usize {
-    match selector {
-        Selector::Message(id) => size_of_val(id),
-        Selector::DedupId(id) => id.len(),
-    }
-}
-
-fn reason_bytes(settlements: &[Settlement]) -> usize {
-    let reasons = settlements.iter().map(|settlement| match &settlement.verdict {
-        Verdict::Nack { reason, .. } | Verdict::DeadLetter { reason } => reason.len(),
-        Verdict::Ack | Verdict::Release | Verdict::Extend { .. } => 0,
-    });
-    reasons.sum()
 }
 
 /// Requests that were applied.
@@ -208,7 +173,7 @@ impl Caller {
 
 struct Waiting {
     proposal: Proposal,
-    /// [`Proposal::bytes`], and [`MESSAGE_BYTES`] for each message.
+    /// [`Proposal::checked_bytes`], and [`MESSAGE_BYTES`] for each message.
     weight: usize,
     /// From here on it is not proposed.
     deadline: Instant,
@@ -326,7 +291,7 @@ impl Batcher {
         deadline: Instant,
     ) -> Result<Submitted, BrokerError> {
         upgrade::check(&self.consensus, &proposal.requests).await?;
-        let bytes = proposal.bytes();
+        let bytes = proposal.checked_bytes()?;
         let held = bytes + proposal.requests.len() * REQUEST_BYTES;
         let room = if proposal.contents.is_empty() {
             &self.light
@@ -732,7 +697,9 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
     ] {
         while let Some(waiting) = queue.front() {
             // Or a large message or frame would wait for as long as acks keep coming.
-            let is_first_cargo = merged.publishers == 0 && !waiting.proposal.contents.is_empty();
+            let is_first_cargo = merged.publishers == 0
+                && !waiting.proposal.contents.is_empty()
+                && weight <= limits.entry_bytes;
             let fits = is_first_cargo
                 || weight + waiting.weight <= weight_max
                     && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
@@ -828,6 +795,7 @@ impl From<ProposeError> for BrokerError {
 
 #[cfg(test)]
 mod tests {
+    use quorate_core::command::{Settlement, Verdict};
     use quorate_core::ids::{NodeId, QueueId, Token};
     use quorate_core::outcome::Reply;
 

@@ -17,6 +17,11 @@ pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
 /// Most messages that one command publishes or operates on, and settlements in one.
 pub const MESSAGES_PER_REQUEST_MAX: usize = 4096;
+/// Most encoded bytes that one request, or one frame of a publish stream, puts into the log: 48 MiB. With what else
+/// joins it, an entry stays below the 64 MiB that a peer accepts.
+pub const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
+/// Most messages in one frame of a publish stream.
+pub const PROPOSAL_MESSAGES_MAX: usize = 65_536;
 
 /// Settings of one node.
 #[derive(Clone, Debug)]
@@ -86,7 +91,7 @@ pub struct Limits {
     /// Most bytes of requests and contents that wait for their entry to commit.
     /// Callers beyond wait for a tenth of their time, and are then refused as overloaded.
     pub proposal_bytes: usize,
-    /// Most bytes of contents in one log entry, each counted with 2 KiB more for the work that it makes;
+    /// Most encoded bytes in one log entry, each message counted with 2 KiB more for the work that it makes;
     /// a single larger request shares its entry only with requests without messages.
     pub entry_bytes: usize,
     /// Most requests in one log entry, unless its first frame of publishes brings it beyond.
