@@ -46,13 +46,12 @@ use futures_util::{Stream, TryStreamExt as _};
 use quorate_http2::Cork;
 use quorate_node::Broker;
 use quorate_node::environment::Connection;
+use quorate_node::listener::Listener;
 use quorate_proto::v1;
 use quorate_proto::v1::broker_server::BrokerServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
 use tonic_health::ServingStatus;
 use tower::util::MapRequestLayer;
 
@@ -87,12 +86,15 @@ impl std::error::Error for Error {
 ///
 /// When the listener fails.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Listener,
     broker: Broker,
     aliases: ClientAliases,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error> {
-    let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
+    let incoming = futures_util::stream::unfold(listener, |mut listener| async {
+        let (connection, _) = listener.accept().await;
+        Some((Ok(connection), listener))
+    });
     run(incoming, broker, aliases, shutdown).await
 }
 

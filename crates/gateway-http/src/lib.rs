@@ -19,8 +19,8 @@ use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use quorate_node::Broker;
+use quorate_node::listener::{Accepted, Listener};
 use quorate_node::metrics::Family;
-use tokio::net::TcpListener;
 
 mod exposition;
 
@@ -30,13 +30,28 @@ mod exposition;
 ///
 /// When the listener itself fails.
 pub async fn serve(
-    listener: TcpListener,
+    listener: Listener,
     broker: Broker,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    axum::serve(listener, router(Arc::new(broker)))
+    axum::serve(Connections(listener), router(Arc::new(broker)))
         .with_graceful_shutdown(shutdown)
         .await
+}
+
+struct Connections(Listener);
+
+impl axum::serve::Listener for Connections {
+    type Io = Accepted;
+    type Addr = std::net::SocketAddr;
+
+    async fn accept(&mut self) -> (Accepted, Self::Addr) {
+        self.0.accept().await
+    }
+
+    fn local_addr(&self) -> io::Result<Self::Addr> {
+        self.0.local_addr()
+    }
 }
 
 /// What the pages need to know about a node.
@@ -82,7 +97,7 @@ async fn metrics(State(node): State<Arc<dyn Vitals>>) -> Result<impl IntoRespons
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 

@@ -40,6 +40,7 @@ pub mod config;
 pub mod content;
 pub mod error;
 pub mod journal;
+pub mod listener;
 pub mod metrics;
 pub mod session;
 

@@ -4,18 +4,20 @@ use std::net::SocketAddr;
 
 use quorate_gateway_grpc::ClientAliases;
 use quorate_node::Broker;
+use quorate_node::listener::Listener;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
+use crate::descriptors::ConnectionLimits;
 use crate::exit::{Exit, Fatal};
 
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
-    client: TcpListener,
+    client: Listener,
     client_aliases: ClientAliases,
-    http: TcpListener,
+    http: Listener,
 }
 
 /// Everything that answers clients.
@@ -33,17 +35,22 @@ impl Listeners {
     pub(crate) async fn bind(config: &Config) -> Result<Self, Fatal> {
         let client = bind("client", SocketAddr::new(config.bind, config.client_port)).await?;
         let http = bind("http", SocketAddr::new(config.bind, config.http_port)).await?;
+        let limits = ConnectionLimits::claim()?;
+        tracing::info!(
+            client = limits.client,
+            http = limits.http,
+            "most open connections"
+        );
         Ok(Self {
-            client,
+            client: Listener::new(client, limits.client),
             client_aliases: config.client_aliases.clone(),
-            http,
+            http: Listener::new(http, limits.http),
         })
     }
 
     /// Of clients, and of health and metrics.
     pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr) {
-        let address =
-            |listener: &TcpListener| listener.local_addr().expect("a bound listener has an address");
+        let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
         (address(&self.client), address(&self.http))
     }
 

@@ -17,6 +17,7 @@ mod build_info;
 mod commands;
 mod config;
 mod demo;
+mod descriptors;
 mod dev;
 mod exit;
 mod gateways;

@@ -40,7 +40,7 @@ impl Scene {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(quorate_gateway_grpc::serve(
-            listener,
+            quorate_node::listener::Listener::new(listener, 1_000),
             node.broker(),
             quorate_gateway_grpc::ClientAliases::new(),
             std::future::pending(),
