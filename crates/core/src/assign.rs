@@ -22,6 +22,7 @@ use crate::ids::{
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Holder, Lease, Queue, Record, State, Taker, Turn, check_lease, invalid};
+use crate::version::MachineVersion;
 
 /// Lease commands that wait.
 #[derive(Debug, Default)]
@@ -51,6 +52,30 @@ pub(crate) struct Pull<'a> {
     pub(crate) lease: Option<Millis>,
     pub(crate) wait: Millis,
     pub(crate) node: NodeId,
+}
+
+/// The answer to one lease command, while it is filled.
+#[derive(Default)]
+struct Answer {
+    leased: Vec<Leased>,
+    /// No less than a protocol needs to carry them.
+    bytes: usize,
+}
+
+impl Answer {
+    /// For the numbers of a delivery, its token, and its framing.
+    const FIXED_BYTES: usize = 256;
+    /// For those, two queue names and three errors.
+    const OVERHEAD_BYTES_MAX: usize = 4 * 1024;
+
+    fn push(&mut self, leased: Leased) {
+        let dead_letter = leased.dead_letter.as_ref().map_or(0, |letter| {
+            letter.origin.as_str().len() + letter.first_error.len() + letter.last_error.len()
+        });
+        let texts = leased.queue.as_str().len() + leased.last_error.len() + dead_letter;
+        self.bytes += Self::FIXED_BYTES + texts + leased.content_bytes as usize;
+        self.leased.push(leased);
+    }
 }
 
 impl Waiters {
@@ -122,24 +147,33 @@ impl Broker {
 
     fn lease_ready(&mut self, queue: QueueId, pull: &Pull<'_>) -> Vec<Leased> {
         let holder = LeasedBy::Puller(pull.request.map(|request| request.client));
-        let mut leased = Vec::new();
+        let mut answer = Answer::default();
         if self.held(queue).head.paused {
-            return leased;
+            return answer.leased;
         }
-        while leased.len() < pull.count_max as usize {
-            let Some(position) = self.first_ready(queue) else {
-                break;
-            };
-            leased.push(self.grant(queue, position, holder, pull.lease));
+        while answer.leased.len() < pull.count_max as usize
+            && let Some(position) = self.first_ready(queue)
+            && self.fits(&answer, queue, position)
+        {
+            answer.push(self.grant(queue, position, holder, pull.lease));
         }
-        leased
+        answer.leased
+    }
+
+    /// Whether a message may join an answer. The first always may.
+    fn fits(&self, answer: &Answer, queue: QueueId, position: u64) -> bool {
+        if self.version == MachineVersion::V1 || answer.leased.is_empty() {
+            return true;
+        }
+        let content_bytes = self.record(queue, position).content_bytes as usize;
+        answer.bytes + content_bytes + Answer::OVERHEAD_BYTES_MAX <= limits::LEASE_ANSWER_BYTES_MAX
     }
 
     /// Passes what is ready on to who can take it.
     pub(crate) fn assign(&mut self, id: QueueId) {
         self.elect(id);
         let mut served = Vec::new();
-        let mut shares: BTreeMap<(ClientId, u64), Vec<Leased>> = BTreeMap::new();
+        let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();
         while let Some(taker) = self.next_taker(id) {
             let Some(position) = self.first_ready(id) else {
                 break;
@@ -148,7 +182,7 @@ impl Broker {
                 Taker::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
                 Taker::Waiter(client, sequence) => {
                     let share = shares.entry((client, sequence)).or_default();
-                    if share.is_empty() {
+                    if share.leased.is_empty() {
                         served.push((client, sequence));
                     }
                     self.serve(id, position, (client, sequence), share);
@@ -156,7 +190,7 @@ impl Broker {
             }
         }
         for (client, sequence) in served {
-            let leased = shares.remove(&(client, sequence)).unwrap_or_default();
+            let leased = shares.remove(&(client, sequence)).unwrap_or_default().leased;
             self.answer(client, sequence, leased);
         }
     }
@@ -225,8 +259,13 @@ impl Broker {
     }
 
     /// The waiter whose turn it is takes a message, and goes to the back if it
-    /// asked for more.
-    fn serve(&mut self, queue: QueueId, position: u64, request: (ClientId, u64), share: &mut Vec<Leased>) {
+    /// asked for more. If the message does not fit its answer, it leaves the line without it.
+    fn serve(&mut self, queue: QueueId, position: u64, request: (ClientId, u64), share: &mut Answer) {
+        if !self.fits(share, queue, position) {
+            let turn = Turn::unranked(self.waiters.by_request[&request].turn);
+            self.held_mut(queue).takers.remove(&turn);
+            return;
+        }
         let turn = self.held_mut(queue).next_turn();
         let waiter = self
             .waiters
@@ -237,7 +276,7 @@ impl Broker {
         let before = std::mem::replace(&mut waiter.turn, turn);
         let takers = &mut self.held_mut(queue).takers;
         takers.remove(&Turn::unranked(before));
-        if share.len() + 1 < count_max {
+        if share.leased.len() + 1 < count_max {
             takers.insert(Turn::unranked(turn), Taker::Waiter(request.0, request.1));
         }
         let holder = LeasedBy::Puller(Some(request.0));

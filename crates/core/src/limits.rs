@@ -41,6 +41,9 @@ pub const DEDUP_SWEEP: Millis = Millis(10_000);
 pub const DEDUP_FORGOTTEN_AT_ONCE: usize = 4;
 /// Most messages in one lease command.
 pub const LEASE_COUNT_MAX: u32 = 1_000;
+/// Most bytes of the answer to one lease command, unless it has a single message: 4 MiB, which
+/// is what gRPC libraries accept by default. From machine version 2 on.
+pub const LEASE_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Most messages that one command operates on.
 pub const OPERATE_MESSAGES_MAX: usize = 4_096;
 /// Most settlements in one command.

@@ -8,6 +8,7 @@
 //! | --- | --- | --- |
 //! | 2 | settings are encoded as tagged fields | `batch`, `snapshot` |
 //! | 2 | the state hash covers the codes of rejections, not their texts | `hash` |
+//! | 2 | the answer to a lease is limited in bytes | `assign` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
