@@ -74,6 +74,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
 
 async fn serve(config: Config) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
+    signals::ignore_hangups()?;
     info!(version = build_info::VERSION, data = %config.data().display(), "starting");
 
     // Every address before any data: a second node on this machine by mistake

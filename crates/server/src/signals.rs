@@ -16,8 +16,6 @@ pub(crate) struct Signals {
 
 impl Signals {
     pub(crate) fn listen() -> Result<Self, Fatal> {
-        let listen =
-            |kind| unix::signal(kind).map_err(|error| Fatal::new(Exit::Node, format!("signals: {error}")));
         Ok(Self {
             interrupt: listen(SignalKind::interrupt())?,
             terminate: listen(SignalKind::terminate())?,
@@ -42,6 +40,16 @@ impl Signals {
         };
         Fatal::new(exit, format!("{signal}: stopped at once"))
     }
+}
+
+/// Keeps SIGHUP from ending this process, for good. Terminals that close and log rotation send it.
+pub(crate) fn ignore_hangups() -> Result<(), Fatal> {
+    // The handler stays installed when its stream is dropped.
+    listen(SignalKind::hangup()).map(drop)
+}
+
+fn listen(kind: SignalKind) -> Result<unix::Signal, Fatal> {
+    unix::signal(kind).map_err(|error| Fatal::new(Exit::Node, format!("signals: {error}")))
 }
 
 /// Ends this process when the process `parent`, which started it, ends.
