@@ -135,12 +135,6 @@ impl Membership {
                  becomes a new node"
             ));
         }
-        if voters.len() == 1 {
-            return refused(
-                "a cluster of one does not grow: start three nodes with each other as peers, and move the work there"
-                    .to_owned(),
-            );
-        }
         // Two nodes cannot be at one address: the other one is gone.
         let replaced: BTreeSet<u64> = known
             .iter()
