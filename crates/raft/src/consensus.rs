@@ -22,7 +22,7 @@ use quorate_core::{Broker, MachineVersion, Repeated};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::PeerServer;
-use quorate_storage::{DiskUse, Store};
+use quorate_storage::{DiskUse, StorageError, Store};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
@@ -394,9 +394,19 @@ impl Consensus {
         look(&self.inner.shared.broker.read())
     }
 
-    /// The content of a message, which has that many bytes.
+    /// The content of a message, which has that many bytes. If it cannot be read the node [fails](Self::failed): going
+    /// on would use up the attempts of a message that the other nodes can deliver.
     pub async fn content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
-        self.inner.contents.content(id, bytes).await
+        let content = self.inner.contents.content(id, bytes).await;
+        content.inspect_err(|error| match error {
+            ContentError::Gone(_) => {}
+            ContentError::Damaged { .. }
+            | ContentError::Storage {
+                source: StorageError::Corrupt { .. },
+                ..
+            } => self.inner.fail(Failure::Damaged(error.to_string())),
+            ContentError::Storage { .. } => self.inner.fail(Failure::Storage(error.to_string())),
+        })
     }
 
     /// The wall clocks of a quorum of voters, this node's among them if it is

@@ -34,6 +34,12 @@ pub enum Failure {
     /// confirmed on the strength of it.
     #[error("the storage failed: {0}; look at the disk, then start the node again")]
     Storage(String),
+    /// A stored message is not what was written.
+    #[error(
+        "the data directory is damaged: {0}; empty it, start the node, and run `quorate cluster add`, which copies \
+         the data from the other nodes"
+    )]
+    Damaged(String),
     /// The cluster has removed this node.
     #[error(
         "the cluster has removed this node; to bring this machine back, empty its data directory, start it, and run \

@@ -112,7 +112,7 @@ pub(crate) fn not_started(error: &StartError) -> Fatal {
 pub(crate) fn stopped(failure: &Failure) -> Fatal {
     let exit = match failure {
         Failure::Storage(_) => Exit::Storage,
-        Failure::Version(_) => Exit::Data,
+        Failure::Version(_) | Failure::Damaged(_) => Exit::Data,
         Failure::Removed => Exit::Identity,
         Failure::Consensus(_) => Exit::Node,
     };
