@@ -73,7 +73,7 @@ wait_until_healthy() {
 leader() { # the address that leads
     local address deadline=$((SECONDS + 30))
     while :; do
-        address=$(quorate cluster status --json 2>/dev/null | sed -n 's/.*"leader":"\([^"]*\)".*/\1/p' | head -n 1)
+        address=$(quorate cluster status --json 2>/dev/null | sed -n 's/.*"leader":"\([^"]*\)".*/\1/p' | head -n 1) || true
         [ -n "$address" ] && break
         [ $SECONDS -lt $deadline ] || fail "nobody leads after 30 s"
         sleep 0.2

@@ -2,6 +2,7 @@
 //!
 //! `cargo test --workspace faults::` runs the tests of one file.
 
+mod accidents;
 mod bad_input;
 mod chain;
 mod cli;

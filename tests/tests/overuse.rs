@@ -17,7 +17,7 @@ async fn a_small_frame_that_would_make_a_huge_entry_is_refused() -> Result<()> {
     // Each empty message is stored with the name of its exchange.
     let publish = |sequence| v1::PublishRequest {
         request_id: Some(v1::RequestId {
-            client_id: 77,
+            client: 77,
             sequence,
             oldest_unanswered: 1,
         }),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Error, NodeDetails, NodeStatus};
+use quorate_client::{Error, Member, NodeDetails, NodeStatus};
 use serde_json::{Value, json};
 
-use crate::exit::{Class, Failure};
+use crate::exit::{Class, Failure, quoted};
 use crate::json;
 use crate::options::{Context, Options};
 use crate::table::{Align, table};
@@ -71,7 +71,14 @@ async fn status(context: &Context) -> Result<(), Failure> {
     let answers = answers(context).await?;
     context
         .output
-        .show(|| status_json(&answers), || status_text(&answers))
+        .show(|| status_json(&answers), || status_text(&answers))?;
+    match leader(&answers) {
+        Some(_) => Ok(()),
+        None => Err(Failure::Partly {
+            class: Class::Unreachable,
+            message: "no node leads: a majority of the voters must run and reach each other".to_owned(),
+        }),
+    }
 }
 
 /// What each node says: at least one does.
@@ -114,10 +121,10 @@ async fn answers(context: &Context) -> Result<Answers, Failure> {
     Ok(answers)
 }
 
-/// The node that leads, by the highest term.
+/// The node that leads and serves, by the highest term.
 fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
     let term = |(_, answer): &&(String, Result<NodeDetails, Error>)| match answer {
-        Ok(status) if status.role == "leader" => Some(status.term),
+        Ok(status) if status.role == "leader" && status.not_ready.is_none() => Some(status.term),
         _ => None,
     };
     answers
@@ -278,23 +285,49 @@ fn status_text(answers: &Answers) -> String {
         text.push_str(&format!("\n{disk}"));
     }
     text.push_str(&version_text(answers));
-    for (address, node) in answering(answers) {
-        if let Some(how) = &node.diverged {
-            text.push_str(&format!(
-                "\n{address} has diverged and serves no clients: {how}.\n\
-                 Stop it, empty its data directory, start it, and run `quorate cluster add` with its peer address.\n"
-            ));
-        }
-    }
-    if leader(answers).is_none() {
-        text.push_str("\nNo node leads: a majority of the voters must run and reach each other.\n");
-    }
     for (address, answer) in answers {
-        if let Err(error @ Error::Unreachable { .. }) = answer {
-            text.push_str(&format!("\n{}\n", silence_text(address, error)));
+        let member = members().find(|member| member.client_address == *address);
+        if let Some(problem) = problem_text(address, answer, member) {
+            text.push_str(&format!("\n{problem}\n"));
         }
     }
     text
+}
+
+/// What is wrong with a node, and what repairs it. `member` is the one that has its address.
+fn problem_text(
+    address: &str,
+    answer: &Result<NodeDetails, Error>,
+    member: Option<&Member>,
+) -> Option<String> {
+    let peer = member.map_or("PEER_ADDRESS", |member| &member.peer_address);
+    let add = format!("`quorate cluster add {}`", quoted(peer));
+    let node = match (answer, member) {
+        (Ok(node), _) => node,
+        (Err(error), None) => return Some(silence_text(address, error)),
+        (Err(error), Some(member)) => {
+            return Some(format!(
+                "{}\nStart it again. If its data is lost, start it empty and run {add}; if it is gone for good, run \
+                 `quorate cluster remove {}`. Both need a majority.",
+                silence_text(address, error),
+                quoted(&member.name)
+            ));
+        }
+    };
+    if let Some(how) = &node.diverged {
+        Some(format!(
+            "{address} has diverged and serves no clients: {how}.\n\
+             Stop it, empty its data directory, start it, and run {add}."
+        ))
+    } else if member.is_some_and(|member| member.node_id != node.node_id) && node.role == "waiting" {
+        Some(format!(
+            "{address} has lost its data, and is not a member any more. Run {add}."
+        ))
+    } else {
+        node.not_ready
+            .as_ref()
+            .map(|why| format!("{address} is not ready: {why}."))
+    }
 }
 
 /// Why a node did not answer.
@@ -353,7 +386,7 @@ async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
 }
 
 fn member_id(node: &str, status: &NodeStatus) -> Option<u64> {
-    let named = |member: &&quorate_client::Member| {
+    let named = |member: &&Member| {
         member.node_id.to_string() == node || member.name == node || member.client_address == node
     };
     let mut found = status.members.iter().filter(named).map(|member| member.node_id);
@@ -400,7 +433,7 @@ async fn snapshot(addresses: Vec<String>, context: &Context) -> Result<(), Failu
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{Member, Sought};
+    use quorate_client::Sought;
 
     use super::*;
 

@@ -309,6 +309,7 @@ pub(crate) fn node(address: &str, status: &NodeDetails) -> Value {
         "machine_version": status.machine_version,
         "machine_version_max": status.machine_version_max,
         "diverged": status.diverged,
+        "not_ready": status.not_ready,
         "uptime_ms": millis(status.uptime),
         "quorum_ack_age_ms": status.quorum_ack_age.map(millis),
         "members": status.members.iter().map(|member| json!({

@@ -73,6 +73,8 @@ pub struct NodeDetails {
     pub machine_version_max: u32,
     /// Where and from whose its state differs, if it does. Such a node serves no clients.
     pub diverged: Option<String>,
+    /// Why it can neither serve nor redirect, if so.
+    pub not_ready: Option<String>,
 }
 
 impl std::ops::Deref for NodeDetails {
@@ -297,6 +299,7 @@ impl From<v1::StatusResponse> for NodeDetails {
             machine_version: wire.machine_version.max(1),
             machine_version_max: wire.machine_version_max.max(1),
             diverged: wire.diverged.take(),
+            not_ready: wire.not_ready.take(),
             status: wire.into(),
         }
     }

@@ -57,6 +57,7 @@ impl v1::cluster_server::Cluster for Service {
             machine_version: status.machine_version.0.into(),
             machine_version_max: status.machine_version_max.0.into(),
             diverged: status.diverged.map(|found| found.to_string()),
+            not_ready: self.broker.ready().err(),
             members,
             quorum_ack_age_ms: status
                 .quorum_ack_age

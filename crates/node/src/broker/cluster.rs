@@ -2,7 +2,7 @@
 
 use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, Timestamp};
-use quorate_raft::{MembershipError, Status};
+use quorate_raft::{MembershipError, Role, Status};
 
 use super::Broker;
 use crate::config::Limits;
@@ -54,6 +54,13 @@ impl Broker {
         }
         if self.0.consensus.leadership().borrow().leader.is_none() {
             return Err("knows no leader".to_owned());
+        }
+        if !self.0.consensus.hears_leader() {
+            return Err(match status.role {
+                Role::Leader => "is elected, but no majority of the voters answers it",
+                _ => "does not hear from a leader",
+            }
+            .to_owned());
         }
         if status.state_index == 0 {
             return Err("has applied no command yet".to_owned());
