@@ -25,7 +25,8 @@ pub struct ConsumeArgs {
     /// Queue to consume
     queue: String,
     /// Run this in a shell for each message, one after the other: the body is on its standard
-    /// input, the rest in QUORATE_* variables. Exit status 0 acks the message, any other nacks it
+    /// input, the rest in QUORATE_* variables. Exit status 0 acks the message, any other nacks it.
+    /// 126 and 127 (cannot run) give the message back and stop
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
     /// Most messages held at a time: 1 to 65,535 [default: 64; with --exec 1]
@@ -56,6 +57,9 @@ const QUIET: Duration = Duration::from_millis(200);
 const LEASE_DEFAULT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Failure> {
+    if let Some(command) = &args.exec {
+        worker::check_syntax(command).await?;
+    }
     let lease = match (args.lease, &args.exec) {
         (Some(lease), _) => lease,
         (None, None) => LEASE_DEFAULT,
@@ -237,6 +241,13 @@ impl Session<'_> {
         };
         let settling = match outcome {
             Some(Outcome::Done) => delivery.ack(),
+            Some(Outcome::NotRun(status)) => {
+                let problem = format!("--exec: the shell cannot find or execute the command ({status})");
+                return self.give_back(delivery, Failure::Usage(problem)).await;
+            }
+            Some(Outcome::Failed(_)) if self.context.output.is_closed() => {
+                return self.give_back(delivery, Failure::OutputClosed).await;
+            }
             Some(Outcome::Failed(why)) => {
                 eprintln!(
                     "{}",
@@ -244,14 +255,16 @@ impl Session<'_> {
                 );
                 delivery.nack(why)
             }
-            None => {
-                // The work was cut off by us, not a failure of its own.
-                self.stale += tell(delivery.release().await);
-                return Err(Failure::Interrupted);
-            }
+            None => return self.give_back(delivery, Failure::Interrupted).await,
         };
         self.stale += tell(settling.await);
         Ok(last)
+    }
+
+    /// Stops for a reason that is not the message's fault, so no attempt is counted.
+    async fn give_back(&mut self, delivery: Delivery, why: Failure) -> Result<bool, Failure> {
+        self.stale += tell(delivery.release().await);
+        Err(why)
     }
 }
 

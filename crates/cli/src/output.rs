@@ -26,6 +26,22 @@ impl Output {
         io::stdout().is_terminal()
     }
 
+    /// Whether it is a pipe whose reader has gone.
+    pub(crate) fn is_closed(self) -> bool {
+        #[cfg(unix)]
+        {
+            use std::os::fd::AsFd as _;
+
+            use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+            let stdout = io::stdout();
+            // Errors and hang-ups are reported without being asked for.
+            let mut watched = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+            poll(&mut watched, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+        }
+        #[cfg(not(unix))]
+        false
+    }
+
     /// Shows one thing, as JSON or as text with its line ends.
     pub(crate) fn show(
         self,

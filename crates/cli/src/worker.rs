@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::exit::Failure;
 use crate::json;
 
 /// What is kept of a program's standard error: as much as a nack may carry,
@@ -21,14 +22,49 @@ pub(crate) enum Outcome {
     Done,
     /// Why, with the end of its standard error.
     Failed(String),
+    /// The shell could not find or execute it, which is not the message's fault.
+    NotRun(String),
+}
+
+/// Refuses a command that the shell cannot parse. Its exit status would look like a failed job.
+pub(crate) async fn check_syntax(command: &str) -> Result<(), Failure> {
+    let parsed = Command::new("sh")
+        .args(["-n", "-c", command])
+        .stdin(Stdio::null())
+        .output()
+        .await;
+    let parsed = parsed.map_err(Failure::io("start sh"))?;
+    if parsed.status.success() {
+        return Ok(());
+    }
+    let problem = String::from_utf8_lossy(&parsed.stderr);
+    Err(Failure::Usage(format!("--exec: {}", problem.trim())))
+}
+
+/// Kills the process group of a program, unless that has ended by itself.
+struct Group(Option<u32>);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        #[cfg(unix)]
+        if let Some(id) = self.0.and_then(|id| i32::try_from(id).ok()) {
+            // An error means that all of them have ended.
+            let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(id), nix::sys::signal::SIGKILL);
+        }
+    }
 }
 
 /// Runs `command` in a shell with the body on standard input, and everything
 /// else in the environment. The lease is extended by `lease` whenever a third of
-/// that has passed. Dropping the future kills the program.
+/// that has passed. Dropping the future kills the program and its children.
 pub(crate) async fn run(command: &str, delivery: &mut Delivery, lease: Duration) -> Outcome {
     match spawn(command, delivery) {
-        Ok(child) => attend(child, delivery, lease).await,
+        Ok(child) => {
+            let mut group = Group(child.id());
+            let outcome = attend(child, delivery, lease).await;
+            group.0.take();
+            outcome
+        }
         Err(error) => Outcome::Failed(format!("start `{command}`: {error}")),
     }
 }
@@ -107,6 +143,7 @@ async fn attend(mut child: Child, delivery: &mut Delivery, lease: Duration) -> O
     };
     match status {
         Ok(status) if status.success() => Outcome::Done,
+        Ok(status) if matches!(status.code(), Some(126 | 127)) => Outcome::NotRun(status.to_string()),
         Ok(status) => Outcome::Failed(reason(status, &tail)),
         Err(error) => Outcome::Failed(format!("wait for the program: {error}")),
     }

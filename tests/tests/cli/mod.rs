@@ -1,6 +1,7 @@
 //! What scripts rely on: exit codes and JSON. Every command is run at least once.
 
 mod dead_letters;
+mod exec;
 mod messages;
 mod mistakes;
 mod routing;
