@@ -34,6 +34,7 @@ pub const CREDIT_MAX: u32 = 65_535;
 pub struct Consume {
     client: Client,
     open: v1::ConsumeOpen,
+    hold_max: Option<Duration>,
 }
 
 /// A stream of deliveries from one queue.
@@ -42,7 +43,14 @@ pub struct Consume {
 /// leader was found within the client's timeout. Everything else (a failover, a
 /// lost connection, a lost session) it lives through.
 ///
-/// Dropped, it ends like with [`close`](Self::close), in the background.
+/// A delivery whose lease has run out while it waited here is not handed out. It
+/// is released, in case the broker still counts the lease as current, and comes
+/// again. The lease is timed on the local monotonic clock from the delivery's
+/// arrival, so time spent in the network or an unread socket is not seen. A lease
+/// that did run out has used an attempt; [`Consume::auto_extend`] prevents that.
+///
+/// Dropped, it ends like with [`close`](Self::close), in the background. Call
+/// `close` before the process exits, or the broker sees a broken connection.
 #[derive(Debug)]
 pub struct Consumer {
     /// Unbounded, and bounded by the credit.
@@ -84,6 +92,7 @@ impl Client {
         Consume {
             client: self.clone(),
             open,
+            hold_max: None,
         }
     }
 }
@@ -100,6 +109,30 @@ impl Consume {
     /// the message waits here for its turn.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.open.lease_ms = millis(lease);
+        self
+    }
+
+    /// Extends the leases that the consumer holds: those that wait for their turn,
+    /// and those that were handed out and are neither settled nor dropped. Off by
+    /// default.
+    ///
+    /// A lease is extended by its [length](Self::lease) when about a third of it
+    /// has passed, in one request with others that are due. `hold_max` after a
+    /// delivery arrived it is extended no more and runs out, so that a handler that
+    /// hangs does not keep its message. [`Duration::MAX`] sets no bound.
+    ///
+    /// An extension that fails is repeated until the broker says that the lease has
+    /// ended. While a delivery that was handed out is being extended, the consumer
+    /// looks for a leader beyond the client's timeout.
+    ///
+    /// ```no_run
+    /// # use std::time::Duration;
+    /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+    /// let consumer = client.consume("jobs").auto_extend(Duration::from_secs(3_600)).open().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn auto_extend(mut self, hold_max: Duration) -> Self {
+        self.hold_max = Some(hold_max);
         self
     }
 
@@ -134,7 +167,14 @@ impl Consume {
             client: self.client.clone(),
             notices,
         });
-        let mut session = Session::new(self.client, self.open, origin, Arc::clone(&epoch), sender);
+        let mut session = Session::new(
+            self.client,
+            self.open,
+            self.hold_max,
+            origin,
+            Arc::clone(&epoch),
+            sender,
+        );
         let stream = session.connect(deadline).await?;
         let task = tokio::spawn(session.run(stream, notices_receiver, commands_receiver));
         Ok(Consumer {
@@ -170,9 +210,10 @@ impl Consumer {
         Ok(())
     }
 
-    /// Waits until the settlements under way are answered, and ends the
-    /// session. Deliveries that are still held go back to the queue without
-    /// counting an attempt; settling them later is refused with `STALE_LEASE`.
+    /// Waits until the settlements under way are answered, ends the request
+    /// stream, and waits up to 5 s for the broker to end the session's stream in
+    /// turn. Deliveries that are still held go back to the queue without counting
+    /// an attempt; settling them later is refused with `STALE_LEASE`.
     pub async fn close(self) {
         let Self {
             deliveries,
@@ -194,7 +235,11 @@ impl Stream for Consumer {
         loop {
             match ready!(self.deliveries.poll_recv(context)) {
                 Some(Ok(passed)) if passed.epoch == self.epoch.load(Ordering::Acquire) => {
-                    return Poll::Ready(Some(Ok(passed.delivery)));
+                    if passed.delivery.hand_out() {
+                        return Poll::Ready(Some(Ok(passed.delivery)));
+                    }
+                    // An outage may have made the lease longer. If not, this is refused.
+                    drop(passed.delivery.release());
                 }
                 // Its lease went with the session, and it comes again.
                 Some(Ok(_)) => {}

@@ -10,9 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::Result;
+use crate::lease_timer::LeaseTimer;
 use crate::message::{Commit, commit, given};
 use crate::settle::{Order, Settled, Verdict, unknown, wire};
 
@@ -25,6 +27,8 @@ use crate::settle::{Order, Settled, Verdict, unknown, wire};
 pub struct Delivery {
     wire: v1::Delivery,
     origin: Origin,
+    /// Of a consumer's delivery.
+    timer: Option<Arc<LeaseTimer>>,
     /// There is nothing to report when it is dropped.
     settled: bool,
 }
@@ -83,6 +87,8 @@ pub(crate) enum Notice {
     Settled(u64),
     /// Dropped unsettled: the fence.
     Dropped(u64),
+    /// Extended by its holder: the fence.
+    Extended(u64),
 }
 
 /// What will come of a settlement.
@@ -100,6 +106,16 @@ impl Delivery {
         Self {
             wire,
             origin,
+            timer: None,
+            settled: false,
+        }
+    }
+
+    pub(crate) fn consumed(wire: v1::Delivery, origin: Arc<ConsumerOrigin>, timer: Arc<LeaseTimer>) -> Self {
+        Self {
+            wire,
+            origin: Origin::Consumed(origin),
+            timer: Some(timer),
             settled: false,
         }
     }
@@ -149,9 +165,13 @@ impl Delivery {
     }
 
     /// When the lease ends, in cluster time, milliseconds since the Unix epoch.
+    /// It moves with every extension, [automatic](crate::Consume::auto_extend) ones
+    /// included.
     #[must_use]
     pub fn leased_until_ms(&self) -> u64 {
-        self.wire.leased_until_ms
+        self.timer
+            .as_ref()
+            .map_or(self.wire.leased_until_ms, |timer| timer.until_ms())
     }
 
     /// When the message was published, in cluster time, milliseconds since the
@@ -267,10 +287,24 @@ impl Delivery {
         if let Some(until) = settled.and_then(|settled| settled.leased_until_ms) {
             self.wire.leased_until_ms = until;
         }
+        if let (Some(settled), Some(timer), Origin::Consumed(origin)) = (settled, &self.timer, &self.origin) {
+            timer.extended_by_holder(settled, Instant::now());
+            let _ = origin.notices.send(Notice::Extended(self.wire.fence));
+        }
+    }
+
+    /// It leaves its consumer's buffer. False: its lease has run out.
+    pub(crate) fn hand_out(&self) -> bool {
+        self.timer
+            .as_ref()
+            .is_none_or(|timer| timer.hand_out(Instant::now()))
     }
 
     /// It was settled by a transaction, past its consumer.
     pub(crate) fn settled(&mut self) {
+        if let Some(timer) = &self.timer {
+            timer.stop_extending();
+        }
         if let Origin::Consumed(origin) = &self.origin {
             let _ = origin.notices.send(Notice::Settled(self.wire.fence));
         }
@@ -298,7 +332,7 @@ impl Delivery {
             Order {
                 settlement,
                 fence: self.wire.fence,
-                reply,
+                reply: Some(reply),
             },
             Settling { reply: receiver },
         )

@@ -52,7 +52,8 @@
 //! the message comes again. A delivery's [token](Delivery::token) is enough to
 //! settle it from anywhere ([`Client::ack`] and its siblings), and its
 //! [fence](Delivery::fence) lets a store of your own turn away a worker whose
-//! lease has passed to another.
+//! lease has passed to another. A consumer skips deliveries whose lease ran out
+//! while they waited, and can [extend](Consume::auto_extend) the leases it holds.
 //!
 //! Wherever a publish goes to, text names a queue; [`Target::exchange`] an
 //! exchange, which puts a message into all queues that its [bindings](Binding)
@@ -99,6 +100,7 @@ mod failure;
 mod filter;
 pub mod idempotent;
 mod lease;
+mod lease_timer;
 mod links;
 mod message;
 mod operate;

@@ -1,9 +1,9 @@
 //! The task behind a [`Consumer`](crate::Consumer): owns the stream, resumes the
-//! session, passes deliveries on and settlements back.
+//! session, passes deliveries on and settlements back, and extends leases.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use quorate_proto::v1;
@@ -11,18 +11,19 @@ use quorate_proto::v1::consume_request::Request;
 use quorate_proto::v1::consume_response::Response;
 use quorate_proto::v1::settled::Outcome;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::call::broker;
 use crate::client::Client;
 use crate::consumer::Passed;
-use crate::delivery::{ConsumerOrigin, Delivery, Notice, Origin};
+use crate::delivery::{ConsumerOrigin, Delivery, Notice};
 use crate::error::{Error, Result};
 use crate::failure::Failure;
+use crate::lease_timer::LeaseTimer;
 use crate::pipeline::{Fate, Pipeline};
-use crate::settle::{Order, results};
+use crate::settle::{Order, Verdict, results, wire};
 use crate::steering::{Stall, Steering};
 
 /// The most settlements of one frame.
@@ -33,8 +34,12 @@ const SETTLES_UNDER_WAY: usize = 16;
 const FRAMES_WAITING: usize = 2;
 /// How often deadlines and silence are looked at.
 const TICK: Duration = Duration::from_millis(100);
-/// How long a closing consumer waits for the broker to end the stream.
-const GOODBYE: Duration = Duration::from_secs(1);
+/// How long a closing consumer waits for the broker to end the stream. Only then is
+/// it known that the broker has seen an orderly close. A node that is frozen is
+/// noticed sooner, by the keepalive.
+const GOODBYE: Duration = Duration::from_secs(5);
+/// The least time between two searches for leases to extend.
+const EXTENSION_GAP: Duration = Duration::from_millis(5);
 /// Settled leases that are remembered, so that a late copy of their delivery is
 /// not passed on.
 const SETTLED_REMEMBERED: usize = 4_096;
@@ -54,6 +59,10 @@ pub(crate) struct Session {
     /// Grows when leases are lost with their session.
     epoch: Arc<AtomicU64>,
     passed: Leases,
+    /// For how long a delivery's lease is extended. None: not at all.
+    hold_max: Option<Duration>,
+    /// No extension is due before this. None: none is due.
+    extend_at: Option<Instant>,
     settles: Pipeline<Vec<Order>>,
     deliveries: mpsc::UnboundedSender<Result<Passed>>,
     steering: Steering,
@@ -76,15 +85,24 @@ enum End {
 /// Which leases were passed on, by their fence, which is theirs alone.
 #[derive(Debug, Default)]
 struct Leases {
-    held: BTreeSet<u64>,
+    held: BTreeMap<u64, HeldLease>,
     settled: BTreeSet<u64>,
     settled_in_order: VecDeque<u64>,
+}
+
+#[derive(Debug, Default)]
+struct HeldLease {
+    /// Empty unless leases are extended.
+    token: String,
+    /// Lives as long as the delivery.
+    timer: Weak<LeaseTimer>,
 }
 
 impl Session {
     pub(crate) fn new(
         client: Client,
         open: v1::ConsumeOpen,
+        hold_max: Option<Duration>,
         origin: Arc<ConsumerOrigin>,
         epoch: Arc<AtomicU64>,
         deliveries: mpsc::UnboundedSender<Result<Passed>>,
@@ -99,6 +117,8 @@ impl Session {
             origin,
             epoch,
             passed: Leases::default(),
+            hold_max,
+            extend_at: None,
             deliveries,
         }
     }
@@ -159,7 +179,7 @@ impl Session {
                 break;
             }
             match self
-                .reconnect(&link.address, failure, &mut commands, &mut closing)
+                .reconnect(&link.address, failure, &mut notices, &mut commands, &mut closing)
                 .await
             {
                 Ok(next) => link = next,
@@ -249,8 +269,10 @@ impl Session {
                 stall.heard();
             }
             let to_send = credit.is_some() || self.settles.has_unsent();
+            let extend_at = self.extend_at.filter(|_| !*closing);
             tokio::select! {
                 biased;
+                () = reached(extend_at) => self.extend_due(),
                 answer = link.answers.message() => {
                     stall.heard();
                     let failed = match answer {
@@ -302,6 +324,7 @@ impl Session {
         &mut self,
         address: &str,
         failure: Failure,
+        notices: &mut mpsc::UnboundedReceiver<Notice>,
         commands: &mut mpsc::Receiver<Command>,
         closing: &mut bool,
     ) -> Result<Link> {
@@ -316,17 +339,48 @@ impl Session {
                 self.steering.turn(&self.client.caller.links, address, &again)
             }
         };
-        let deadline = Instant::now() + self.client.timeout();
+        let mut deadline = Instant::now() + self.client.timeout();
         sleep(pause).await;
         loop {
             tokio::select! {
-                connected = self.connect(deadline) => return connected,
+                connected = self.connect(deadline) => match connected {
+                    // The lease may outlast the outage, and only this session can keep it.
+                    Err(error @ Error::Unreachable { .. }) if !*closing && self.has_lease_in_use() => {
+                        self.fail_overdue(notices, &error.to_string());
+                        sleep(self.steering.pause()).await;
+                        deadline = Instant::now() + self.client.timeout();
+                    }
+                    connected => return connected,
+                },
                 command = commands.recv(), if !*closing => match command {
                     Some(Command::Credit(credit)) => self.open.credit = credit,
                     None => *closing = true,
                 },
             }
         }
+    }
+
+    fn has_lease_in_use(&self) -> bool {
+        let Some(hold_max) = self.hold_max else {
+            return false;
+        };
+        let now = Instant::now();
+        let mut timers = self.passed.held.values().filter_map(|held| held.timer.upgrade());
+        timers.any(|timer| timer.is_in_use(now, hold_max))
+    }
+
+    /// Without a stream, settlements still get an answer when their time has passed.
+    fn fail_overdue(&mut self, notices: &mut mpsc::UnboundedReceiver<Notice>, cause: &str) {
+        let mut taken = Vec::new();
+        while let Ok(notice) = notices.try_recv() {
+            taken.push(notice);
+            if taken.len() == FRAME_SETTLEMENTS {
+                self.hear(taken.drain(..));
+            }
+        }
+        self.hear(taken.into_iter());
+        let overdue = self.settles.expire(Instant::now(), cause);
+        self.tell_all(overdue);
     }
 
     /// Handles an answer. Some = the stream is over.
@@ -344,14 +398,63 @@ impl Session {
 
     fn pass_on(&mut self, deliveries: Vec<v1::Delivery>) {
         let epoch = self.epoch.load(Ordering::Acquire);
+        let now = Instant::now();
         for wire in deliveries {
-            if !self.passed.is_new(wire.fence) {
+            let fence = wire.fence;
+            if !self.passed.is_new(fence) {
+                if let Some(timer) = self.passed.timer(fence) {
+                    timer.resumed(&wire, now);
+                    self.schedule_extension(&timer);
+                }
                 continue;
             }
-            let delivery = Delivery::new(wire, Origin::Consumed(Arc::clone(&self.origin)));
+            let timer = Arc::new(LeaseTimer::new(&wire, now));
+            let held = HeldLease {
+                token: self.hold_max.map(|_| wire.token.clone()).unwrap_or_default(),
+                timer: Arc::downgrade(&timer),
+            };
+            self.passed.held.insert(fence, held);
+            self.schedule_extension(&timer);
+            let delivery = Delivery::consumed(wire, Arc::clone(&self.origin), timer);
             // An error means that the consumer is closing: the lease goes back.
             let _ = self.deliveries.send(Ok(Passed { epoch, delivery }));
         }
+    }
+
+    fn schedule_extension(&mut self, timer: &LeaseTimer) {
+        if self.hold_max.is_some() {
+            self.extend_at = self.extend_at.into_iter().chain(timer.due()).min();
+        }
+    }
+
+    /// Asks for all extensions that are due. A lease has one under way at most, so
+    /// the credit bounds them.
+    fn extend_due(&mut self) {
+        let Some(hold_max) = self.hold_max else { return };
+        let now = Instant::now();
+        let lease = (self.open.lease_ms != 0).then(|| Duration::from_millis(self.open.lease_ms));
+        let deadline = now + self.client.timeout();
+        let (mut orders, mut next) = (Vec::new(), None);
+        for (&fence, held) in &self.passed.held {
+            let Some(timer) = held.timer.upgrade() else {
+                continue;
+            };
+            if timer.begin_extension(now, hold_max) {
+                orders.push(Order {
+                    settlement: wire(held.token.clone(), Verdict::Extend { lease }),
+                    fence,
+                    reply: None,
+                });
+            }
+            next = timer.due().into_iter().chain(next).min();
+            if orders.len() == FRAME_SETTLEMENTS {
+                self.settles.push(std::mem::take(&mut orders), deadline);
+            }
+        }
+        if !orders.is_empty() {
+            self.settles.push(orders, deadline);
+        }
+        self.extend_at = next.map(|due| due.max(now + EXTENSION_GAP));
     }
 
     fn settled(&mut self, settled: v1::Settled) -> Option<Failure> {
@@ -390,6 +493,11 @@ impl Session {
                 Notice::Settle(order) => orders.push(order),
                 Notice::Settled(fence) => self.passed.end(fence, true),
                 Notice::Dropped(fence) => self.passed.drop_held(fence),
+                Notice::Extended(fence) => {
+                    if let Some(timer) = self.passed.timer(fence) {
+                        self.schedule_extension(&timer);
+                    }
+                }
             }
         }
         if !orders.is_empty() {
@@ -410,6 +518,11 @@ impl Session {
         let certain = !matches!(&result, Err(error) if error.may_have_applied());
         if !order.is_extend() {
             self.passed.end(order.fence, certain);
+        } else if order.reply.is_none()
+            && let Some(timer) = self.passed.timer(order.fence)
+        {
+            timer.end_extension(&result, Instant::now());
+            self.schedule_extension(&timer);
         }
         order.answer(result);
     }
@@ -452,10 +565,27 @@ async fn say_goodbye(link: Link) {
     let _ = timeout(GOODBYE, ended).await;
 }
 
+/// Ends at that instant; never if there is none.
+async fn reached(instant: Option<Instant>) {
+    match instant {
+        Some(instant) => sleep_until(instant).await,
+        None => std::future::pending().await,
+    }
+}
+
 impl Leases {
     /// Whether the lease was not seen before; from now on it was.
     fn is_new(&mut self, fence: u64) -> bool {
-        !self.settled.contains(&fence) && self.held.insert(fence)
+        let is_new = !self.settled.contains(&fence) && !self.held.contains_key(&fence);
+        if is_new {
+            self.held.insert(fence, HeldLease::default());
+        }
+        is_new
+    }
+
+    /// The timer of a lease whose delivery still exists.
+    fn timer(&self, fence: u64) -> Option<Arc<LeaseTimer>> {
+        self.held.get(&fence)?.timer.upgrade()
     }
 
     /// The lease was dropped unsettled: if it comes again, someone may want it.

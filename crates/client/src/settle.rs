@@ -275,13 +275,16 @@ pub(crate) struct Order {
     pub(crate) settlement: v1::Settlement,
     /// See [`Delivery::fence`](crate::Delivery::fence): identifies the lease.
     pub(crate) fence: u64,
-    pub(crate) reply: oneshot::Sender<Result<Settled>>,
+    /// None: an extension that the consumer itself asked for.
+    pub(crate) reply: Option<oneshot::Sender<Result<Settled>>>,
 }
 
 impl Order {
     pub(crate) fn answer(self, result: Result<Settled>) {
-        // Nobody has to listen.
-        let _ = self.reply.send(result);
+        if let Some(reply) = self.reply {
+            // Nobody has to listen.
+            let _ = reply.send(result);
+        }
     }
 
     /// The lease goes on after this settlement.

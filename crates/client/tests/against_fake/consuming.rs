@@ -22,7 +22,7 @@ impl ConsumeStream {
     }
 
     /// Expects the opening, and answers it.
-    async fn open(&mut self, resumed: bool) -> v1::ConsumeOpen {
+    pub(crate) async fn open(&mut self, resumed: bool) -> v1::ConsumeOpen {
         let Request::Open(open) = self.request().await else {
             panic!("the first request opens")
         };
@@ -41,7 +41,7 @@ impl ConsumeStream {
         }
     }
 
-    async fn answer(&self, response: Response) {
+    pub(crate) async fn answer(&self, response: Response) {
         self.answers
             .send(Ok(v1::ConsumeResponse {
                 response: Some(response),
@@ -70,7 +70,7 @@ impl ConsumeStream {
         self.settled_with(settle, outcome).await;
     }
 
-    async fn settled_with(&self, settle: &v1::SettleRequest, outcome: Outcome) {
+    pub(crate) async fn settled_with(&self, settle: &v1::SettleRequest, outcome: Outcome) {
         let sequence = settle.request_id.unwrap().sequence;
         self.answer(Response::Settled(v1::Settled {
             sequence,
@@ -79,7 +79,7 @@ impl ConsumeStream {
         .await;
     }
 
-    async fn break_off(self) {
+    pub(crate) async fn break_off(self) {
         self.answers
             .send(Err(Status::unavailable("killed")))
             .await
@@ -345,6 +345,7 @@ async fn close_waits_for_settlements_and_ends_the_stream() {
         stream.requests.message().await.unwrap().is_none(),
         "ended from the consumer's side"
     );
+    assert!(!closing.is_finished(), "it waits for the broker's end");
     drop(stream);
     closing.await.unwrap();
     // What is settled later goes to the broker by itself.

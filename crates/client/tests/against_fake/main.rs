@@ -3,6 +3,7 @@
 
 mod calls;
 mod consuming;
+mod extending;
 mod fake;
 mod idempotence;
 mod operating;

@@ -1,0 +1,264 @@
+//! When a consumer's lease ends by the local monotonic clock, and when it is to be extended.
+//!
+//! The broker states the end of a lease and the time of the log entry that says so, both in cluster time. Their
+//! difference is the time that remains, and it is counted on Tokio's clock. The local wall clock is never used.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_proto::v1;
+use tokio::time::Instant;
+
+use crate::error::{Reason, Result};
+use crate::message::commit;
+use crate::settle::Settled;
+
+/// The pause before a failed extension is asked for again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Shared by a delivery and its session.
+#[derive(Debug)]
+pub(crate) struct LeaseTimer(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    arrived: Instant,
+    /// The end in cluster time, as the broker last stated it.
+    until_ms: u64,
+    /// None: the broker did not say.
+    ends: Option<Instant>,
+    /// The longest span that the consumer was granted. An extension by the holder does not count.
+    length: Duration,
+    /// When the next extension is due.
+    due: Option<Instant>,
+    /// How much earlier it may be sent, to share a request with others.
+    slack: Duration,
+    extension: Extension,
+    handed_out: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Extension {
+    Idle,
+    /// One is under way since then.
+    Asked(Instant),
+    /// The lease is not extended any more.
+    Stopped,
+}
+
+impl LeaseTimer {
+    pub(crate) fn new(delivery: &v1::Delivery, now: Instant) -> Self {
+        let mut state = State {
+            arrived: now,
+            until_ms: 0,
+            ends: None,
+            length: Duration::ZERO,
+            due: None,
+            slack: Duration::ZERO,
+            extension: Extension::Idle,
+            handed_out: false,
+        };
+        state.granted(
+            delivery.leased_until_ms,
+            commit(delivery.commit).cluster_time_ms,
+            now,
+        );
+        Self(Mutex::new(state))
+    }
+
+    /// The delivery came again on a resumed session, with the time that remains now.
+    pub(crate) fn resumed(&self, delivery: &v1::Delivery, now: Instant) {
+        self.state().granted(
+            delivery.leased_until_ms,
+            commit(delivery.commit).cluster_time_ms,
+            now,
+        );
+    }
+
+    /// The holder has extended the lease itself.
+    pub(crate) fn extended_by_holder(&self, settled: &Settled, now: Instant) {
+        let until_ms = settled.leased_until_ms.unwrap_or(0);
+        self.state()
+            .set_end(until_ms, settled.commit.cluster_time_ms, now);
+    }
+
+    pub(crate) fn until_ms(&self) -> u64 {
+        self.state().until_ms
+    }
+
+    /// Marks the delivery as handed out. False: its lease has run out.
+    pub(crate) fn hand_out(&self, now: Instant) -> bool {
+        let mut state = self.state();
+        state.handed_out = state.ends.is_none_or(|ends| now < ends);
+        state.handed_out
+    }
+
+    /// Whether the user holds the delivery and relies on its extension.
+    pub(crate) fn is_in_use(&self, now: Instant, hold_max: Duration) -> bool {
+        let state = self.state();
+        state.handed_out && state.extension != Extension::Stopped && now - state.arrived < hold_max
+    }
+
+    /// When the next extension is due; None while one is under way, or if there will be none.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        let state = self.state();
+        state.due.filter(|_| state.extension == Extension::Idle)
+    }
+
+    /// Whether an extension is to be sent now. It is, even after the lease has run out by the local clock: only the
+    /// broker knows how much time an outage has added.
+    pub(crate) fn begin_extension(&self, now: Instant, hold_max: Duration) -> bool {
+        let mut state = self.state();
+        if state.extension != Extension::Idle || state.due.is_none_or(|due| due > now + state.slack) {
+            return false;
+        }
+        if now - state.arrived >= hold_max {
+            state.extension = Extension::Stopped;
+            return false;
+        }
+        state.extension = Extension::Asked(now);
+        true
+    }
+
+    pub(crate) fn end_extension(&self, result: &Result<Settled>, now: Instant) {
+        let mut state = self.state();
+        let Extension::Asked(asked) = state.extension else {
+            return;
+        };
+        state.extension = Extension::Idle;
+        match result {
+            // Counted from the request: the answer may repeat one from before a failover.
+            Ok(settled) => {
+                let until_ms = settled.leased_until_ms.unwrap_or(0);
+                state.granted(until_ms, settled.commit.cluster_time_ms, asked);
+            }
+            Err(error) if error.reason() == Some(Reason::StaleLease) => {
+                state.ends = Some(asked);
+                state.extension = Extension::Stopped;
+            }
+            Err(_) => {
+                state.due = Some(now + RETRY_PAUSE);
+                state.slack = Duration::ZERO;
+            }
+        }
+    }
+
+    pub(crate) fn stop_extending(&self) {
+        self.state().extension = Extension::Stopped;
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn granted(&mut self, until_ms: u64, stated_ms: u64, at: Instant) {
+        self.length = self
+            .length
+            .max(remaining(until_ms, stated_ms).unwrap_or_default());
+        self.set_end(until_ms, stated_ms, at);
+    }
+
+    /// At cluster time `stated_ms`, which is taken to be `at`, the lease lasted until `until_ms`.
+    fn set_end(&mut self, until_ms: u64, stated_ms: u64, at: Instant) {
+        let moved_back = until_ms < self.until_ms;
+        if until_ms != 0 {
+            self.until_ms = until_ms;
+        }
+        let remaining = remaining(until_ms, stated_ms);
+        let Some((remaining, ends)) = remaining.and_then(|span| Some((span, at.checked_add(span)?))) else {
+            self.due = None;
+            return;
+        };
+        self.ends = if moved_back {
+            Some(ends)
+        } else {
+            self.ends.max(Some(ends))
+        };
+        // Two thirds of a lease are left for the extension to get through.
+        let lead = self.length.min(remaining) * 2 / 3;
+        self.due = Some(ends - lead);
+        self.slack = lead / 4;
+    }
+}
+
+fn remaining(until_ms: u64, stated_ms: u64) -> Option<Duration> {
+    (until_ms != 0 && stated_ms != 0).then(|| Duration::from_millis(until_ms.saturating_sub(stated_ms)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Commit;
+    use crate::settle::unknown;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn delivery(stated_s: u64, until_s: u64) -> v1::Delivery {
+        v1::Delivery {
+            leased_until_ms: until_s * 1_000,
+            commit: Some(v1::Commit {
+                cluster_time_ms: stated_s * 1_000,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+    }
+
+    fn extended(stated_s: u64, until_s: u64) -> Settled {
+        Settled {
+            leased_until_ms: Some(until_s * 1_000),
+            commit: Commit {
+                cluster_time_ms: stated_s * 1_000,
+                ..Default::default()
+            },
+            request_id: None,
+        }
+    }
+
+    #[test]
+    fn a_lease_lasts_its_length_and_a_resumed_one_what_remains() {
+        let start = Instant::now();
+        let timer = LeaseTimer::new(&delivery(100, 130), start);
+        assert!(timer.hand_out(start + 29 * SECOND));
+        assert!(!timer.hand_out(start + 30 * SECOND));
+        // An outage has added 40 s.
+        timer.resumed(&delivery(150, 170), start + 50 * SECOND);
+        assert!(timer.hand_out(start + 69 * SECOND));
+        assert!(!timer.hand_out(start + 70 * SECOND));
+    }
+
+    #[test]
+    fn an_extension_counts_from_its_request() {
+        let start = Instant::now();
+        let timer = LeaseTimer::new(&delivery(100, 130), start);
+        assert!(!timer.begin_extension(start + SECOND, Duration::MAX));
+        assert!(timer.begin_extension(start + 10 * SECOND, Duration::MAX));
+        assert!(!timer.begin_extension(start + 11 * SECOND, Duration::MAX));
+        timer.end_extension(&Ok(extended(110, 140)), start + 25 * SECOND);
+        assert_eq!(timer.due(), Some(start + 20 * SECOND));
+        assert!(timer.hand_out(start + 39 * SECOND));
+        assert!(!timer.hand_out(start + 40 * SECOND));
+    }
+
+    #[test]
+    fn a_failed_extension_is_repeated_past_the_end_of_the_lease_up_to_the_bound() {
+        let (start, hold_max) = (Instant::now(), 100 * SECOND);
+        let timer = LeaseTimer::new(&delivery(100, 130), start);
+        for seconds in [10, 50, 99] {
+            assert!(timer.begin_extension(start + seconds * SECOND, hold_max));
+            timer.end_extension(&Err(unknown(String::new())), start + seconds * SECOND);
+        }
+        assert!(!timer.begin_extension(start + hold_max, hold_max));
+        assert_eq!(timer.due(), None);
+    }
+
+    #[test]
+    fn a_longer_extension_by_the_holder_is_not_cut_short() {
+        let start = Instant::now();
+        let timer = LeaseTimer::new(&delivery(100, 130), start);
+        timer.extended_by_holder(&extended(100, 700), start);
+        assert_eq!(timer.due(), Some(start + 580 * SECOND));
+    }
+}
