@@ -12,6 +12,8 @@ use crate::exit::{Class, Failure, quoted};
 use crate::interrupts::Interrupts;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::output::note;
+use crate::pipe::Pipe;
 use crate::values::{messages, positive_duration};
 use crate::worker::{self, Outcome};
 
@@ -38,7 +40,7 @@ pub struct ConsumeArgs {
     /// Give this consumer nothing while one of a higher priority can take it [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// Lease them for that long: 100ms to 12h [default: the queue's]
+    /// Lease them for that long, and extend the leases while they are held: 100ms to 12h [default: the queue's]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     lease: Option<Duration>,
     /// Stop when no message has come for that long
@@ -53,31 +55,21 @@ pub struct ConsumeArgs {
 const ACKS_UNDER_WAY: usize = 1_000;
 /// How long a queue is quiet before it is asked whether it is empty.
 const QUIET: Duration = Duration::from_millis(200);
-/// Lease of a queue that does not say.
-const LEASE_DEFAULT: Duration = Duration::from_secs(30);
+/// How long the reader of a pipe has, after an interrupt, to take the line under way.
+const READER_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Failure> {
     if let Some(command) = &args.exec {
         worker::check_syntax(command).await?;
     }
-    let lease = match (args.lease, &args.exec) {
-        (Some(lease), _) => lease,
-        (None, None) => LEASE_DEFAULT,
-        (None, Some(_)) => {
-            let queue = context.client.describe_queue(&args.queue).await;
-            queue
-                .map_err(Failure::of_queue(&args.queue))?
-                .settings
-                .lease
-                .unwrap_or(LEASE_DEFAULT)
-        }
-    };
     let mut interrupts = Interrupts::listen()?;
     let consumer = open(&args, context).await?;
+    // A command writes to standard output by itself.
+    let pipe = Pipe::of(context.output).filter(|_| args.exec.is_none());
     let mut session = Session {
         args,
         context,
-        lease,
+        pipe: pipe.as_ref(),
         consumer,
         handled: 0,
         acks: VecDeque::new(),
@@ -92,6 +84,7 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
         ..
     } = session;
     let mut not_settled = stale;
+    // Every end comes through here: an orderly close releases what is still held, and uses no attempt.
     consumer.close().await;
     for ack in acks {
         not_settled += tell(ack.await);
@@ -113,7 +106,9 @@ async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure
         prefetch = prefetch.min(count);
     }
     let name = format!("quorate consume, process {}", std::process::id());
-    let mut consume = context.client.consume(&args.queue).prefetch(prefetch).name(name);
+    let consume = context.client.consume(&args.queue).prefetch(prefetch).name(name);
+    // No bound: a command or a reader may take any time, and the leases end with this process.
+    let mut consume = consume.auto_extend(Duration::MAX);
     if let Some(lease) = args.lease {
         consume = consume.lease(lease);
     }
@@ -126,7 +121,8 @@ async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure
 struct Session<'a> {
     args: ConsumeArgs,
     context: &'a Context,
-    lease: Duration,
+    /// Standard output, if messages are printed and it is a pipe.
+    pipe: Option<&'a Pipe>,
     consumer: Consumer,
     handled: u64,
     acks: VecDeque<Settling>,
@@ -139,17 +135,22 @@ struct Session<'a> {
 impl Session<'_> {
     /// Handles messages until there is a reason to stop.
     async fn work(&mut self, interrupts: &mut Interrupts) -> Result<(), Failure> {
+        let pipe = self.pipe;
         while self.args.count.is_none_or(|count| self.handled < count) {
             let next = tokio::select! {
-                next = self.next() => next?,
+                biased;
                 () = interrupts.next() => return Ok(()),
+                next = self.next() => next?,
+                () = closed(pipe) => return Err(Failure::OutputClosed),
             };
             let Some(delivery) = next else { return Ok(()) };
             self.handled += 1;
-            if self.args.exec.is_none() {
-                self.print(delivery).await?;
-            } else if self.execute(delivery, interrupts).await? {
-                return Ok(());
+            let last = match self.args.exec {
+                None => self.print(delivery, interrupts).await?,
+                Some(_) => self.execute(delivery, interrupts).await?,
+            };
+            if last {
+                break;
             }
         }
         Ok(())
@@ -187,24 +188,47 @@ impl Session<'_> {
     /// Tells why nothing comes, once for each pause.
     fn tell_paused(&mut self, paused: bool) {
         if paused && !self.paused {
-            eprintln!(
+            note(&format!(
                 "quorate: queue {0} is paused and not empty; waiting for `quorate queue resume {1}`",
                 self.args.queue,
                 quoted(&self.args.queue)
-            );
+            ));
         }
         self.paused = paused;
     }
 
-    /// Prints a message, and then acks it: what nobody saw comes again.
-    async fn print(&mut self, delivery: Delivery) -> Result<(), Failure> {
+    /// Prints a message, and then acks it: what nobody saw comes again. True: it was the last one.
+    async fn print(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
         let output = self.context.output;
-        if output.is_json() {
-            output.line(&json::delivery(&delivery))?;
-        } else if output.is_terminal() {
-            output.bytes(format!("{}\n", escaped(delivery.body())).as_bytes())?;
+        let line = if output.is_json() {
+            format!("{}\n", json::delivery(&delivery)).into_bytes()
+        } else if self.pipe.is_none() && output.is_terminal() {
+            format!("{}\n", escaped(delivery.body())).into_bytes()
         } else {
-            output.bytes(&[delivery.body(), b"\n".as_slice()].concat())?;
+            [delivery.body(), b"\n".as_slice()].concat()
+        };
+        let mut last = false;
+        let printed = match self.pipe {
+            None => output.bytes(&line),
+            Some(pipe) => {
+                let send = pipe.send(&line);
+                tokio::pin!(send);
+                tokio::select! {
+                    biased;
+                    sent = &mut send => sent,
+                    () = interrupts.next() => {
+                        last = true;
+                        let Ok(sent) = timeout(READER_GRACE, send).await else {
+                            // The close releases it.
+                            return Ok(true);
+                        };
+                        sent
+                    }
+                }
+            }
+        };
+        if let Err(failure) = printed {
+            return self.give_back(delivery, failure).await;
         }
         self.acks.push_back(delivery.ack());
         if self.acks.len() > ACKS_UNDER_WAY
@@ -212,19 +236,15 @@ impl Session<'_> {
         {
             self.stale += tell(ack.await);
         }
-        Ok(())
+        Ok(last)
     }
 
     /// Runs the command for a message. True: it was the last one.
-    async fn execute(
-        &mut self,
-        mut delivery: Delivery,
-        interrupts: &mut Interrupts,
-    ) -> Result<bool, Failure> {
+    async fn execute(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
         let command = self.args.exec.clone().unwrap_or_default();
         let mut last = false;
         let outcome = {
-            let work = worker::run(&command, &mut delivery, self.lease);
+            let work = worker::run(&command, &delivery);
             tokio::pin!(work);
             loop {
                 tokio::select! {
@@ -233,7 +253,7 @@ impl Session<'_> {
                         if last {
                             break None;
                         }
-                        eprintln!("quorate: waiting for the command to end; interrupt again to kill it");
+                        note("quorate: waiting for the command to end; interrupt again to kill it");
                         last = true;
                     }
                 }
@@ -249,10 +269,11 @@ impl Session<'_> {
                 return self.give_back(delivery, Failure::OutputClosed).await;
             }
             Some(Outcome::Failed(why)) => {
-                eprintln!(
-                    "{}",
-                    worker::failed_line(&delivery, &why, self.context.output.is_json())
-                );
+                note(&worker::failed_line(
+                    &delivery,
+                    &why,
+                    self.context.output.is_json(),
+                ));
                 delivery.nack(why)
             }
             None => return self.give_back(delivery, Failure::Interrupted).await,
@@ -268,12 +289,20 @@ impl Session<'_> {
     }
 }
 
+/// Ends when the reader of the pipe has gone; never if there is no pipe.
+async fn closed(pipe: Option<&Pipe>) {
+    match pipe {
+        Some(pipe) => pipe.closed().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// Tells of a settlement that did not go well, and counts it.
 fn tell(result: Result<quorate_client::Settled, quorate_client::Error>) -> u64 {
     match result {
         Ok(_) => 0,
         Err(error) => {
-            eprintln!("quorate: a message was not settled: {error}");
+            note(&format!("quorate: a message was not settled: {error}"));
             1
         }
     }

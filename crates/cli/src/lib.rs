@@ -46,6 +46,8 @@ mod message_text;
 mod moment;
 mod options;
 mod output;
+#[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
+mod pipe;
 mod publish;
 mod queue;
 mod queue_settings;

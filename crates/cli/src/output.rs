@@ -66,7 +66,12 @@ impl Output {
     }
 }
 
-fn written(result: io::Result<()>) -> Result<(), Failure> {
+/// Writes a line to standard error. Unlike `eprintln!` it does not panic if the reader has gone.
+pub(crate) fn note(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
+pub(crate) fn written(result: io::Result<()>) -> Result<(), Failure> {
     result.map_err(|source| match source.kind() {
         io::ErrorKind::BrokenPipe => Failure::OutputClosed,
         _ => Failure::Io {

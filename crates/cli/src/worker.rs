@@ -1,13 +1,11 @@
-//! Runs a program for a message, and keeps the lease while it runs.
+//! Runs a program for a message.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
-use std::time::Duration;
 
 use quorate_client::Delivery;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::exit::Failure;
 use crate::json;
@@ -55,13 +53,12 @@ impl Drop for Group {
 }
 
 /// Runs `command` in a shell with the body on standard input, and everything
-/// else in the environment. The lease is extended by `lease` whenever a third of
-/// that has passed. Dropping the future kills the program and its children.
-pub(crate) async fn run(command: &str, delivery: &mut Delivery, lease: Duration) -> Outcome {
+/// else in the environment. Dropping the future kills the program and its children.
+pub(crate) async fn run(command: &str, delivery: &Delivery) -> Outcome {
     match spawn(command, delivery) {
         Ok(child) => {
             let mut group = Group(child.id());
-            let outcome = attend(child, delivery, lease).await;
+            let outcome = attend(child, delivery.body()).await;
             group.0.take();
             outcome
         }
@@ -107,40 +104,15 @@ fn environment(delivery: &Delivery) -> [(&'static str, String); 15] {
     ]
 }
 
-async fn attend(mut child: Child, delivery: &mut Delivery, lease: Duration) -> Outcome {
-    let body = delivery.body().clone();
+async fn attend(mut child: Child, body: &[u8]) -> Outcome {
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let feed = async {
         if let Some(mut stdin) = stdin {
             // A program may end, or close its input, without reading all of it.
-            let _ = stdin.write_all(&body).await;
+            let _ = stdin.write_all(body).await;
         }
     };
-    let work = async {
-        let (status, tail, ()) = tokio::join!(child.wait(), tail_of(stderr, io::stderr()), feed);
-        (status, tail)
-    };
-    tokio::pin!(work);
-    let mut extensions = interval((lease / 3).max(Duration::from_millis(10)));
-    extensions.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    extensions.tick().await;
-    let mut held = true;
-    let (status, tail) = loop {
-        tokio::select! {
-            ended = &mut work => break ended,
-            _ = extensions.tick(), if held => {
-                // The program goes on in the meantime: only the answer waits.
-                let extended = tokio::select! {
-                    ended = &mut work => break ended,
-                    extended = delivery.extend(lease) => extended,
-                };
-                if let Err(error) = extended {
-                    held = error.is_retryable();
-                    eprintln!("quorate: {}: the lease was not extended: {error}", delivery.message_id());
-                }
-            }
-        }
-    };
+    let (status, tail, ()) = tokio::join!(child.wait(), tail_of(stderr, io::stderr()), feed);
     match status {
         Ok(status) if status.success() => Outcome::Done,
         Ok(status) if matches!(status.code(), Some(126 | 127)) => Outcome::NotRun(status.to_string()),

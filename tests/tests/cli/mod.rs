@@ -1,5 +1,6 @@
 //! What scripts rely on: exit codes and JSON. Every command is run at least once.
 
+mod consume;
 mod dead_letters;
 mod exec;
 mod messages;

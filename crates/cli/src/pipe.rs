@@ -1,0 +1,91 @@
+//! Standard output when it is a pipe: writes a line and waits until the reader has taken it.
+//!
+//! A successful write only says that the bytes are in the kernel's buffer, and a reader such as `head` takes all that
+//! is there and discards what it does not want. So the pipe holds one line at a time. No event reports an empty pipe;
+//! its fill is polled with `FIONREAD`.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileTypeExt as _;
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, poll};
+use tokio::task::yield_now;
+
+use crate::exit::Failure;
+use crate::output::{Output, written};
+
+/// `PIPE_BUF`: a write of this size does not block once the pipe is reported writable.
+const CHUNK_BYTES: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
+/// How long to poll without sleeping. A waiting reader takes a line sooner than a sleep would end.
+const SPIN: Duration = Duration::from_micros(50);
+/// The longest that the thread blocks at a time, and so the delay of an interrupt, in milliseconds.
+const BLOCK_MS_MAX: u8 = 10;
+/// How often an idle pipe is checked for its reader.
+const IDLE_CHECK: Duration = Duration::from_millis(100);
+
+pub(crate) struct Pipe {
+    file: File,
+    output: Output,
+}
+
+impl Pipe {
+    /// None if standard output is something else.
+    pub(crate) fn of(output: Output) -> Option<Self> {
+        let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+        let is_pipe = file.metadata().ok()?.file_type().is_fifo();
+        is_pipe.then_some(Self { file, output })
+    }
+
+    /// Ok once the reader has taken all of `line`. If the future is dropped, a part of it may have been written.
+    pub(crate) async fn send(&self, line: &[u8]) -> Result<(), Failure> {
+        for chunk in line.chunks(CHUNK_BYTES) {
+            while !self.wait_writable() {
+                yield_now().await;
+            }
+            written((&self.file).write_all(chunk))?;
+        }
+        self.drained().await
+    }
+
+    /// Ends when the reader has gone.
+    pub(crate) async fn closed(&self) {
+        loop {
+            tokio::time::sleep(IDLE_CHECK).await;
+            if self.output.is_closed() {
+                return;
+            }
+        }
+    }
+
+    /// Whether a write would return at once, with success or an error.
+    fn wait_writable(&self) -> bool {
+        let mut watched = [PollFd::new(self.file.as_fd(), PollFlags::POLLOUT)];
+        match poll(&mut watched, BLOCK_MS_MAX) {
+            Ok(ready) => ready > 0,
+            Err(error) => error != nix::errno::Errno::EINTR,
+        }
+    }
+
+    async fn drained(&self) -> Result<(), Failure> {
+        let start = Instant::now();
+        loop {
+            // In this order: a reader may take the line and then go.
+            let closed = self.output.is_closed();
+            // A system that cannot tell leaves only the successful write to go by.
+            if rustix::io::ioctl_fionread(&self.file).unwrap_or(0) == 0 {
+                return Ok(());
+            }
+            if closed {
+                return Err(Failure::OutputClosed);
+            }
+            let waited = start.elapsed();
+            if waited > SPIN {
+                // Tokio's timers take a millisecond at least, which would allow 1,000 lines a second.
+                std::thread::sleep((waited / 4).min(Duration::from_millis(BLOCK_MS_MAX.into())));
+                yield_now().await;
+            }
+        }
+    }
+}
