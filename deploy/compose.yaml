@@ -26,7 +26,7 @@ x-node: &node
       QUORATE_COMMIT: ${QUORATE_COMMIT:-unknown}
       BUILD_IMAGE: ${QUORATE_BUILD_IMAGE:-rust:1-slim-bookworm}
   environment:
-    # The first members, the same list on each. Only nodes without data look at it.
+    # The first members, the same list on each. A node with data looks there for members that have moved.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
     # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.
     QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400

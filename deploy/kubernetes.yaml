@@ -1,0 +1,158 @@
+# Three Quorate nodes, each on its own Kubernetes node and volume. See docs/operations.md.
+#
+# Before you apply it, set the image (built from deploy/Dockerfile), the storage class and the sizes.
+# Clients inside the Kubernetes cluster connect to quorate:7400 and are redirected to the leader's pod.
+# There is no authentication: restrict access with a NetworkPolicy.
+
+# Gives each pod a stable DNS name.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quorate-nodes
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  clusterIP: None
+  # A node is ready only when the cluster has a leader, and the nodes must resolve each other to elect one.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: quorate
+  ports:
+    - { name: client, port: 7400, targetPort: client }
+    - { name: peer, port: 7401, targetPort: peer }
+    - { name: http, port: 7480, targetPort: http }
+---
+# The first contact of clients: any ready node.
+apiVersion: v1
+kind: Service
+metadata:
+  name: quorate
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  selector:
+    app.kubernetes.io/name: quorate
+  ports:
+    - { name: client, port: 7400, targetPort: client }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: quorate
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: quorate
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: quorate
+  labels:
+    app.kubernetes.io/name: quorate
+spec:
+  serviceName: quorate-nodes
+  # Scaling does not change the membership: use `quorate cluster add` and `quorate cluster remove` as well.
+  replicas: 3
+  # No pod becomes ready alone, so all must start together. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  # A restarted node needs a few seconds to notice that it is behind the leader.
+  minReadySeconds: 15
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: quorate
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: quorate
+    spec:
+      # Service links become QUORATE_* variables, which the node reads as settings: a Service named
+      # quorate-client would set QUORATE_CLIENT_PORT=tcp://…
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      # Above drain-timeout, which is 20 s by default.
+      terminationGracePeriodSeconds: 30
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/name: quorate
+      securityContext:
+        runAsNonRoot: true
+        # The user of deploy/Dockerfile.
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: quorate
+          image: quorate:local
+          args:
+            - serve
+            - --name=$(POD_NAME)
+            - --advertise-host=$(POD_NAME).$(POD_DOMAIN)
+            - --peers=quorate-0.$(POD_DOMAIN):7401,quorate-1.$(POD_DOMAIN):7401,quorate-2.$(POD_DOMAIN):7401
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - { name: POD_DOMAIN, value: "quorate-nodes.$(POD_NAMESPACE).svc" }
+            - { name: QUORATE_BIND, value: 0.0.0.0 }
+            - { name: QUORATE_DATA, value: /var/lib/quorate }
+            # The default is half the cores of the machine, whatever the pod requests.
+            - { name: QUORATE_THREADS, value: "2" }
+            - { name: QUORATE_LOG_FORMAT, value: json }
+          ports:
+            - { name: client, containerPort: 7400 }
+            - { name: peer, containerPort: 7401 }
+            - { name: http, containerPort: 7480 }
+          # /healthz answers only after the node has loaded its data. This allows 30 minutes.
+          startupProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 5
+            timeoutSeconds: 4
+            failureThreshold: 360
+          # A minute, because one long log entry, such as a large purge, delays the answer.
+          livenessProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          resources:
+            requests: { cpu: "2", memory: 4Gi }
+            # Publishes are refused above 60% of the memory limit. No CPU limit: throttling delays heartbeats.
+            limits: { memory: 4Gi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/quorate }
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        # A block device with ext4 or xfs, not a network file system.
+        # storageClassName: …
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: 20Gi
