@@ -3,11 +3,15 @@
 //! A successful write only says that the bytes are in the kernel's buffer, and a reader such as `head` takes all that
 //! is there and discards what it does not want. So the pipe holds one line at a time. No event reports an empty pipe;
 //! its fill is polled with `FIONREAD`.
+//!
+//! A reader may also wait for this process to exit before it reads. So one that leaves a line unread for [`READ_WITHIN`]
+//! is not waited for until it has emptied the pipe.
 
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileTypeExt as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, poll};
@@ -22,12 +26,15 @@ const CHUNK_BYTES: usize = if cfg!(target_os = "linux") { 4_096 } else { 512 };
 const SPIN: Duration = Duration::from_micros(50);
 /// The longest that the thread blocks at a time, and so the delay of an interrupt, in milliseconds.
 const BLOCK_MS_MAX: u8 = 10;
+const READ_WITHIN: Duration = Duration::from_secs(2);
 /// How often an idle pipe is checked for its reader.
 const IDLE_CHECK: Duration = Duration::from_millis(100);
 
 pub(crate) struct Pipe {
     file: File,
     output: Output,
+    /// The reader has left a line unread for [`READ_WITHIN`], and has not emptied the pipe since.
+    is_reader_behind: AtomicBool,
 }
 
 impl Pipe {
@@ -35,11 +42,18 @@ impl Pipe {
     pub(crate) fn of(output: Output) -> Option<Self> {
         let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
         let is_pipe = file.metadata().ok()?.file_type().is_fifo();
-        is_pipe.then_some(Self { file, output })
+        is_pipe.then_some(Self {
+            file,
+            output,
+            is_reader_behind: AtomicBool::new(false),
+        })
     }
 
-    /// Ok once the reader has taken all of `line`. If the future is dropped, a part of it may have been written.
+    /// Ok once the reader has taken all of `line`, or is behind. If the future is dropped, a part of it may have been written.
     pub(crate) async fn send(&self, line: &[u8]) -> Result<(), Failure> {
+        if self.is_reader_behind.load(Ordering::Relaxed) && self.is_empty() {
+            self.is_reader_behind.store(false, Ordering::Relaxed);
+        }
         for chunk in line.chunks(CHUNK_BYTES) {
             while !self.wait_writable() {
                 yield_now().await;
@@ -68,19 +82,27 @@ impl Pipe {
         }
     }
 
+    /// A system that cannot tell leaves only the successful write to go by.
+    fn is_empty(&self) -> bool {
+        rustix::io::ioctl_fionread(&self.file).unwrap_or(0) == 0
+    }
+
     async fn drained(&self) -> Result<(), Failure> {
         let start = Instant::now();
         loop {
             // In this order: a reader may take the line and then go.
             let closed = self.output.is_closed();
-            // A system that cannot tell leaves only the successful write to go by.
-            if rustix::io::ioctl_fionread(&self.file).unwrap_or(0) == 0 {
+            if self.is_empty() {
                 return Ok(());
             }
             if closed {
                 return Err(Failure::OutputClosed);
             }
             let waited = start.elapsed();
+            if waited > READ_WITHIN || self.is_reader_behind.load(Ordering::Relaxed) {
+                self.is_reader_behind.store(true, Ordering::Relaxed);
+                return Ok(());
+            }
             if waited > SPIN {
                 // Tokio's timers take a millisecond at least, which would allow 1,000 lines a second.
                 std::thread::sleep((waited / 4).min(Duration::from_millis(BLOCK_MS_MAX.into())));

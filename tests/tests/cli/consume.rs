@@ -88,7 +88,7 @@ async fn head_takes_three_messages_and_leaves_the_rest() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_line_that_is_half_read_is_kept_leased_and_then_released() -> Result<()> {
-    let cluster = with_jobs("2s", "--count 5").await?;
+    let cluster = with_jobs("600ms", "--count 5").await?;
     let mut consumer = consume(&cluster, &[])?.spawn()?;
     read(&mut consumer, "message 1\nmess".len())?;
     let ends = || many(&cluster, "browse jobs").ok()?.last()?["lease"]["until_ms"].as_u64();
@@ -140,4 +140,20 @@ async fn no_ordinary_end_uses_an_attempt() -> Result<()> {
     drop(consumer.stderr.take());
     assert_eq!(exit_code(&cluster, &mut consumer).await?, Some(DONE));
     assert_left(&cluster, 3, 17).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parent_may_wait_for_the_exit_before_it_reads() -> Result<()> {
+    let cluster = with_jobs("60s", "--count 20").await?;
+    let mut consumer = consume(&cluster, &["--count", "20"])?.spawn()?;
+    assert_eq!(exit_code(&cluster, &mut consumer).await?, Some(DONE));
+    assert_eq!(
+        consumer
+            .wait_with_output()?
+            .stdout
+            .split(|byte| *byte == b'\n')
+            .count(),
+        21
+    );
+    assert_left(&cluster, 20, 0).await
 }
