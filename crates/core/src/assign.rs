@@ -178,6 +178,10 @@ impl Broker {
             let Some(position) = self.first_ready(id) else {
                 break;
             };
+            // Messages that expired just now may have left an isolated one first.
+            if !self.held(id).isolated.is_empty() && self.next_taker(id) != Some(taker) {
+                continue;
+            }
             match taker {
                 Taker::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
                 Taker::Waiter(client, sequence) => {
@@ -202,9 +206,12 @@ impl Broker {
             return None;
         }
         if queue.head.settings.single_active_consumer {
-            return self.active_taker(id);
+            return self.first_allowed(queue, self.active_taker(id).into_iter());
         }
-        queue.takers.first_key_value().map(|(_, taker)| *taker)
+        if queue.isolated.is_empty() {
+            return queue.takers.first_key_value().map(|(_, taker)| *taker);
+        }
+        self.first_allowed(queue, queue.takers.values().copied())
     }
 
     /// The first message that can be leased. Those before it whose life is over

@@ -1,6 +1,6 @@
 //! [`Broker`]: the whole state, and [`apply`](Broker::apply), which changes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,8 @@ use crate::event::{Change, Event, Returned};
 use crate::exchange::Exchanges;
 use crate::graves::Graves;
 use crate::hash::RollingHash;
-use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, Timestamp};
+use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
+use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, REQUESTS_PER_ENTRY_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State};
@@ -88,6 +89,8 @@ pub struct Broker {
     pub(crate) waiters: Waiters,
     pub(crate) requests: Requests,
     pub(crate) graves: Graves,
+    /// The latest ones, oldest first.
+    pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
     pub(crate) deadlines: Deadlines,
 
@@ -136,7 +139,14 @@ impl Broker {
             self.index
         );
         self.index = meta.index;
-        self.now = self.time_of(&meta);
+        let now = self.time_of(&meta);
+        if requests
+            .first()
+            .is_some_and(|first| matches!(first.command, Command::BeginLeadership))
+        {
+            self.add_outage(now.since(self.now));
+        }
+        self.now = now;
         self.copies = 0;
         self.ended_early = 0;
         self.events.reserve(self.events_before);
@@ -204,6 +214,18 @@ impl Broker {
     #[must_use]
     pub fn state_hash(&self) -> u128 {
         self.hash.value()
+    }
+
+    /// Whether a request would be taken for a repeat, and not be executed again.
+    #[must_use]
+    pub fn knows_request(&self, id: RequestId) -> bool {
+        self.requests.knows(id)
+    }
+
+    /// The latest incarnation that a node has announced.
+    #[must_use]
+    pub fn incarnation_of(&self, node: NodeId) -> Option<Incarnation> {
+        self.nodes.get(&node).copied()
     }
 
     fn request(&mut self, request: &Request, ordinal: usize, contents: Contents<'_>) -> Outcome {
@@ -304,6 +326,8 @@ impl Broker {
             Command::NodeDown { node, incarnation } => self.node_down(*node, *incarnation),
             Command::DetachSession { session, epoch } => self.detach_session(*session, *epoch),
             Command::NodeSilent { node, incarnation } => self.node_silent(*node, *incarnation),
+            Command::AbortSession { session, epoch } => self.abort_session(*session, *epoch),
+            Command::BeginLeadership => self.record_leadership(),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));

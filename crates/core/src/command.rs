@@ -221,6 +221,17 @@ pub enum Command {
         /// Every member of the cluster supports it.
         to: MachineVersion,
     },
+    /// Ends a session whose client's connection broke, if it has not been attached again since.
+    /// Each of its leases counts as a failed attempt.
+    AbortSession {
+        /// The session.
+        session: SessionId,
+        /// From the outcome of the attach.
+        epoch: u64,
+    },
+    /// The first command of a leadership, and the first of its entry: the time since the
+    /// previous entry is added to running leases.
+    BeginLeadership,
 }
 
 impl Command {

@@ -21,12 +21,14 @@ use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
-use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed};
+use crate::exchange::{ExchangeId, Flow, Headers, NO_HEADERS, Routed};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::Exit;
 use crate::queue::{Queue, Record, State, Tally};
 use crate::room::Displacing;
+use crate::version::MachineVersion;
+use crate::work::STEPS_PER_COPY;
 
 /// When the backlog of a queue is tried again. Persisted in its head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,14 +87,28 @@ impl Broker {
             record.state = State::Dead { reason, at, backlog };
             record.forget_redrive();
         });
+        self.held_mut(queue).isolated.remove(&position);
         let record = self.record(queue, position);
         let error = record.last_error().to_owned();
         self.tell(queue, record.id, Change::Died { reason, error });
     }
 
-    fn way_of_letter(&self, queue: QueueId, position: u64, displacing: &Displacing) -> Result<Way, Stays> {
+    fn way_of_letter(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        displacing: &Displacing,
+    ) -> Result<Way, Stays> {
+        let mut routed = Routed::default();
+        let found = self.route_letter(queue, self.record(queue, position), &mut routed);
+        if self.version > MachineVersion::V1 {
+            self.copies += routed.steps / STEPS_PER_COPY;
+        }
+        found?;
+        let Routed {
+            mut queues, flows, ..
+        } = routed;
         let letter = self.record(queue, position);
-        let Routed { mut queues, flows } = self.route_letter(queue, letter)?;
         let circular =
             |target| target == queue || letter.died_in(target) || displacing.queues.contains(&target);
         queues.retain(|target| !circular(*target));
@@ -120,9 +136,8 @@ impl Broker {
 
     /// The queues to which dead letters of a queue go, whether or not they can take
     /// this one; none if no target is set.
-    fn route_letter(&self, queue: QueueId, letter: &Record) -> Result<Routed, Stays> {
+    fn route_letter(&self, queue: QueueId, letter: &Record, routed: &mut Routed) -> Result<(), Stays> {
         let queue = self.held(queue);
-        let mut routed = Routed::default();
         if let Some(name) = &queue.head.settings.dead_letter_queue {
             let target = self.names.get(name).ok_or(Stays::ForRoom)?;
             routed.queues.insert(*target);
@@ -132,13 +147,16 @@ impl Broker {
             }
             let exchange = self.exchanges.names.get(name).ok_or(Stays::ForRoom)?;
             let key = queue.letter_key(letter);
-            let headers = letter.address().map_or(&NO_HEADERS, |address| &address.headers);
-            self.route(*exchange, key, headers, &mut routed);
+            let headers = Headers {
+                values: letter.address().map_or(&NO_HEADERS, |address| &address.headers),
+                shortened: self.version > MachineVersion::V1,
+            };
+            self.route(*exchange, key, headers, routed);
             if routed.queues.is_empty() {
                 return Err(Stays::Alone);
             }
         }
-        Ok(routed)
+        Ok(())
     }
 
     fn send_letter(

@@ -135,7 +135,7 @@ pub enum Returned {
     LeaseExpired,
     /// Its holder gave it back.
     Released,
-    /// The session of its holder ended.
+    /// The session of its holder ended. With an error, its connection broke and the attempt counts.
     SessionEnded,
 }
 

@@ -41,7 +41,11 @@ impl Broker {
         let (consumers, in_flight) = in_flight.fold((0, 0), |(count, sum), leases| {
             (count + 1, sum + u64::from(leases))
         });
-        match (queue.takers.is_empty(), consumers) {
+        match (
+            self.first_allowed(queue, queue.takers.values().copied())
+                .is_none(),
+            consumers,
+        ) {
             (false, _) => None,
             (true, 0) => Some(Obstacle::NoConsumer { ready }),
             (true, _) => Some(Obstacle::NoCredit { consumers, in_flight }),
@@ -63,10 +67,12 @@ impl Broker {
                 until,
             });
         }
-        (!active.has_free_credit()).then(|| Obstacle::NoCredit {
-            consumers: 1,
-            in_flight: u64::from(active.in_flight),
-        })
+        self.first_allowed(self.held(id), self.active_taker(id).into_iter())
+            .is_none()
+            .then(|| Obstacle::NoCredit {
+                consumers: 1,
+                in_flight: u64::from(active.in_flight),
+            })
     }
 }
 

@@ -91,6 +91,10 @@ impl Broker {
         queue.dedup.left(id, record, Exit::Deleted);
         self.exchanges.message_left(id, record, Exit::Deleted);
         queue.backlog.remove(&position);
+        if !queue.isolated.is_empty() {
+            queue.isolated.remove(&position);
+            self.touched.insert(id);
+        }
         if let State::Leased(Lease {
             holder: Holder::Consumer { session, consumer },
             ..

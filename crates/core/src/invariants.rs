@@ -152,6 +152,11 @@ impl Checker<'_> {
         if let Some(at) = queue.window_end() {
             self.deadlines.push((at, Due::QueueWindow { queue: id }));
         }
+        let is_live = |record: &Record| !matches!(record.state, State::Dead { .. });
+        let mut isolated = queue.isolated.iter().map(|position| queue.records.get(*position));
+        self.ensure(isolated.all(|record| record.is_some_and(is_live)), || {
+            format!("queue {name}: an isolated message is dead or gone")
+        });
         self.check_backlog(id, queue);
         self.check_takers(id, queue);
         self.check_assigned(id, queue);
@@ -329,6 +334,7 @@ impl Checker<'_> {
         }
         let same = exchanges.names == recounted.names
             && exchanges.sources == recounted.sources
+            && exchanges.header_names == recounted.header_names
             && exchanges.bindings == recounted.bindings;
         self.ensure(same, || {
             "exchanges by name, or bindings by what they lead to, are not those that are there".into()

@@ -28,7 +28,7 @@
 //!           └─────────────────────▶ ready ──────▶ leased ──────────▶ gone
 //!                                    ▲               │
 //!                                    ├── at once ────┤ released, or its session ended
-//!                                    └── a delay ────┤ nacked, or its time is up:
+//!                                    └── a delay ────┤ nacked, timed out, or its connection broke:
 //!                                                    │ one attempt is used
 //!                                                    ▼
 //!                                        dead letter: rejected, or that was
@@ -77,7 +77,7 @@
 //!    in flight is the number of leases that it holds of its queue. A grant
 //!    never takes it above its credit.
 //! 5. No ready message waits while somebody could take it, unless its group is
-//!    busy, the queue is paused, or more lives of messages before it are over than
+//!    busy, the queue is paused, a message before it waits to be delivered alone, or more lives of messages before it are over than
 //!    one entry may end.
 //! 6. A session that is not orphaned is on the current life of its node.
 //! 7. The requests that are remembered as waiting are those that wait. None is
@@ -122,10 +122,12 @@ mod graves;
 mod hash;
 pub mod ids;
 pub mod invariants;
+mod leadership;
 mod lifecycle;
 pub mod limits;
 mod operate;
 pub mod outcome;
+mod poison;
 mod positions;
 mod publish;
 mod quantum;
@@ -142,8 +144,10 @@ mod touched;
 mod transact;
 pub mod version;
 mod view;
+pub mod work;
 
 pub use broker::{Applied, Broker, Meta, Repeated};
+pub use leadership::LeadershipStart;
 pub use snapshot::{RestoreError, Snapshot};
 pub use version::{MachineVersion, UnsupportedVersion};
 pub use view::{ConsumerView, Demand, ExchangeCounts, QueueCounts, QueueView, SessionView, Totals};

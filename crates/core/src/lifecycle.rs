@@ -36,6 +36,7 @@ impl Broker {
             consumer.quantum = Quantum::default();
         }
         self.change(queue, position, |record| record.failed(error));
+        self.held_mut(queue).isolated.remove(&position);
         let settings = self.held(queue).head.settings.clone();
         let record = self.record(queue, position);
         let used = u32::from(record.failures) - u32::from(mutant!("max-attempts-off-by-one"));
@@ -48,13 +49,30 @@ impl Broker {
             );
         } else {
             let delay = delay.unwrap_or_else(|| backoff(&settings, record.id, u32::from(record.failures)));
-            self.put_back(queue, position, failure, delay);
+            // A lease that ran out needs no explanation.
+            let error = if failure == Returned::LeaseExpired {
+                ""
+            } else {
+                error
+            };
+            self.return_with_error(queue, position, failure, error, delay);
         }
     }
 
     /// A message is free again, in its old position, now or after a delay. If
     /// its life has passed meanwhile, it ends.
     pub(crate) fn put_back(&mut self, queue: QueueId, position: u64, reason: Returned, delay: Millis) {
+        self.return_with_error(queue, position, reason, "", delay);
+    }
+
+    fn return_with_error(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        reason: Returned,
+        error: &str,
+        delay: Millis,
+    ) {
         if self.record(queue, position).is_expired(self.now) {
             self.expire(queue, position);
             return;
@@ -63,13 +81,8 @@ impl Broker {
         self.change(queue, position, |record| {
             record.state = until.map_or(State::Ready, |until| State::Delayed { until });
         });
-        let record = self.record(queue, position);
-        let error = match reason {
-            Returned::Nacked => record.last_error().to_owned(),
-            Returned::LeaseExpired | Returned::Released | Returned::SessionEnded => String::new(),
-        };
-        let returned = Change::Returned { reason, error, until };
-        self.tell(queue, record.id, returned);
+        let (message, error) = (self.record(queue, position).id, error.to_owned());
+        self.tell(queue, message, Change::Returned { reason, error, until });
     }
 
     /// A message's life is over.
@@ -154,6 +167,7 @@ impl Broker {
         let queue = self.held_mut(queue);
         let record = queue.records.remove(position).expect("the caller saw it");
         queue.lookup.remove(position, &record);
+        queue.isolated.remove(&position);
         queue.groups.leave(record.group);
         record
     }
@@ -185,11 +199,10 @@ impl Broker {
 
     fn unindex_record(&mut self, id: QueueId, position: u64) {
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        let is_single_active = queue.head.settings.single_active_consumer;
+        let may_block = queue.head.settings.single_active_consumer || !queue.isolated.is_empty();
         let record = queue.strike(position);
-        // What keeps others of its group waiting, or the next single active
-        // consumer, may be this.
-        if record.group != 0 || is_single_active {
+        // This message may have blocked its group, the next single active consumer, or those behind an isolated one.
+        if record.group != 0 || may_block {
             self.touched.insert(id);
         }
         if let Some(at) = record.due() {

@@ -128,7 +128,18 @@ pub const BACKLOG_RETRY: Millis = Millis(1_000);
 /// they wait alone. The next round goes on behind them.
 pub const PASSED_OVER_MAX: u32 = 64;
 /// When dead-letter exchanges have copied so many letters to several queues in one
-/// entry, the others wait as backlog.
+/// entry, the others wait as backlog. From machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
+/// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
+/// [`KEPT_HEADER_OVERHEAD`] more. From machine version 2 on.
+pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
+/// About what a header takes in memory beside its name and value.
+pub const KEPT_HEADER_OVERHEAD: usize = 48;
+/// A kept header value that is longer is replaced by its digest.
+pub const KEPT_VALUE_BYTES_MAX: usize = 64;
+/// A message whose consumer's connection breaks is delivered alone once it has failed this often, or has one attempt left.
+pub const FAILURES_BEFORE_ISOLATION: u32 = 2;
+/// How many starts of leaderships the state remembers.
+pub const LEADERSHIPS_KEPT: usize = 64;
 /// Most requests in one entry.
 pub const REQUESTS_PER_ENTRY_MAX: usize = 1 << 16;

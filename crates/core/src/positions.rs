@@ -53,6 +53,12 @@ impl<K: Copy + Ord> Positions<K> {
         Some((key, base + u64::from(word.trailing_zeros())))
     }
 
+    /// The lowest position under one key.
+    pub(crate) fn first_of(&self, key: K) -> Option<u64> {
+        let (&(_, base), word) = self.words.range((key, 0)..=(key, u64::MAX)).next()?;
+        Some(base + u64::from(word.trailing_zeros()))
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = (K, u64)> {
         self.words.iter().flat_map(|(&(key, base), &word)| {
             let without_lowest = |word: &u64| Some(word & (word - 1)).filter(|rest| *rest != 0);

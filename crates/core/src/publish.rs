@@ -20,6 +20,7 @@ use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
 use crate::room::{Account, Displacing};
+use crate::version::MachineVersion;
 
 /// A publish of which it is known what becomes of every message.
 #[derive(Debug)]
@@ -115,12 +116,10 @@ impl Broker {
         let mut routed = Routed::default();
         let mut routes = Vec::new();
         for (place, message) in (0..).zip(plan.messages) {
-            let labels = message.labels.as_deref();
-            let key = labels.map_or("", |labels| &labels.routing_key);
-            let headers = labels.map_or(&NO_HEADERS, |labels| &labels.headers);
-            self.route(exchange, key, headers, &mut routed);
+            self.route_new(exchange, message, &mut routed);
             if routed.queues.is_empty() {
                 if mandatory {
+                    let key = message.labels.as_deref().map_or("", |labels| &labels.routing_key);
                     let (exchange, routing_key) = (name.clone(), key.to_owned());
                     return Err(Rejection::Unroutable {
                         exchange,
@@ -179,7 +178,7 @@ impl Broker {
         let addressed = self.held(queue).head.settings.dead_letter_exchange.is_some();
         for place in places {
             let mut record = self.new_record(queue, plan, place);
-            if addressed && let Some(address) = copies.address(plan, place) {
+            if addressed && let Some(address) = copies.address(self, plan, place) {
                 record.extra_mut().address = Some(address);
             }
             if copies.is_shared(place) {
@@ -361,7 +360,7 @@ impl Copies {
     }
 
     /// How exchanges would find the message once more; None if its queue says it all.
-    fn address(&mut self, plan: &Plan<'_>, place: u32) -> Option<Arc<Address>> {
+    fn address(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Option<Arc<Address>> {
         let labels = plan.messages[place as usize].labels.as_deref();
         let (key, headers) =
             labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
@@ -370,7 +369,10 @@ impl Copies {
         }
         let address_of = || Address {
             routing_key: (plan.exchange.is_some() || !key.is_empty()).then(|| key.to_owned()),
-            headers: headers.clone(),
+            headers: match broker.version {
+                MachineVersion::V1 => headers.clone(),
+                _ => broker.exchanges.kept_headers(headers),
+            },
         };
         let address = self.addresses.entry(place);
         Some(address.or_insert_with(|| Arc::new(address_of())).clone())

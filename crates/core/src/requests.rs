@@ -150,6 +150,12 @@ impl Requests {
         client.waiting().map(|sequence| (id, sequence)).collect()
     }
 
+    /// Whether a request of a known client was executed, or is too old to tell.
+    pub(crate) fn knows(&self, id: RequestId) -> bool {
+        let client = self.clients.get(&id.client);
+        client.is_some_and(|client| id.sequence < client.head.floor || client.find(id.sequence).is_ok())
+    }
+
     pub(crate) fn clients(&self) -> &BTreeMap<ClientId, Arc<Client>> {
         &self.clients
     }

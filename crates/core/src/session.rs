@@ -211,6 +211,13 @@ impl Broker {
         Ok(Reply::Done)
     }
 
+    pub(crate) fn abort_session(&mut self, id: SessionId, epoch: u64) -> Outcome {
+        if self.is_of_epoch(id, epoch) {
+            self.remove_session(id, Self::connection_broke);
+        }
+        Ok(Reply::Done)
+    }
+
     pub(crate) fn detach_session(&mut self, id: SessionId, epoch: u64) -> Outcome {
         if self.is_of_epoch(id, epoch) {
             self.orphan(id);
@@ -238,6 +245,13 @@ impl Broker {
 
     /// Its consumers go and its leases are released.
     pub(crate) fn end_session(&mut self, id: SessionId) {
+        self.remove_session(id, |broker, queue, position, _| {
+            broker.put_back(queue, position, Returned::SessionEnded, Millis(0));
+        });
+    }
+
+    /// `end_lease` gets the queue and position of each lease, and whether it is its consumer's only one.
+    fn remove_session(&mut self, id: SessionId, end_lease: fn(&mut Self, QueueId, u64, bool)) {
         let session = self.sessions.get(id).expect("the caller saw it");
         let SessionHead {
             node,
@@ -246,13 +260,15 @@ impl Broker {
             ..
         } = session.head;
         let consumers: Vec<ConsumerId> = session.consumers.keys().copied().collect();
-        let leases = session.leases.clone();
+        let leases: Vec<_> = session.leases.iter().collect();
         // The consumers first, so that none of them is given what another releases.
         for consumer in consumers {
             self.remove_consumer(id, consumer);
         }
-        for ((_, queue), position) in leases.iter() {
-            self.put_back(queue, position, Returned::SessionEnded, Millis(0));
+        for of_consumer in leases.chunk_by(|(one, _), (next, _)| one == next) {
+            for ((_, queue), position) in of_consumer {
+                end_lease(self, *queue, *position, of_consumer.len() == 1);
+            }
         }
         if let Some(at) = orphaned_until {
             self.deadlines.remove(at, Due::Orphan { session: id });

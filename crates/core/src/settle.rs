@@ -74,6 +74,11 @@ impl Broker {
     fn extend(&mut self, queue: QueueId, position: u64, lease: Option<Millis>) -> Timestamp {
         let span = lease.unwrap_or(self.held(queue).head.settings.lease);
         let until = self.now.after(span);
+        self.extend_until(queue, position, until);
+        until
+    }
+
+    pub(crate) fn extend_until(&mut self, queue: QueueId, position: u64, until: Timestamp) {
         self.change(queue, position, |record| {
             if let State::Leased(lease) = &mut record.state
                 && !mutant!("extension-not-kept")
@@ -83,7 +88,6 @@ impl Broker {
         });
         let message = self.record(queue, position).id;
         self.tell(queue, message, Change::Extended { until });
-        until
     }
 }
 

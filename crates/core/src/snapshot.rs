@@ -31,6 +31,7 @@ use crate::graves::{Grave, GraveHead, Graves};
 use crate::hash::{RollingHash, encode_into};
 use crate::ids::{ClientId, ConsumerId, Incarnation, MessageId, NodeId, QueueId, SessionId, Timestamp};
 use crate::invariants;
+use crate::leadership::LeadershipStart;
 use crate::outcome::Rejection;
 use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
@@ -56,6 +57,7 @@ pub struct Snapshot {
     sessions: Vec<SavedSession>,
     waiters: Vec<Waiter>,
     clients: BTreeMap<ClientId, Arc<Client>>,
+    leaderships: VecDeque<LeadershipStart>,
     bytes: u64,
 }
 
@@ -72,6 +74,7 @@ struct SavedQueue {
     groups: Pages<GroupHead>,
     records: Pages<Record>,
     dedup: Pages<Remembered>,
+    isolated: BTreeSet<u64>,
 }
 
 /// An exchange without its indexes.
@@ -161,6 +164,10 @@ enum Frame<'a> {
     Queue(Cow<'a, Head>),
     /// In place of `ExchangeV1` from version 2 on.
     Exchange(Cow<'a, ExchangeHead>),
+    /// The position of an isolated message of the queue before it.
+    Isolated(u64),
+    /// Oldest first.
+    Leadership(LeadershipStart),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -210,6 +217,7 @@ impl Broker {
                     groups: queue.groups.heads.clone(),
                     records: queue.records.clone(),
                     dedup: queue.dedup.remembered().clone(),
+                    isolated: queue.isolated.clone(),
                 })
                 .collect(),
             exchanges: self
@@ -226,6 +234,7 @@ impl Broker {
             sessions: sessions.collect(),
             waiters: self.waiters.by_request.values().cloned().collect(),
             clients: self.requests.clients().clone(),
+            leaderships: self.leaderships.clone(),
             bytes: self.approximate_bytes(),
         }
     }
@@ -309,6 +318,7 @@ impl Snapshot {
             groups,
             records,
             dedup,
+            isolated,
         } in &self.queues
         {
             writer.frame(&match self.version {
@@ -322,6 +332,9 @@ impl Snapshot {
             writer.pages(records)?;
             if !mutant!("snapshot-without-dedup") {
                 writer.window(dedup)?;
+            }
+            for position in isolated {
+                writer.frame(&Frame::Isolated(*position))?;
             }
         }
         for Grave { head, records } in &self.graves.queue {
@@ -369,6 +382,9 @@ impl Snapshot {
                     executed,
                 })?;
             }
+        }
+        for start in &self.leaderships {
+            writer.frame(&Frame::Leadership(*start))?;
         }
         writer.finish()
     }
@@ -635,6 +651,14 @@ impl Restoring {
                     let client = Arc::get_mut(client).expect("nobody else has it yet");
                     client.remember(sequence, executed.into_owned())
                 })
+            }
+            Frame::Isolated(position) => match self.owner {
+                Owner::Queue(id) => self.broker.held_mut(id).isolated.insert(position),
+                Owner::Grave | Owner::Exchange(_) | Owner::None => false,
+            },
+            Frame::Leadership(start) => {
+                self.broker.leaderships.push_back(start);
+                true
             }
             Frame::End { .. } => unreachable!("the caller takes the end"),
         };

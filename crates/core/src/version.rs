@@ -9,6 +9,8 @@
 //! | 2 | settings are encoded as tagged fields | `batch`, `snapshot` |
 //! | 2 | the state hash covers the codes of rejections, not their texts | `hash` |
 //! | 2 | the answer to a lease is limited in bytes | `assign` |
+//! | 2 | a message keeps a limited part of its headers for its dead-letter exchange | `publish`, `dead_letter` |
+//! | 2 | routing counts against the dead letters that one entry sends | `dead_letter` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
@@ -95,6 +97,7 @@ impl Command {
             | Self::DetachSession { .. }
             | Self::NodeSilent { .. }
             | Self::Operate { .. } => MachineVersion::V1,
+            Self::AbortSession { .. } | Self::BeginLeadership => MachineVersion::V2,
             Self::Upgrade { to } => MachineVersion::V2.max(*to),
         }
     }

@@ -3,6 +3,7 @@
 //! A binding lives as long as both its ends. Where a message goes is found in
 //! [`route`]; exchanges hold none.
 
+mod headers;
 mod route;
 mod router;
 mod settings;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use headers::Headers;
 pub(crate) use route::{Flow, NO_HEADERS, Routed};
 pub(crate) use router::{Node, Router};
 pub(crate) use settings::{check_header_bytes, check_routing_key};
@@ -39,6 +41,8 @@ pub(crate) struct Exchanges {
     pub(crate) sources: BTreeMap<Node, BTreeSet<(ExchangeId, Arc<Binding>)>>,
     /// Index: how many bindings there are.
     pub(crate) bindings: usize,
+    /// Index: how many bindings ask for a header of each name.
+    pub(crate) header_names: BTreeMap<String, usize>,
 }
 
 /// An exchange. `head`, `bindings` and `dedup` are its state.
@@ -119,6 +123,9 @@ impl Exchanges {
         }
         Arc::make_mut(&mut exchange.bindings).insert(binding.clone());
         exchange.router.insert((node, binding.clone()));
+        for name in headers::names_of(&binding) {
+            *self.header_names.entry(name.clone()).or_default() += 1;
+        }
         self.sources.entry(node).or_default().insert((source, binding));
         self.bindings += 1;
         true
@@ -135,6 +142,16 @@ impl Exchanges {
             sources.remove(&(source, binding.clone()));
             if sources.is_empty() {
                 self.sources.remove(&node);
+            }
+        }
+        for name in headers::names_of(binding) {
+            let count = self
+                .header_names
+                .get_mut(name)
+                .expect("it was counted when it was bound");
+            *count -= 1;
+            if *count == 0 {
+                self.header_names.remove(name);
             }
         }
         self.bindings -= 1;

@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ExchangeId, Node};
+use super::{ExchangeId, Headers, Node};
 use crate::broker::Broker;
+use crate::command::NewMessage;
 use crate::ids::QueueId;
+use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.
 pub(crate) static NO_HEADERS: BTreeMap<String, String> = BTreeMap::new();
@@ -24,6 +26,8 @@ pub(crate) struct Routed {
     pub(crate) queues: BTreeSet<QueueId>,
     /// Of all messages.
     pub(crate) flows: BTreeMap<ExchangeId, Flow>,
+    /// The [work](crate::work) of routing all messages.
+    pub(crate) steps: usize,
 }
 
 impl Broker {
@@ -31,21 +35,16 @@ impl Broker {
     /// through as many exchanges as it takes. An exchange of which no binding
     /// fits passes it to its alternate exchange. Each exchange sees the message
     /// once, so it does not run in circles.
-    pub(crate) fn route(
-        &self,
-        exchange: ExchangeId,
-        key: &str,
-        headers: &BTreeMap<String, String>,
-        routed: &mut Routed,
-    ) {
+    pub(crate) fn route(&self, exchange: ExchangeId, key: &str, headers: Headers<'_>, routed: &mut Routed) {
         routed.queues.clear();
         let mut seen = BTreeSet::from([exchange]);
         let mut ahead = vec![exchange];
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.held(id);
             let mut fitted = false;
-            exchange.router.visit(key, headers, |node| {
+            let searched = exchange.router.visit(key, headers, |node| {
                 fitted = true;
+                routed.steps += STEPS_PER_BINDING;
                 match node {
                     Node::Queue(queue) => {
                         routed.queues.insert(queue);
@@ -54,6 +53,7 @@ impl Broker {
                     Node::Exchange(_) => {}
                 }
             });
+            routed.steps += searched + STEPS_PER_BINDING;
             let flow = routed.flows.entry(id).or_default();
             flow.received += 1;
             if !fitted {
@@ -63,6 +63,14 @@ impl Broker {
                 ahead.extend(alternate.copied().filter(|next| seen.insert(*next)));
             }
         }
+    }
+
+    /// [`route`](Self::route) for a message that is being published.
+    pub(crate) fn route_new(&self, exchange: ExchangeId, message: &NewMessage, routed: &mut Routed) {
+        let labels = message.labels.as_deref();
+        let (key, values) = labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
+        let shortened = false;
+        self.route(exchange, key, Headers { values, shortened }, routed);
     }
 
     /// Messages came through exchanges.

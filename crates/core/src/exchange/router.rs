@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::ExchangeId;
 use super::trie::Trie;
-use crate::command::{Binding, ExchangeKind, HeaderMatch};
+use super::{ExchangeId, Headers};
+use crate::command::{Binding, ExchangeKind};
 use crate::ids::QueueId;
 
 /// What a binding leads to, by id.
@@ -71,87 +71,31 @@ impl Router {
         }
     }
 
-    /// Visits what the fitting bindings lead to, some of it more than once.
-    pub(crate) fn visit(&self, key: &str, headers: &BTreeMap<String, String>, mut visit: impl FnMut(Node)) {
+    /// Visits what the fitting bindings lead to, some of it more than once. Returns the [steps](crate::work) that it
+    /// took to find them.
+    pub(crate) fn visit(&self, key: &str, headers: Headers<'_>, mut visit: impl FnMut(Node)) -> usize {
         match self {
             Self::Direct(by_key) => {
                 let leads = by_key.get(key).into_iter().flatten();
                 leads.for_each(|(node, _)| visit(*node));
+                0
             }
-            Self::Fanout(leads) => leads.iter().for_each(|(node, _)| visit(*node)),
+            Self::Fanout(leads) => {
+                leads.iter().for_each(|(node, _)| visit(*node));
+                0
+            }
             Self::Topic(patterns) => patterns.visit(key, &mut |(node, _): &Lead| visit(*node)),
-            Self::Headers(leads) => leads
-                .iter()
-                .filter(|(_, binding)| fits(binding.headers.as_ref(), headers))
-                .for_each(|(node, _)| visit(*node)),
+            Self::Headers(leads) => {
+                let mut steps = 0;
+                for (node, binding) in leads {
+                    let wanted = binding.headers.as_ref();
+                    steps += wanted.map_or(0, |wanted| wanted.headers.len());
+                    if headers.fit(wanted) {
+                        visit(*node);
+                    }
+                }
+                steps
+            }
         }
-    }
-}
-
-/// A binding without a match fits all: it asks for nothing.
-fn fits(wanted: Option<&HeaderMatch>, headers: &BTreeMap<String, String>) -> bool {
-    let Some(HeaderMatch { any, headers: wanted }) = wanted else {
-        return true;
-    };
-    let mut fit = wanted
-        .iter()
-        .map(|(name, value)| match (headers.get(name), value) {
-            (Some(is), Some(value)) => is == value,
-            (is, None) => is.is_some(),
-            (None, Some(_)) => false,
-        });
-    if *any {
-        fit.any(|fits| fits)
-    } else {
-        fit.all(|fits| fits)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn headers(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-        pairs
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect()
-    }
-
-    fn wanted(any: bool, pairs: &[(&str, Option<&str>)]) -> HeaderMatch {
-        let headers = pairs
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), value.map(str::to_owned)));
-        HeaderMatch {
-            any,
-            headers: headers.collect(),
-        }
-    }
-
-    #[test]
-    fn all_or_any_of_the_headers_are_needed() {
-        let pair = [("region", Some("eu")), ("urgent", None)];
-        let (all, any) = (wanted(false, &pair), wanted(true, &pair));
-        for (there, by_all, by_any) in [
-            (
-                headers(&[("region", "eu"), ("urgent", "no"), ("x", "y")]),
-                true,
-                true,
-            ),
-            (headers(&[("region", "us"), ("urgent", "")]), false, true),
-            (headers(&[("region", "eu")]), false, true),
-            (headers(&[("region", "us")]), false, false),
-            (headers(&[]), false, false),
-        ] {
-            assert_eq!(fits(Some(&all), &there), by_all, "all of {there:?}");
-            assert_eq!(fits(Some(&any), &there), by_any, "any of {there:?}");
-        }
-    }
-
-    #[test]
-    fn who_asks_for_nothing_gets_all_and_any_of_nothing_is_nothing() {
-        assert!(fits(None, &headers(&[])));
-        assert!(fits(Some(&wanted(false, &[])), &headers(&[("a", "b")])));
-        assert!(!fits(Some(&wanted(true, &[])), &headers(&[("a", "b")])));
     }
 }

@@ -33,10 +33,10 @@ impl<T: Ord> Trie<T> {
         self.root.remove(words(pattern), value);
     }
 
-    /// Visits the values of all patterns that match a key.
-    pub(crate) fn visit(&self, key: &str, visit: &mut impl FnMut(&T)) {
+    /// Visits the values of all patterns that match a key. Returns how many words it compared.
+    pub(crate) fn visit(&self, key: &str, visit: &mut impl FnMut(&T)) -> usize {
         let key: Vec<&str> = words(key).collect();
-        self.root.visit(&key, &Places::only(0), visit);
+        self.root.visit(&key, &Places::only(0), visit)
     }
 }
 
@@ -56,7 +56,8 @@ impl<T: Ord> Node<T> {
 
     /// `places` are those of the key up to which the way to here can match. Each
     /// node is seen at most once, however many ways through the key lead to it.
-    fn visit(&self, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) {
+    fn visit(&self, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) -> usize {
+        let mut compared = key.len() + 1;
         if places.has(key.len()) {
             self.values.iter().for_each(&mut *visit);
         }
@@ -69,21 +70,22 @@ impl<T: Ord> Node<T> {
         for (word, places) in after_word {
             // A key may have words that are wildcards in a pattern: not here.
             if word != "*" && word != "#" {
-                self.visit_next(word, key, &places, visit);
+                compared += self.visit_next(word, key, &places, visit);
             }
         }
         if !after_any.is_empty() {
-            self.visit_next("*", key, &after_any, visit);
+            compared += self.visit_next("*", key, &after_any, visit);
         }
         if self.next.contains_key("#") {
-            self.visit_next("#", key, &places.and_all_later(key.len()), visit);
+            compared += self.visit_next("#", key, &places.and_all_later(key.len()), visit);
         }
+        compared
     }
 
-    fn visit_next(&self, word: &str, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) {
-        if let Some(node) = self.next.get(word) {
-            node.visit(key, places, visit);
-        }
+    fn visit_next(&self, word: &str, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) -> usize {
+        self.next
+            .get(word)
+            .map_or(0, |node| node.visit(key, places, visit))
     }
 }
 

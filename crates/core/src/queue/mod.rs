@@ -34,7 +34,7 @@ use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp}
 use crate::outcome::Exit;
 use crate::quantum::Burst;
 
-/// A queue. `head`, `records`, `dedup` and the heads of groups are its state; the rest are indexes that are
+/// A queue. `head`, `records`, `dedup`, `isolated` and the heads of groups are its state; the rest are indexes that are
 /// rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
@@ -44,6 +44,8 @@ pub(crate) struct Queue {
     pub(crate) groups: Groups,
     /// What was published to it last.
     pub(crate) dedup: Window,
+    /// Positions of the messages that are [delivered alone](crate::poison). None is dead.
+    pub(crate) isolated: BTreeSet<u64>,
     pub(crate) lookup: Lookup,
     /// Positions of the dead letters that wait for their target.
     pub(crate) backlog: BTreeSet<u64>,
@@ -135,6 +137,7 @@ impl Queue {
             order: Order::default(),
             groups: Groups::default(),
             dedup: Window::default(),
+            isolated: BTreeSet::new(),
             lookup: Lookup::default(),
             backlog: BTreeSet::new(),
             tallies: Tallies::default(),

@@ -115,7 +115,7 @@ fn random_logs_do_every_command() {
 }
 
 /// Kinds of commands, and of operations for themselves.
-const COMMANDS: usize = 25 + 5;
+const COMMANDS: usize = 27 + 5;
 
 fn changed_something(outcome: &Outcome) -> bool {
     match outcome {

@@ -243,6 +243,8 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (node(), 1..4_u64)
             .prop_map(|(node, life)| Command::NodeSilent { node, incarnation: Incarnation(life) }),
         1 => (session(), 1..6_u64).prop_map(|(session, epoch)| Command::DetachSession { session, epoch }),
+        4 => (session(), 1..4_u64).prop_map(|(session, epoch)| Command::AbortSession { session, epoch }),
+        1 => Just(Command::BeginLeadership),
         1 => Just(Command::Tick),
         1 => Just(Command::Upgrade { to: MachineVersion::NEWEST }),
         1 => (queue(), any::<bool>()).prop_map(|(name, paused)| Command::PauseQueue { name, paused }),

@@ -323,10 +323,11 @@ impl Witness {
                     lease.until = *until;
                 }
             }
-            Change::Returned { reason, until, .. } => {
+            Change::Returned { reason, error, until } => {
                 let lease = self.end_lease(copy);
                 let ran_out = lease.is_none_or(|lease| lease.until <= now);
-                let is_failure = matches!(reason, Returned::LeaseExpired | Returned::Nacked);
+                let is_failure =
+                    matches!(reason, Returned::LeaseExpired | Returned::Nacked) || !error.is_empty();
                 ensure(*reason != Returned::LeaseExpired || ran_out, || {
                     format!("I3: at {} a lease ended before its time: {lease:?}", now.0)
                 })?;

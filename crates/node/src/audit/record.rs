@@ -188,6 +188,11 @@ pub enum Command {
         session: String,
         epoch: u64,
     },
+    AbortSession {
+        session: String,
+        epoch: u64,
+    },
+    BeginLeadership,
     Consume {
         session: String,
         consumer: u32,
@@ -416,6 +421,7 @@ pub enum Change {
     LeaseExpired(Returned),
     Released(Returned),
     SessionEnded(Returned),
+    ConnectionBroke(Returned),
     /// An operator put it off, or called it in.
     Rescheduled {
         /// Ready from here; absent = at once.

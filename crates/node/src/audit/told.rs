@@ -219,6 +219,11 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             session: session.0.to_string(),
             epoch: *epoch,
         },
+        Command::AbortSession { session, epoch } => Told::AbortSession {
+            session: session.0.to_string(),
+            epoch: *epoch,
+        },
+        Command::BeginLeadership => Told::BeginLeadership,
         Command::CloseSession { session, epoch } => Told::CloseSession {
             session: session.0.to_string(),
             epoch: *epoch,
@@ -477,13 +482,14 @@ fn change(change: &event::Change) -> Change {
             holder: held_by(*holder),
         },
         Core::Extended { until } => Change::Extended { until_ms: until.0 },
-        Core::Returned { reason, until, .. } => {
+        Core::Returned { reason, until, error } => {
             let ready = Ready { until_ms: ms(until) };
             match reason {
                 Returned::Nacked => Change::Nacked(ready),
                 Returned::LeaseExpired => Change::LeaseExpired(ready),
                 Returned::Released => Change::Released(ready),
-                Returned::SessionEnded => Change::SessionEnded(ready),
+                Returned::SessionEnded if error.is_empty() => Change::SessionEnded(ready),
+                Returned::SessionEnded => Change::ConnectionBroke(ready),
             }
         }
         Core::Rescheduled { until } => Change::Rescheduled { until_ms: ms(until) },

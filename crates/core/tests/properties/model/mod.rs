@@ -78,6 +78,7 @@ pub(crate) struct Message {
     priority: u8,
     group: String,
     failures: u32,
+    isolated: bool,
     grants: u32,
     published_at: u64,
     expires_at: u64,
@@ -99,6 +100,7 @@ impl Message {
         }
         error.clone_into(&mut self.last_error);
         self.failures += 1;
+        self.isolated = false;
     }
 }
 
@@ -184,6 +186,12 @@ impl Model {
         contents: &[u32],
     ) -> Applied {
         self.index = index;
+        if requests
+            .first()
+            .is_some_and(|first| first.command == Command::BeginLeadership)
+        {
+            self.add_outage(at.0.saturating_sub(self.now));
+        }
         self.now = self.now.max(at.0);
         while let Some(due) = self.first_due() {
             self.due(due);
@@ -254,6 +262,17 @@ impl Model {
     }
 
     // --------------------------------------------------------------------- time
+
+    fn add_outage(&mut self, outage: u64) {
+        for message in &mut self.messages {
+            if let State::Leased { until, .. } = &mut message.state {
+                *until += outage;
+            }
+        }
+        for until in self.sessions.iter_mut().filter_map(|s| s.orphaned_until.as_mut()) {
+            *until += outage;
+        }
+    }
 
     fn deadlines(&self) -> Vec<(u64, Due)> {
         let mut deadlines = Vec::new();
@@ -509,7 +528,17 @@ impl Model {
                 self.orphan(|s| s.id == *session && s.epoch == *epoch);
                 Ok(Reply::Done)
             }
-            Command::Tick | Command::Upgrade { .. } => Ok(Reply::Done),
+            Command::AbortSession { session, epoch } => {
+                if self
+                    .sessions
+                    .iter()
+                    .any(|s| s.id == *session && s.epoch == *epoch)
+                {
+                    self.remove_session(*session, true);
+                }
+                Ok(Reply::Done)
+            }
+            Command::Tick | Command::Upgrade { .. } | Command::BeginLeadership => Ok(Reply::Done),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
                 self.queues[q].paused = *paused;
@@ -628,6 +657,7 @@ impl Model {
                 priority: message.priority,
                 group: group(message).to_owned(),
                 failures: 0,
+                isolated: false,
                 grants: 0,
                 published_at: self.now,
                 expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
@@ -650,6 +680,7 @@ impl Model {
     fn enter(&mut self, queue: QueueId, mut message: Message) {
         let q = self.by_id(queue);
         message.queue = queue;
+        message.isolated = false;
         message.position = self.queues[q].entered;
         self.queues[q].entered += 1;
         self.join_group(queue, &message.group);
@@ -918,7 +949,7 @@ impl Model {
         {
             let session = &self.sessions[self.session(consumer.session).unwrap()];
             let can_take = self.in_flight(consumer) < consumer.credit && self.may_take(queue, Some(consumer));
-            if session.orphaned_until.is_none() && can_take {
+            if session.orphaned_until.is_none() && can_take && self.isolation_allows(consumer) {
                 takers.push((-i64::from(consumer.priority), consumer.turn, Err(c)));
             }
         }
@@ -1070,6 +1101,41 @@ impl Model {
     }
 
     fn end_session(&mut self, id: SessionId) {
+        self.remove_session(id, false);
+    }
+
+    fn connection_broke(&mut self, queue: QueueId, position: u64, alone: bool) {
+        let max = self.queues[self.by_id(queue)].settings.deliveries_max;
+        let is_at_last = |m: &Message| max > 0 && m.failures + 1 >= max;
+        let i = self.find(queue, position);
+        if is_at_last(&self.messages[i]) && !alone {
+            self.put_back(i, 0);
+        } else {
+            self.fail(i, "the consumer's connection broke", None);
+        }
+        for m in &mut self.messages {
+            if (m.queue, m.position) == (queue, position) && !matches!(m.state, State::Dead { .. }) {
+                m.isolated |= m.failures >= 2 || is_at_last(m);
+            }
+        }
+    }
+
+    /// An isolated message goes to a consumer that holds nothing, and nothing joins it there.
+    fn isolation_allows(&self, consumer: &Consumer) -> bool {
+        let next_is_isolated = self
+            .first_ready(consumer.queue)
+            .is_some_and(|i| self.messages[i].isolated);
+        let is_its = |m: &&Message| {
+            let its = Some((consumer.session, consumer.id));
+            m.queue == consumer.queue && matches!(m.state, State::Leased { holder, .. } if holder == its)
+        };
+        self.messages
+            .iter()
+            .filter(is_its)
+            .all(|held| !held.isolated && !next_is_isolated)
+    }
+
+    fn remove_session(&mut self, id: SessionId, broke: bool) {
         let s = self.session(id).unwrap();
         let Session { node, epoch, .. } = self.sessions.remove(s);
         self.consumers.retain(|c| c.session != id);
@@ -1084,8 +1150,15 @@ impl Model {
             }
         }
         held.sort();
-        for (_, queue, position) in held {
-            self.put_back(self.find(queue, position), 0);
+        for &(consumer, queue, position) in &held {
+            if broke {
+                let together = held
+                    .iter()
+                    .filter(|other| (other.0, other.1) == (consumer, queue));
+                self.connection_broke(queue, position, together.count() == 1);
+            } else {
+                self.put_back(self.find(queue, position), 0);
+            }
         }
         self.effects.push(Effect::SessionLost {
             node,

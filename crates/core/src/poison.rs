@@ -1,0 +1,56 @@
+//! Messages that crash their consumer.
+//!
+//! A connection that breaks costs each message that it held an attempt. Which of them caused it is not known, so a
+//! message loses its last attempt that way only if its consumer held no other. To get there, a message that keeps
+//! failing is *isolated*: it goes to a consumer that holds nothing, and that consumer gets nothing more until it has
+//! settled. While an isolated message is first in its queue and every consumer holds something, the queue waits.
+
+use crate::broker::Broker;
+use crate::event::Returned;
+use crate::ids::{Millis, QueueId};
+use crate::limits::FAILURES_BEFORE_ISOLATION;
+use crate::queue::{Queue, State, Taker};
+
+/// The last error of a message whose consumer's connection broke.
+const CONNECTION_BROKE: &str = "the consumer's connection broke";
+
+impl Broker {
+    /// The connection of a message's holder broke. `alone`: that consumer held no other message.
+    pub(crate) fn connection_broke(&mut self, queue: QueueId, position: u64, alone: bool) {
+        let attempts_max = self.held(queue).head.settings.deliveries_max;
+        let is_last = |attempt: u32| attempts_max != 0 && attempt >= attempts_max;
+        if alone || !is_last(self.record(queue, position).attempt()) {
+            self.fail(queue, position, Returned::SessionEnded, CONNECTION_BROKE, None);
+        } else {
+            self.put_back(queue, position, Returned::SessionEnded, Millis(0));
+        }
+
+        let held = self.held_mut(queue);
+        if let Some(record) = held.records.get(position)
+            && !matches!(record.state, State::Dead { .. })
+            && (u32::from(record.failures) >= FAILURES_BEFORE_ISOLATION || is_last(record.attempt()))
+        {
+            held.isolated.insert(position);
+        }
+    }
+
+    /// The first of these takers that isolation lets have the next message of a queue.
+    pub(crate) fn first_allowed(
+        &self,
+        queue: &Queue,
+        mut takers: impl Iterator<Item = Taker>,
+    ) -> Option<Taker> {
+        let is_isolated = |position| queue.isolated.contains(&position);
+        let next_is_isolated = queue.next_ready().is_some_and(is_isolated);
+        takers.find(|taker| {
+            // A pulled lease hangs on no connection.
+            let Taker::Consumer(session, consumer) = *taker else {
+                return true;
+            };
+            let first_held = self.sessions.by_id[&session]
+                .leases
+                .first_of((consumer, queue.head.id));
+            first_held.is_none_or(|held| !next_is_isolated && !is_isolated(held))
+        })
+    }
+}
