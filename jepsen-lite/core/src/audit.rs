@@ -275,6 +275,16 @@ impl From<Line> for Request {
     }
 }
 
+impl Entry {
+    /// Whether it executes a request of this kind.
+    #[must_use]
+    pub fn does(&self, kind: &str) -> bool {
+        self.requests
+            .iter()
+            .any(|request| request.kind == kind && request.is_done())
+    }
+}
+
 impl Request {
     /// It was executed here: neither refused nor a repetition of what had been executed before.
     #[must_use]

@@ -440,7 +440,7 @@ impl<'a> Replay<'a> {
                 })),
                 _ => before,
             },
-            "nacked" | "lease-expired" => State {
+            "nacked" | "lease-expired" | "connection-broke" => State {
                 place: waiting(true),
                 failures: before.failures + 1,
                 ..before

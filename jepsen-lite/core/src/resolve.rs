@@ -213,13 +213,19 @@ fn place_of(entry: &Entry) -> Place {
 fn give_back(history: &mut History, audit: &Audit) -> u64 {
     let mut current: BTreeMap<(u64, MessageId), u64> = BTreeMap::new();
     let mut ended: BTreeSet<u64> = BTreeSet::new();
-    for event in audit.entries().flat_map(|entry| &entry.events) {
+    let events = audit
+        .entries()
+        .flat_map(|entry| entry.events.iter().map(move |event| (entry, event)));
+    for (entry, event) in events {
         let place = (event.queue_id, event.message);
         match (event.change.as_str(), event.fence) {
             ("leased", Some(fence)) => {
                 current.insert(place, fence);
             }
-            ("released" | "session-ended", _) => ended.extend(current.remove(&place)),
+            ("released" | "session-ended" | "connection-broke", _) => ended.extend(current.remove(&place)),
+            ("died" | "dead-lettered" | "expired", _) if entry.does("abort-session") => {
+                ended.extend(current.remove(&place));
+            }
             _ => {}
         }
     }

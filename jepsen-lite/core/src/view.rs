@@ -130,7 +130,7 @@ pub struct Event {
     /// The queue.
     pub queue: String,
     /// `published`, `arrived`, `duplicate`, `due`, `leased`, `extended`, `nacked`, `lease-expired`, `released`,
-    /// `session-ended`, `rescheduled`, `died`, `redriven`, `redrive-undone`, `acked`, `expired`,
+    /// `connection-broke`, `session-ended`, `rescheduled`, `died`, `redriven`, `redrive-undone`, `acked`, `expired`,
     /// `dead-lettered`, `dropped`, `deleted` or `moved`.
     pub change: String,
     /// Of a lease: number of the attempt, from 1.

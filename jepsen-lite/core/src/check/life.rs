@@ -81,7 +81,7 @@ fn next(stay: Stay, change: &str) -> Option<Stay> {
         ("due" | "rescheduled", Waiting) => (Waiting, failures),
         ("leased", Waiting) => (Leased, failures),
         ("extended", Leased) => (Leased, failures),
-        ("nacked" | "lease-expired", Leased) => (Waiting, failures + 1),
+        ("nacked" | "lease-expired" | "connection-broke", Leased) => (Waiting, failures + 1),
         ("released" | "session-ended", Leased) => (Waiting, failures),
         ("died", Waiting | Leased) => (Dead, failures),
         ("redriven", Dead) => (Waiting, 0),

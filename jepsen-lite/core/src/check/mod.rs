@@ -355,8 +355,8 @@ fn is_a_late_copy(first: &Delivery, copy: &Delivery, of_lease: &[&Settle]) -> bo
 }
 
 /// Attempts begin at one and grow by one with each lease that ended in failure:
-/// by a nack, or because its time was up. An attempt that nobody here has seen
-/// must have had the time to run out.
+/// by a nack, because its time was up, or because its consumer's connection broke. An attempt that nobody here has seen
+/// must have had the time to run out, unless the run shows that connections were lost.
 #[must_use]
 pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Violation> {
     let mut finding = Finding::new("attempts count failed leases");
@@ -372,6 +372,12 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
     } else {
         deliveries_max
     };
+    let pushed = history.deliveries.iter().filter(|delivery| delivery.stream != 0);
+    let streams: BTreeSet<_> = pushed.clone().map(|delivery| delivery.stream).collect();
+    let consumers: BTreeSet<_> = pushed
+        .map(|delivery| (delivery.process, &delivery.queue))
+        .collect();
+    let lost_connections = !history.kills.is_empty() || streams.len() > consumers.len();
     let mut check = |token: &str, attempt: u32, least: u32, most: u64| {
         if attempt < least || u64::from(attempt) > most || attempt > limit {
             finding.add(format!(
@@ -392,7 +398,15 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
             let may_have_failed = nacks.any(|settle| !settle.outcome.is_refused());
             let passed = next.granted_at_ms().saturating_sub(lease.granted_at_ms());
             let ran_out = passed.checked_div(lease_min).unwrap_or(u64::MAX);
-            let most = u64::from(lease.attempt) + u64::from(may_have_failed) + ran_out;
+            let is_settled = |settle: &&Settle| settle.wish.is_final() && settle.outcome.done().is_some();
+            let may_have_broken = lease.stream != 0 && !of_lease.iter().any(is_settled);
+            let unseen = if lost_connections {
+                next.fence.saturating_sub(lease.fence + 1)
+            } else {
+                0
+            };
+            let most = u64::from(lease.attempt) + u64::from(may_have_failed || may_have_broken);
+            let most = most.saturating_add(ran_out.max(unseen));
             check(&next.token, next.attempt, lease.attempt + u32::from(failed), most);
         }
     }

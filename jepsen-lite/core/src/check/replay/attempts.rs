@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 
 use super::Looked;
+use crate::audit::Entry;
 use crate::history::History;
 use crate::model::{Place, Replay, Step, undoes};
 
 /// In each stay in a queue attempts are 1, 2, 3, … and never above `max_deliveries`: one more after each lease that
-/// was nacked or ran out, the same after one that was given back. The last one that fails is the end: then, and only
+/// was nacked, ran out or lost its connection, the same after one that was given back. The last one that fails is the end: then, and only
 /// then, a message is dead of its attempts. One that is dead of another reason was rejected by its holder, or that
 /// reason says so. Whoever leaves the dead set for a dead-letter queue takes along the reason it died of. After a
 /// redrive all is counted anew.
@@ -32,7 +33,10 @@ pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
                     looked.undecided += u64::from(max.is_none());
                     leased(step, max)
                 }
-                "nacked" | "lease-expired" => goes_on(step, max),
+                "connection-broke" if !entry.does("abort-session") => {
+                    Some("no session was aborted".to_owned())
+                }
+                "nacked" | "lease-expired" | "connection-broke" => goes_on(step, max),
                 "died" if step.before.place == Place::Dead => Some("was dead already".to_owned()),
                 "died" | "dead-lettered" => {
                     looked.checked += 1;
@@ -42,7 +46,7 @@ pub fn attempts_are_counted(replay: &Replay<'_>, _: &History) -> Looked {
                         (before != reason).then(|| format!("is dead of {before}"))
                     } else {
                         died_of.insert(step.stay, reason);
-                        dies(step, reason, max, undoes(entry))
+                        dies(entry, step, reason, max)
                     }
                 }
                 "redriven" if step.before.place != Place::Dead => Some("was not dead".to_owned()),
@@ -81,17 +85,18 @@ fn goes_on(step: &Step<'_>, max: Option<u32>) -> Option<String> {
     ))
 }
 
-fn dies(step: &Step<'_>, reason: &str, max: Option<u32>, undone: bool) -> Option<String> {
+fn dies(entry: &Entry, step: &Step<'_>, reason: &str, max: Option<u32>) -> Option<String> {
     let verdict = step.settlement.map(|settlement| settlement.verdict.as_str());
     match (reason, step.before.place) {
         (_, Place::Never | Place::Gone(_)) => Some("was not there".to_owned()),
         // It is put back into the dead set that it came from.
-        (_, Place::Ready) if undone => None,
+        (_, Place::Ready) if undoes(entry) => None,
         ("max-deliveries", Place::Leased(lease)) => match (verdict, max) {
             (Some("nack"), Some(max)) if lease.attempt != max => {
                 Some(format!("attempt {} of {max}", lease.attempt))
             }
             (None, Some(max)) if lease.attempt != max => Some(format!("attempt {} of {max}", lease.attempt)),
+            (None, _) if lease.holder.is_some() && entry.does("abort-session") => None,
             (None, _) if step.at_ms < lease.until_ms => {
                 Some(format!("its lease lasts until {}", lease.until_ms))
             }

@@ -38,7 +38,7 @@ pub fn tokens_are_fenced(replay: &Replay<'_>, history: &History) -> Looked {
         settlements(replay, entry, steps, &current, &mut looked);
         for step in steps {
             let message = step.change.message;
-            if let Some(why) = effect(step).filter(|_| !step.is_double) {
+            if let Some(why) = effect(entry, step).filter(|_| !step.is_double) {
                 looked.add(Some(message), || {
                     format!("{message}: {} in entry {}, {why}", step.change.change, step.index)
                 });
@@ -174,9 +174,10 @@ fn standing(
 }
 
 /// What is wrong with what happened to a lease.
-fn effect(step: &Step<'_>) -> Option<String> {
+fn effect(entry: &Entry, step: &Step<'_>) -> Option<String> {
     let change = step.change.change.as_str();
-    let needs = matches!(change, "acked" | "nacked" | "released" | "extended");
+    let by_outage = change == "extended" && entry.does("begin-leadership");
+    let needs = matches!(change, "acked" | "nacked" | "released" | "extended") && !by_outage;
     let Some(Settlement { verdict, token, .. }) = step.settlement else {
         return needs.then(|| "and nobody who held it said so".to_owned());
     };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::{DUE_MAX, Looked};
-use crate::audit::Request;
+use crate::audit::{Entry, Request};
 use crate::history::History;
 use crate::ids::{MessageId, Token};
 use crate::model::{Lease, Place, Replay, Step};
@@ -26,6 +26,9 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
                     entry.index, entry.at_ms
                 )
             });
+        }
+        if entry.does("begin-leadership") {
+            outage_is_added(replay, entry, steps, before_ms, &leases, &mut looked);
         }
         (before, before_ms) = (entry.index, entry.at_ms);
         asked.pulled.clear();
@@ -74,6 +77,50 @@ pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
         }
     }
     looked
+}
+
+/// The first entry of a leadership moves the end of every running lease by the time since the entry before.
+fn outage_is_added(
+    replay: &Replay<'_>,
+    entry: &Entry,
+    steps: &[Step<'_>],
+    before_ms: u64,
+    leases: &BTreeSet<(u64, u64, MessageId, usize)>,
+    looked: &mut Looked,
+) {
+    let outage = entry.at_ms.saturating_sub(before_ms);
+    let ends: HashMap<u64, Option<u64>> = steps
+        .iter()
+        .filter_map(|step| match (step.before.place, step.after.place) {
+            (Place::Leased(_), Place::Leased(after)) => Some((after.fence, Some(after.until_ms))),
+            (Place::Leased(before), _) => Some((before.fence, None)),
+            _ => None,
+        })
+        .collect();
+    let has_copies: BTreeSet<_> = steps
+        .iter()
+        .filter(|step| step.is_double)
+        .map(|step| step.change.message)
+        .collect();
+    for &(until_ms, fence, message, queue) in leases {
+        if until_ms <= before_ms
+            || has_copies.contains(&message)
+            || !replay.queues[queue].is_sure_in(entry.index)
+        {
+            continue;
+        }
+        looked.checked += 1;
+        let end = ends.get(&fence).copied().unwrap_or(Some(until_ms));
+        if end != Some(until_ms + outage) {
+            looked.add(Some(message), || {
+                format!(
+                    "lease {fence} of {message} lasted until {until_ms}, and after {outage} ms without a leader in entry \
+                     {} until {end:?}",
+                    entry.index
+                )
+            });
+        }
+    }
 }
 
 /// The leases that were asked for, in milliseconds; None = that of the queue.
@@ -188,6 +235,29 @@ mod tests {
                 // Time goes back.
                 ("1400 settle", "1299 settle"),
                 ("1600\n", "1500\n"),
+            ],
+        );
+    }
+
+    #[test]
+    fn an_outage_that_is_taken_from_a_lease_is_found() {
+        let good = r#"
+            1000 declare-queue queue=q created=true settings={"lease_ms":500}
+            1000 publish queue=q count=1 first=2-0 / 2-0 published
+            1000 lease queue=q leased=["9.0.1.1"] / 2-0 leased fence=1 attempt=1 until_ms=1500
+            1100 tick
+            3100 begin-leadership / 2-0 extended until_ms=3500
+        "#;
+        refuses(
+            leases_last,
+            good,
+            &[
+                ("extended until_ms=3500", "lease-expired"),
+                ("until_ms=3500", "until_ms=3600"),
+                (
+                    "3100 begin-leadership / 2-0 extended until_ms=3500",
+                    "1200 begin-leadership",
+                ),
             ],
         );
     }
