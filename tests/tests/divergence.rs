@@ -111,6 +111,7 @@ async fn forge_next_entry(cluster: &Cluster, followers: &[usize], machine_versio
     batch[0] = machine_version;
     for &follower in followers {
         let request = wire::AppendRequest {
+            leaderships: Vec::new(),
             envelope: Some(wire::Envelope {
                 cluster_id: u128::from_str_radix(&leader.cluster_id, 16)?
                     .to_be_bytes()

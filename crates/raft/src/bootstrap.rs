@@ -214,6 +214,7 @@ pub(crate) async fn hello(
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::HelloRequest {
         envelope: Some(identity.envelope(0)),
+        peer_address: identity.member.peer_address.clone(),
     };
     match tokio::time::timeout(within, client.hello(request)).await {
         Err(_) => Err(format!("no answer from {address} within {within:?}")),

@@ -14,9 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver as _;
+use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
 use quorate_storage::{DiskUse, LogEngine};
+use tokio::time::Instant;
 
 use crate::blocking;
 use crate::config::Config;
@@ -25,6 +26,15 @@ use crate::types::Raft;
 
 /// The log is measured no more often.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+const LOOK_WHEN_IDLE: Duration = Duration::from_secs(1);
+/// Under a disk alarm a snapshot is written at most this often,
+const WRITE_WHEN_LOW: Duration = Duration::from_secs(2);
+/// if an eighth of the contents is gone or the log has grown by this.
+const LOG_BYTES_WHEN_LOW: u64 = 8 << 20;
+/// For a follower that catches up, the log may grow by this, or by twice the contents of a snapshot if that is more.
+const CATCH_UP_BYTES: u64 = 1 << 30;
+/// The log is not kept for a follower that has not answered for this long.
+const FOLLOWER_SILENT_AFTER: Duration = Duration::from_secs(3);
 /// A snapshot that was asked for may have been put off.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 /// The log pays for an image that is no larger than one part in so many of it,
@@ -45,22 +55,70 @@ const MEASURE_EVERY: Duration = Duration::from_secs(5);
 /// Runs until the node stops.
 pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
     let mut purged_for = 0;
+    let mut written_at = Instant::now();
     loop {
-        shared.grown.notified().await;
+        // An alarm may begin, or a follower catch up, while nothing is applied.
+        let _ = tokio::time::timeout(LOOK_WHEN_IDLE, shared.grown.notified()).await;
         tokio::time::sleep(LOOK_EVERY).await;
-        if is_due(&shared, &config) && write(&raft, &shared).await.is_err() {
-            return;
-        }
-        let index = shared.snapshot_index.load(Ordering::Acquire);
-        if index > purged_for {
-            purged_for = index;
-            if let Some(upto) = purge_point(&shared, &config, index)
-                && raft.trigger().purge_log(upto).await.is_err()
-            {
+        let is_disk_low = shared.alarm.lock().as_ref().is_some_and(|alarm| alarm.disk);
+        let is_urgent = is_disk_low && written_at.elapsed() >= WRITE_WHEN_LOW && frees_something(&shared);
+        if is_urgent || is_due(&shared, &config) {
+            if write(&raft, &shared).await.is_err() {
                 return;
             }
+            written_at = Instant::now();
+        }
+        let index = shared.snapshot_index.load(Ordering::Acquire);
+        if index <= purged_for {
+            continue;
+        }
+        let wanted = purge_point(&shared, &config, index);
+        let needed_after = slowest_follower(&raft, &shared, &config).filter(|_| !is_disk_low);
+        if needed_after.is_some_and(|matched| wanted.is_some_and(|upto| matched < upto)) {
+            continue;
+        }
+        purged_for = index;
+        if let Some(upto) = wanted
+            && raft.trigger().purge_log(upto).await.is_err()
+        {
+            return;
         }
     }
+}
+
+/// The last entry that the slowest follower has, of those that answer and for which the log is still kept. Without
+/// this, a follower that receives a snapshot under load would need the next one when it has this one.
+fn slowest_follower(raft: &Raft, shared: &Shared, config: &Config) -> Option<u64> {
+    let contents = shared.snapshot_content_bytes.load(Ordering::Acquire);
+    let kept_max = config
+        .log_keep_bytes
+        .saturating_add(CATCH_UP_BYTES.max(2 * contents));
+    let metrics = raft.data_metrics();
+    let metrics = metrics.borrow_watched();
+    let answers = |id: &u64| {
+        let heard = metrics.heartbeat.as_ref().and_then(|all| *all.get(id)?);
+        *id != shared.node_id && heard.is_some_and(|at| at.elapsed() < FOLLOWER_SILENT_AFTER)
+    };
+    let followers = metrics.replication.as_ref()?.iter().filter(|(id, _)| answers(id));
+    followers
+        .map(|(_, matched)| matched.map_or(0, |id| id.index))
+        .filter(|matched| shared.store.log.log_bytes(matched + 1) <= kept_max)
+        .min()
+}
+
+/// Whether a snapshot would let the log or contents shrink by enough to be worth it on a disk that is nearly full.
+fn frees_something(shared: &Shared) -> bool {
+    let index = shared.snapshot_index.load(Ordering::Acquire);
+    let before = shared.snapshot_content_bytes.load(Ordering::Acquire);
+    shared.store.log.log_bytes(index + 1) > LOG_BYTES_WHEN_LOW
+        || shared.broker.read().content_bytes() < before - before / 8
+}
+
+/// About how many bytes the next snapshot writes before it gives any back.
+pub(crate) fn next_snapshot_bytes(shared: &Shared) -> u64 {
+    let index = shared.snapshot_index.load(Ordering::Acquire);
+    let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
+    image + shared.store.log.log_bytes(index + 1)
 }
 
 fn is_due(shared: &Shared, config: &Config) -> bool {

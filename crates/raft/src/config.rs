@@ -12,6 +12,7 @@ use quorate_core::MachineVersion;
 
 use crate::clock::Clock;
 use crate::error::StartError;
+use crate::recovery::Recovery;
 use crate::transport::{Tcp, Transport};
 
 /// Settings of one node's consensus layer.
@@ -29,7 +30,8 @@ pub struct Config {
     /// For people.
     pub name: String,
     /// `host:port` of the peer listeners of all first members, this node's own
-    /// included or not. Only looked at until the node belongs to a cluster.
+    /// included or not. A node that belongs to a cluster looks
+    /// for members there that do not answer at their known addresses.
     /// Empty = wait to be added to a cluster that exists.
     pub peers: Vec<String>,
     /// Dials another address than the known one, by node id (decimal) or by
@@ -64,6 +66,8 @@ pub struct Config {
     pub log_keep_entries: u64,
     /// The newest machine version that this node agrees to. A lower one than the program's keeps a rollback possible.
     pub machine_version_max: MachineVersion,
+    /// Makes the data directory that of a new cluster before the node starts.
+    pub recovery: Option<Recovery>,
     /// Passed on to storage.
     pub storage: quorate_storage::Options,
     /// Makes the connections between nodes. TCP, but for tests.
@@ -102,6 +106,7 @@ impl Default for Config {
             log_keep_bytes: 64 << 20,
             log_keep_entries: 200_000,
             machine_version_max: MachineVersion::NEWEST,
+            recovery: None,
             storage: quorate_storage::Options::default(),
             transport: Arc::new(Tcp),
             clock: Clock::system(),
@@ -138,8 +143,9 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         // A restored leader may give a log id a second time: an acknowledged
         // entry would be lost. A restarted leader stands for election.
         enable_leader_restore: Some(restore_leader || mutant!("leader-restore")),
-        // A follower that lost log entries is not the node it was.
-        allow_log_reversion: None,
+        // A follower that was put back from an older copy is sent what it lacks. Leaving it behind protects nothing: it
+        // still votes, and the next leader would catch it up. A wiped node has another id, and `history` checks leaders.
+        allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some((2 * ms(config.election_timeout_max)).max(1_000)),
         // Ours, by bytes: see `compaction`.
@@ -166,7 +172,7 @@ mod tests {
     fn the_settings_that_keep_data_safe() {
         let raft = raft_config(&Config::default()).unwrap();
         assert_eq!(raft.enable_leader_restore, Some(false));
-        assert_eq!(raft.allow_log_reversion, None);
+        assert_eq!(raft.allow_log_reversion, Some(true));
         assert_eq!(raft.enable_pre_vote, Some(true));
         assert!(raft.enable_tick && raft.enable_heartbeat && raft.enable_elect);
         assert_eq!(raft.snapshot_policy, openraft::SnapshotPolicy::Never);

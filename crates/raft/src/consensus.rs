@@ -22,19 +22,20 @@ use quorate_core::{Broker, MachineVersion, Repeated};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::PeerServer;
-use quorate_storage::{DiskUse, StorageError, Store};
+use quorate_storage::{DiskSpace, DiskUse, StorageError, Store};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
+use crate::backup::{self, Backup};
 use crate::blocking;
 use crate::bootstrap::{Bootstrap, Seen};
 use crate::clock::Clock;
 use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
 use crate::contents::Reader;
-use crate::divergence::{self, Divergence};
+use crate::divergence::Divergence;
 use crate::error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
@@ -42,14 +43,16 @@ use crate::failover::{self, Contact};
 use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Epoch, Leadership, describe};
 use crate::log_store::{Appended, LogStore, contents_of};
+use crate::long_apply::Watchdog;
 use crate::membership::Membership;
+use crate::monitor::{self, Findings};
 use crate::network::client::Network;
 use crate::network::pool::{Pool, Use};
 use crate::network::server::PeerService;
 use crate::reads;
 use crate::snapshot::Receiver;
 use crate::state_machine::{Observer, Shared, StateMachine, members};
-use crate::status::{MemberStatus, Role, Status};
+use crate::status::{Alarm, MemberStatus, Role, Status};
 use crate::transport::Listener;
 use crate::types::{Batch, Member, Raft, TypeConfig};
 use crate::versions::Versions;
@@ -71,6 +74,7 @@ struct Inner {
     leadership: watch::Receiver<Leadership>,
     appended: watch::Receiver<Appended>,
     divergence: watch::Receiver<Option<Divergence>>,
+    findings: watch::Receiver<Findings>,
     contact: Arc<Contact>,
     peer_addr: SocketAddr,
     started: tokio::time::Instant,
@@ -132,7 +136,13 @@ impl Consensus {
         };
 
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
+        if let Some(recovery) = &config.recovery {
+            recovery.check().await?;
+        }
         let store = Arc::new(open(dir, options).await?);
+        if let Some(recovery) = &config.recovery {
+            Box::pin(recovery.run(&store, &member, &config)).await?;
+        }
         let identity = Arc::new(Identity::new(
             Arc::clone(&store),
             member,
@@ -147,12 +157,16 @@ impl Consensus {
         let raft = Box::pin(Raft::new(
             node_id,
             raft_config,
-            Network::new(Arc::clone(&identity), pool.clone(), store.log.clone(), &config),
+            Network::new(Arc::clone(&identity), pool.clone(), Arc::clone(&shared), &config),
             log,
             machine,
         ))
         .await
-        .map_err(|error| StartError::Raft(error.to_string()))?;
+        .map_err(|error| match store.disk_space() {
+            // openraft keeps only the text of the cause.
+            Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
+            _ => StartError::Raft(error.to_string()),
+        })?;
         tracing::info!(
             node = node_id,
             incarnation = identity.incarnation.0,
@@ -170,6 +184,7 @@ impl Consensus {
             contact: Arc::clone(&contact),
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
             clock: config.clock.clone(),
+            pool: pool.clone(),
             state: Arc::clone(&shared),
             machine_version_max: config.machine_version_max,
         };
@@ -184,6 +199,7 @@ impl Consensus {
             versions: Arc::new(Versions::new(config.machine_version_max)),
         };
         let (divergence_in, divergence) = watch::channel(None);
+        let (findings_in, findings) = watch::channel(Findings::default());
 
         let inner = Arc::new(Inner {
             identity: Arc::clone(&identity),
@@ -195,6 +211,7 @@ impl Consensus {
             leadership,
             appended,
             divergence,
+            findings,
             contact: Arc::clone(&contact),
             peer_addr,
             started: tokio::time::Instant::now(),
@@ -211,6 +228,20 @@ impl Consensus {
             server: Mutex::new(Some(tokio::spawn(serving))),
             config: config.clone(),
         });
+        let watchdog = Watchdog {
+            applying: shared.applying.clone(),
+            raft: raft.clone(),
+            identity: Arc::downgrade(&identity),
+            pool: pool.clone(),
+            config: config.clone(),
+        };
+        let monitor = monitor::run(
+            membership.clone(),
+            config.peers.clone(),
+            findings_in,
+            divergence_in,
+        );
+        let mut forked = shared.forked.subscribe();
         let bootstrap = Bootstrap {
             identity,
             raft: raft.clone(),
@@ -235,16 +266,20 @@ impl Consensus {
             )),
             tokio::spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
             tokio::spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
-            tokio::spawn(watch_members(
-                Arc::downgrade(&inner),
-                membership.clone(),
-                divergence_in,
-            )),
+            tokio::spawn(fail_with(Arc::downgrade(&inner), async {
+                Some(Failure::Version(monitor.await))
+            })),
+            tokio::spawn(fail_with(Arc::downgrade(&inner), async move {
+                forked.wait_for(Option::is_some).await.ok()?.clone()
+            })),
             tokio::spawn(membership.finish_changes()),
             tokio::spawn(bootstrap.run()),
             tokio::spawn(watch_failures(Arc::downgrade(&inner))),
             tokio::spawn(watch_removal(Arc::downgrade(&inner), contact)),
         ];
+        if store.log.blocks() {
+            inner.tasks.lock().push(tokio::spawn(watchdog.run()));
+        }
         let failing = Arc::downgrade(&inner);
         store.log.on_failure(move |error| {
             if let Some(inner) = failing.upgrade() {
@@ -521,6 +556,34 @@ impl Consensus {
         Ok(index)
     }
 
+    /// Writes a snapshot of at least the present state, and reads it as a backup file.
+    pub async fn backup(&self) -> Result<Backup, SnapshotError> {
+        self.snapshot().await?;
+        backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
+    }
+
+    /// The file system of the data directory, with what the next snapshot needs counted as used. None for a disk in
+    /// memory, and if it cannot be measured. Blocks on the disk.
+    #[must_use]
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        let store = &self.inner.store;
+        let mut space = store.log.blocks().then(|| store.disk_space().ok())??;
+        let needed = compaction::next_snapshot_bytes(&self.inner.shared);
+        space.free_bytes = space.free_bytes.saturating_sub(needed);
+        Some(space)
+    }
+
+    /// Says that this node is past a watermark, or is not any more. The other members learn it within a second.
+    pub fn set_alarm(&self, alarm: Option<Alarm>) {
+        *self.inner.shared.alarm.lock() = alarm;
+    }
+
+    /// The reason of this node's alarm; or of another member's, if no majority of the voters has room.
+    #[must_use]
+    pub fn alarm(&self) -> Option<String> {
+        self.inner.alarm()
+    }
+
     /// Resolves with the reason when the node must stop: the storage failed, an
     /// invariant does not hold, or the cluster removed this node.
     pub fn failed(&self) -> impl Future<Output = Failure> + Send + 'static {
@@ -561,6 +624,9 @@ impl Consensus {
 
 /// A lease that outlives an election, as one does on a clock that was put back.
 const LEASE_OF_MUTANT: Duration = Duration::from_secs(5);
+
+/// With less free space, a start that fails is blamed on that.
+const DISK_FULL_BYTES: u64 = 8 << 20;
 
 /// A snapshot was not written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -624,15 +690,12 @@ async fn watch_failures(inner: std::sync::Weak<Inner>) {
     }
 }
 
-/// Compares this node with the other members, and stops it when they have a newer machine version.
-async fn watch_members(
-    inner: std::sync::Weak<Inner>,
-    membership: Membership,
-    diverged: watch::Sender<Option<Divergence>>,
-) {
-    let unsupported = divergence::run(membership, diverged).await;
-    if let Some(inner) = inner.upgrade() {
-        inner.fail(Failure::Version(unsupported));
+/// Stops the node when a watcher finds a reason.
+async fn fail_with(inner: std::sync::Weak<Inner>, watcher: impl Future<Output = Option<Failure>>) {
+    if let Some(failure) = watcher.await
+        && let Some(inner) = inner.upgrade()
+    {
+        inner.fail(failure);
     }
 }
 
@@ -661,6 +724,16 @@ async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
 }
 
 impl Inner {
+    fn alarm(&self) -> Option<String> {
+        let own = self
+            .shared
+            .alarm
+            .lock()
+            .as_ref()
+            .map(|alarm| alarm.reason.clone());
+        own.or_else(|| self.findings.borrow().alarm.clone())
+    }
+
     /// What openraft stopped of.
     fn kind_of(&self, fatal: Option<Fatal<TypeConfig>>) -> Failure {
         if let Some(broken) = self.shared.broken.get() {
@@ -747,6 +820,9 @@ impl Inner {
             )
         };
         let disk = self.disk.lock().clone();
+        let applied_index = self.shared.applied().map_or(0, |id| id.index);
+        let committed_at_start = self.shared.committed_at_start.get();
+        let lacks_since_start = committed_at_start.map(|committed| committed.saturating_sub(applied_index));
         Status {
             cluster_id: self.identity.cluster(),
             node_id: NodeId(own),
@@ -755,7 +831,7 @@ impl Inner {
             leader: describe(&self.raft, metrics.current_leader),
             last_log_index: metrics.last_log_index.unwrap_or(0),
             committed_index: metrics.local_committed.map_or(0, |id| id.index),
-            applied_index: self.shared.applied().map_or(0, |id| id.index),
+            applied_index,
             snapshot_index: self.shared.snapshot_index.load(Ordering::Acquire),
             purged_index: metrics.purged.map_or(0, |id| id.index),
             state_index,
@@ -764,6 +840,12 @@ impl Inner {
             machine_version,
             machine_version_max: self.config.machine_version_max,
             diverged: *self.divergence.borrow(),
+            behind: self
+                .findings
+                .borrow()
+                .behind
+                .or(lacks_since_start.filter(|entries| *entries > 0)),
+            alarm: self.alarm(),
             log_bytes: self.store.log.log_bytes(0),
             disk_bytes: disk.iter().map(|part| part.disk_bytes).sum(),
             disk,

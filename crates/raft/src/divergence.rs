@@ -15,10 +15,9 @@ use quorate_core::{Broker, UnsupportedVersion};
 use tokio::sync::watch;
 
 use crate::membership::Membership;
-use crate::survey::Peer;
+use crate::survey::{Peer, Survey};
 use crate::versions;
 
-const COMPARE_EVERY: Duration = Duration::from_secs(1);
 /// How long a comparison waits for this node to apply what the other has applied.
 const CATCH_UP_WITHIN: Duration = Duration::from_millis(500);
 /// A node that is further behind this one is compared when it has caught up.
@@ -61,52 +60,48 @@ impl RecentHashes {
     }
 }
 
-/// Keeps `diverged` up to date. Returns when a member has a machine version that this node cannot apply.
-pub(crate) async fn run(
-    cluster: Membership,
-    diverged: watch::Sender<Option<Divergence>>,
-) -> UnsupportedVersion {
-    loop {
-        tokio::time::sleep(COMPARE_EVERY).await;
-        let known = *diverged.borrow();
-        let found = match check(&cluster, known).await {
-            Ok(found) => found,
-            Err(unsupported) => return unsupported,
-        };
-        if found != known {
-            match found {
-                Some(found) => tracing::error!(
-                    "this node has diverged and serves no clients: {found}; keep a copy of its data directory for a \
-                     bug report, empty the directory, and add the node again with `quorate cluster add`"
-                ),
-                None => tracing::info!("this node has the state of the majority again, and serves clients"),
-            }
-            diverged.send_replace(found);
+/// Brings `diverged` up to date. Fails if a member has a machine version that this node cannot apply.
+pub(crate) async fn update(
+    cluster: &Membership,
+    survey: &Survey,
+    diverged: &watch::Sender<Option<Divergence>>,
+) -> Result<(), UnsupportedVersion> {
+    let known = *diverged.borrow();
+    let found = check(cluster, survey, known).await?;
+    if found != known {
+        match found {
+            Some(found) => tracing::error!(
+                "this node has diverged and serves no clients: {found}; keep a copy of its data directory for a \
+                 bug report, empty the directory, and add the node again with `quorate cluster add`"
+            ),
+            None => tracing::info!("this node has the state of the majority again, and serves clients"),
         }
-        if found.is_some()
-            && cluster.lead().is_ok()
-            && let Err(error) = cluster.transfer(None).await
-        {
-            tracing::warn!(%error, "hand over the leadership of a diverged node");
-        }
+        diverged.send_replace(found);
     }
+    if found.is_some()
+        && cluster.lead().is_ok()
+        && let Err(error) = cluster.transfer(None).await
+    {
+        tracing::warn!(%error, "hand over the leadership of a diverged node");
+    }
+    Ok(())
 }
 
 /// A mismatch stands unless a later round refutes it: by then the other nodes have reached its index.
 async fn check(
     cluster: &Membership,
+    survey: &Survey,
     known: Option<Divergence>,
 ) -> Result<Option<Divergence>, UnsupportedVersion> {
     let suspected = match known {
         Some(known) => Some(known),
-        None => Round::ask(cluster).await?.mismatch(),
+        None => Round::of(cluster, survey).await?.mismatch(),
     };
-    match suspected {
-        Some(suspected) if !Round::ask(cluster).await?.majority_agrees(suspected.index) => {
-            Ok(Some(suspected))
-        }
-        _ => Ok(None),
-    }
+    let Some(suspected) = suspected else {
+        return Ok(None);
+    };
+    let later = Round::of(cluster, &cluster.survey().await).await?;
+    Ok((!later.majority_agrees(suspected.index)).then_some(suspected))
 }
 
 /// The comparisons that one survey allowed.
@@ -124,8 +119,7 @@ struct Comparison {
 }
 
 impl Round {
-    async fn ask(cluster: &Membership) -> Result<Self, UnsupportedVersion> {
-        let survey = cluster.survey().await;
+    async fn of(cluster: &Membership, survey: &Survey) -> Result<Self, UnsupportedVersion> {
         for hello in survey.peers.iter().filter_map(|peer| peer.hello.as_ref()) {
             versions::from_wire(hello.machine_version).supported()?;
         }
@@ -137,7 +131,7 @@ impl Round {
                 .into_iter()
                 .flatten()
                 .collect(),
-            voters: survey.voters,
+            voters: survey.voters.clone(),
             leader: survey.leader,
         })
     }

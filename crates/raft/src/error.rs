@@ -22,6 +22,23 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Open(#[from] quorate_storage::OpenError),
+    /// The recovery that was asked for does not fit the data directory or the running nodes. Nothing was changed.
+    #[error("{0}")]
+    RecoveryRefused(String),
+    /// The file is no backup, or is not whole.
+    #[error("restore {}: {problem}", path.display())]
+    Backup {
+        /// The file.
+        path: std::path::PathBuf,
+        /// What is wrong with it.
+        problem: String,
+    },
+    /// A recovery could not write to the data directory.
+    #[error("write to the data directory: {0}; look at the disk, then repeat the command")]
+    Recovery(#[from] std::io::Error),
+    /// The log or the snapshot could not be loaded, and the disk is full.
+    #[error("the disk is full: {0}; free some space, then start the node again")]
+    DiskFull(String),
     /// The log and the state do not fit together, or cannot be read.
     #[error("load the log: {0}")]
     Raft(String),
@@ -40,6 +57,21 @@ pub enum Failure {
          the data from the other nodes"
     )]
     Damaged(String),
+    /// The leader's log lacks entries that this node has applied.
+    #[error(
+        "this node has applied the log up to index {applied}, and its leader, node {leader}, has another history from \
+         index {index} on: some nodes were started from older copies of their data directories. This directory is \
+         intact. To go on from it, stop the other nodes and start this one with --force-new-cluster. To go on from the \
+         leader's data and lose what only this node has, empty this directory, start the node, and run `quorate cluster add`"
+    )]
+    Forked {
+        /// Its node id.
+        leader: u64,
+        /// An index at which the two logs differ.
+        index: u64,
+        /// The last entry that is applied here.
+        applied: u64,
+    },
     /// The cluster has removed this node.
     #[error(
         "the cluster has removed this node; to bring this machine back, empty its data directory, start it, and run \

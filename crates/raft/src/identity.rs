@@ -95,6 +95,10 @@ impl Identity {
         self.cluster.get().copied()
     }
 
+    pub(crate) fn is_own_cluster(&self, cluster_id: &[u8]) -> bool {
+        self.cluster().is_some_and(|own| own.0[..] == *cluster_id)
+    }
+
     /// Believes these nodes when they say which cluster this one belongs to.
     pub(crate) fn trust(&self, nodes: impl IntoIterator<Item = u64>) {
         if let Trusted::Only(set) = &mut *self.trusted.lock() {

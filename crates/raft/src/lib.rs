@@ -29,8 +29,10 @@
 //! `leadership` tells who leads, `failover` shortens an election, `compaction`
 //! decides when to write a snapshot and what to purge, `identity` checks every
 //! request, `contents` finds the bodies of messages, `codec` is every byte we write to disk.
-//! `survey` asks the members about themselves, for `versions`, which guards the machine version, and for `divergence`,
-//! which compares state hashes.
+//! `survey` asks the members about themselves, for `versions`, which guards the machine version, and for `monitor`, which
+//! has `divergence` compare state hashes and `addresses` follow nodes that moved. `history` refuses a leader that lacks
+//! applied entries, `long_apply` keeps heartbeats going during a long entry, `backup` is the backup file, and `recovery`
+//! starts a new cluster from such a file or from one surviving node.
 //!
 //! # What is outside
 //!
@@ -65,6 +67,8 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
+mod backup;
 mod blocking;
 mod bootstrap;
 mod clock;
@@ -77,14 +81,18 @@ mod divergence;
 mod duty_cycle;
 mod error;
 mod failover;
+mod history;
 mod identity;
 #[cfg(test)]
 mod leader_restore;
 mod leadership;
 pub mod log_store;
+mod long_apply;
 mod membership;
+mod monitor;
 mod network;
 mod reads;
+mod recovery;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod snapshot;
@@ -95,6 +103,7 @@ pub mod transport;
 pub mod types;
 mod versions;
 
+pub use backup::Backup;
 pub use clock::Clock;
 pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
@@ -105,7 +114,8 @@ pub use error::{
 pub use identity::ClusterId;
 pub use leadership::{Epoch, LeaderInfo, Leadership};
 pub use log_store::Appended;
-pub use quorate_storage::{Coverage, Journal, JournalStats, LogEngine, panic_is_caught};
+pub use quorate_storage::{Coverage, DiskSpace, Journal, JournalStats, LogEngine, panic_is_caught};
+pub use recovery::Recovery;
 pub use state_machine::{Answering, Observed, Observer, Payload};
-pub use status::{MemberStatus, Role, Status};
+pub use status::{Alarm, MemberStatus, Role, Status};
 pub use transport::Transport;

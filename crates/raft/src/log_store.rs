@@ -285,7 +285,7 @@ pub(crate) async fn flush(log: &Log) -> io::Result<()> {
 }
 
 /// Gives an order to the writer and waits for its answer.
-async fn ordered(log: &Log, order: impl FnOnce(&Log, quorate_storage::Done)) -> io::Result<()> {
+pub(crate) async fn ordered(log: &Log, order: impl FnOnce(&Log, quorate_storage::Done)) -> io::Result<()> {
     let (done, answer) = oneshot::channel();
     order(log, Box::new(move |result| drop(done.send(result))));
     match answer.await {

@@ -71,7 +71,7 @@ impl Membership {
         Err(MembershipError::NotLeader { leader })
     }
 
-    async fn change(
+    pub(crate) async fn change(
         &self,
         change: ChangeMembers<u64, Member>,
         based_on: Option<LogId>,
@@ -118,13 +118,12 @@ impl Membership {
         let node = hello.node.clone().unwrap_or_default();
         let id = node.node_id;
 
-        let own_cluster = self.identity.cluster();
         let known = members(&membership);
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
         if voters.contains(&id) {
             return refused(format!("node {id} at {address} is a member already"));
         }
-        if !hello.cluster_id.is_empty() && own_cluster.is_none_or(|own| own.0[..] != hello.cluster_id[..]) {
+        if !hello.cluster_id.is_empty() && !self.identity.is_own_cluster(&hello.cluster_id) {
             return refused(format!(
                 "node {id} at {address} belongs to another cluster; empty its data directory to bring it here"
             ));
@@ -405,10 +404,7 @@ impl Membership {
                 else {
                     continue;
                 };
-                let same = self
-                    .identity
-                    .cluster()
-                    .is_some_and(|own| own.0[..] == info.cluster_id[..]);
+                let same = self.identity.is_own_cluster(&info.cluster_id);
                 let gone = info.members.iter().all(|member| member.node_id != self.own());
                 if same && info.membership_index > at && gone {
                     return;

@@ -41,6 +41,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::blocking;
 use crate::codec;
 use crate::duty_cycle::DutyCycle;
+use crate::history;
 use crate::identity::Identity;
 use crate::log_store::{self, entry_of};
 use crate::network::convert;
@@ -513,6 +514,7 @@ impl Receiver {
         if last.leader_id > vote.leader_id {
             return Err(Status::invalid_argument("a snapshot that is ahead of its leader"));
         }
+        history::check(&self.shared, &begin.leaderships, &vote, std::iter::once(last))?;
         let Ok(_one_at_a_time) = self.busy.try_lock() else {
             return Err(Status::unavailable("another snapshot is being received"));
         };
@@ -546,7 +548,7 @@ impl Receiver {
     ) -> Result<io::Result<Received>, Status> {
         let (pieces, mut work) = mpsc::channel(FRAMES_AHEAD);
         let shared = Arc::clone(&self.shared);
-        let stored = tokio::task::spawn_blocking(move || store_all(&shared, || work.blocking_recv()));
+        let stored = tokio::task::spawn_blocking(move || store_all(&shared.store, || work.blocking_recv()));
         loop {
             let frame = self.next_before_end(frames).await?;
             let ended = matches!(frame, wire::snapshot_frame::Frame::End(_));
@@ -568,7 +570,7 @@ impl Receiver {
             all.push(self.next_before_end(frames).await?);
         }
         let mut all = all.into_iter();
-        Ok(store_all(&self.shared, || all.next()))
+        Ok(store_all(&self.shared.store, || all.next()))
     }
 
     async fn next_before_end(
@@ -590,13 +592,24 @@ impl Receiver {
     }
 }
 
+/// Makes the frames after a `Begin` the snapshot of a store that no node runs on.
+pub(crate) fn import(
+    store: &Store,
+    meta: &SnapshotMeta,
+    next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
+) -> io::Result<()> {
+    let Received { writer, volume, .. } = store_all(store, next)?;
+    store.contents.drop_before(volume).map_err(io::Error::other)?;
+    let meta = codec::encode_snapshot_meta(meta).into();
+    writer.finish(meta).map(drop).map_err(io::Error::other)
+}
+
 /// Writes frames as they come, and builds the state that they describe.
 fn store_all(
-    shared: &Shared,
+    store: &Store,
     mut next: impl FnMut() -> Option<wire::snapshot_frame::Frame>,
 ) -> io::Result<Received> {
     use wire::snapshot_frame::Frame;
-    let store = &shared.store;
     let volume = store.contents.begin_volume().map_err(io::Error::other)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
 

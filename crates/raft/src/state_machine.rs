@@ -33,11 +33,16 @@ use tokio::sync::{Notify, watch};
 use crate::blocking;
 use crate::divergence::RecentHashes;
 use crate::error::Failure;
+use crate::history::History;
+use crate::long_apply::Applying;
 use crate::snapshot::{self, Builder, SnapshotData, View};
+use crate::status::Alarm;
 use crate::types::{Answer, Batch, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// After so many bytes of entries other tasks get a turn: a node that is far behind answers heartbeats while it catches up.
 const BYTES_PER_TURN: usize = 64 << 10;
+/// What each change of a message counts for in that: a small entry can change many.
+const BYTES_PER_EVENT: usize = 16;
 
 /// Is told what the state machine does, in log order, also for entries that are
 /// applied again after a restart. Called by the task that applies: must not
@@ -135,6 +140,14 @@ pub(crate) struct Shared {
     /// Set when an entry broke an invariant or has a newer machine version.
     pub(crate) broken: OnceLock<Failure>,
     pub(crate) hashes: Mutex<RecentHashes>,
+    pub(crate) history: Mutex<History>,
+    /// Set when a leader's log has turned out to lack entries that are applied here.
+    pub(crate) forked: watch::Sender<Option<Failure>>,
+    pub(crate) applying: Applying,
+    /// What was committed when this process first heard from a leader.
+    pub(crate) committed_at_start: OnceLock<u64>,
+    /// Set while this node is past a watermark.
+    pub(crate) alarm: Mutex<Option<Alarm>>,
     /// Woken when the log has grown.
     pub(crate) grown: Notify,
     /// True once a membership without this node was applied.
@@ -164,6 +177,11 @@ impl StateMachine {
             snapshot_content_bytes: AtomicU64::new(0),
             broken: OnceLock::new(),
             hashes: Mutex::default(),
+            history: Mutex::default(),
+            forked: watch::Sender::new(None),
+            applying: Applying::default(),
+            committed_at_start: OnceLock::new(),
+            alarm: Mutex::default(),
             grown: Notify::new(),
             removed: watch::Sender::new(false),
         };
@@ -228,6 +246,7 @@ impl Shared {
         let mut hashes = RecentHashes::default();
         hashes.record(&broker);
         *self.hashes.lock() = hashes;
+        self.history.lock().record(&broker);
         // The old state goes after the lock: dropping millions of messages takes time.
         let old = std::mem::replace(&mut *self.broker.write(), broker);
         *self.position.lock() = Position {
@@ -255,6 +274,7 @@ impl Shared {
             }
             let applied = broker.apply(meta, &batch.requests, &lengths);
             self.hashes.lock().record(&broker);
+            self.history.lock().record(&broker);
             applied
         }))
         .map_err(|panic| {
@@ -331,7 +351,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
                 EntryPayload::Normal(Batch(bytes)) => {
                     in_turn += bytes.len();
-                    let (requests, applied) = self.shared.apply_batch(id, bytes)?;
+                    self.shared.applying.set(id.index);
+                    let applied = self.shared.apply_batch(id, bytes);
+                    let (requests, applied) = applied.inspect_err(|_| self.shared.applying.set(0))?;
+                    in_turn += applied.events.len() * BYTES_PER_EVENT;
                     let payload = Payload::Batch {
                         requests: &requests,
                         applied: &applied,
@@ -356,6 +379,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     events: &events,
                 };
                 self.shared.observer.applied(observed, &self.shared.broker.read());
+                self.shared.applying.set(0);
             }
         }
         self.shared.grown.notify_one();

@@ -47,6 +47,11 @@ pub struct Status {
     pub machine_version_max: MachineVersion,
     /// Set while its state differs from the cluster's.
     pub diverged: Option<Divergence>,
+    /// By how many entries it is behind the leader, if it lacks what that had applied three seconds ago, or had
+    /// committed when this node started.
+    pub behind: Option<u64>,
+    /// See [`Consensus::alarm`](crate::Consensus::alarm).
+    pub alarm: Option<String>,
     /// Bytes of its log in use.
     pub log_bytes: u64,
     /// Bytes of all that is in `disk`.
@@ -69,6 +74,15 @@ pub struct Status {
     pub leader_changes: u64,
     /// Since a quorum last answered it; leader only.
     pub quorum_ack_age: Option<Duration>,
+}
+
+/// A node is past a watermark.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alarm {
+    /// For people; it names the node.
+    pub reason: String,
+    /// It is short of disk space, and so writes snapshots as soon as they give some back.
+    pub disk: bool,
 }
 
 /// What a node does.

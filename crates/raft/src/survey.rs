@@ -1,4 +1,4 @@
-//! Asks every other member which machine versions it supports and which state it has.
+//! Asks every other member about itself: its addresses, machine versions, state and alarm.
 //!
 //! The question is `Hello`, which nodes of every release answer. Fields that a node does not know are zero.
 
@@ -12,6 +12,7 @@ use quorate_proto::internal as wire;
 use crate::bootstrap;
 use crate::membership::Membership;
 use crate::state_machine::members;
+use crate::types::Member;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
@@ -26,13 +27,35 @@ pub(crate) struct Survey {
 
 pub(crate) struct Peer {
     pub(crate) id: u64,
-    /// Its name and id, for messages.
-    pub(crate) label: String,
+    /// As the membership has it.
+    pub(crate) member: Member,
     /// None if it did not answer, or another node did at its address.
     pub(crate) hello: Option<wire::HelloResponse>,
 }
 
+impl Peer {
+    /// Its name and id, for messages.
+    pub(crate) fn label(&self) -> String {
+        format!("{} ({})", self.member.name, self.id)
+    }
+}
+
 impl Membership {
+    /// The answer at an address, if it is of node `id` and of no other cluster. With `dial_as`, the address may be
+    /// replaced by the one at which that node is dialled.
+    pub(crate) async fn ask(
+        &self,
+        id: u64,
+        dial_as: Option<u64>,
+        address: &str,
+    ) -> Option<wire::HelloResponse> {
+        let hello = bootstrap::hello(&self.pool, &self.identity, dial_as, address, ANSWER_WITHIN).await;
+        hello.ok().filter(|hello| {
+            let is_that_node = hello.node.as_ref().is_some_and(|node| node.node_id == id);
+            is_that_node && (hello.cluster_id.is_empty() || self.identity.is_own_cluster(&hello.cluster_id))
+        })
+    }
+
     pub(crate) async fn survey(&self) -> Survey {
         let (membership, leader) = {
             let metrics = self.raft.server_metrics();
@@ -42,15 +65,8 @@ impl Membership {
         let mut others = members(&membership);
         others.remove(&self.identity.node_id);
         let asked = others.into_iter().map(|(id, member)| async move {
-            let address = &member.peer_address;
-            let hello = bootstrap::hello(&self.pool, &self.identity, Some(id), address, ANSWER_WITHIN).await;
-            let is_that_node =
-                |hello: &wire::HelloResponse| hello.node.as_ref().is_some_and(|node| node.node_id == id);
-            Peer {
-                id,
-                label: format!("{} ({id})", member.name),
-                hello: hello.ok().filter(is_that_node),
-            }
+            let hello = self.ask(id, Some(id), &member.peer_address).await;
+            Peer { id, member, hello }
         });
         Survey {
             voters: membership.voter_ids().collect(),

@@ -51,8 +51,8 @@ impl Membership {
         for peer in self.survey().await.peers {
             match peer.hello.as_ref().map(supported) {
                 Some(range) if range.contains(&version) => {}
-                Some(range) => reasons.push(too_old(&peer.label, *range.end())),
-                None => reasons.push(format!("node {} does not answer", peer.label)),
+                Some(range) => reasons.push(too_old(&peer.label(), *range.end())),
+                None => reasons.push(format!("node {} does not answer", peer.label())),
             }
         }
         if !reasons.is_empty() {

@@ -8,7 +8,7 @@
 //! | 3 | an operator command with an unknown outcome | repeat it |
 //! | 4 | no node can be reached | |
 //! | 10 | the disk failed: a write, a sync, or no space | look at the disk, then restart |
-//! | 11 | the data directory is damaged, of a newer version, or another's | do not restart; see the message |
+//! | 11 | the data directory is damaged, of a newer version, another's, or ahead of the leader's; or a backup cannot be read | do not restart; see the message |
 //! | 12 | the cluster refuses this node: removed, or not its cluster | wipe it and add it as a new node |
 //! | 13 | an address is taken or cannot be bound | |
 //! | 14 | a bug: a broken invariant | report it; a restart is safe |
@@ -97,10 +97,11 @@ pub(crate) fn report(result: Result<(), Fatal>) -> ExitCode {
 /// A node that could not start.
 pub(crate) fn not_started(error: &StartError) -> Fatal {
     let exit = match error {
-        StartError::Config(_) => Exit::Usage,
+        StartError::Config(_) | StartError::RecoveryRefused(_) => Exit::Usage,
+        StartError::Recovery(_) | StartError::DiskFull(_) => Exit::Storage,
         StartError::Listen { .. } => Exit::Address,
         StartError::Open(problem) if has_io_error(problem) => Exit::Storage,
-        StartError::Open(_) | StartError::Raft(_) => Exit::Data,
+        StartError::Open(_) | StartError::Raft(_) | StartError::Backup { .. } => Exit::Data,
     };
     // On one line, as the last one of a log.
     let message = error.to_string();
@@ -112,7 +113,7 @@ pub(crate) fn not_started(error: &StartError) -> Fatal {
 pub(crate) fn stopped(failure: &Failure) -> Fatal {
     let exit = match failure {
         Failure::Storage(_) => Exit::Storage,
-        Failure::Version(_) | Failure::Damaged(_) => Exit::Data,
+        Failure::Version(_) | Failure::Damaged(_) | Failure::Forked { .. } => Exit::Data,
         Failure::Removed => Exit::Identity,
         Failure::Consensus(_) => Exit::Node,
     };

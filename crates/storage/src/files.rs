@@ -10,6 +10,15 @@ use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 
 use crate::error::StorageError;
 
+/// The size of a file system.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// What an unprivileged process can still write.
+    pub free_bytes: u64,
+    /// All of it.
+    pub total_bytes: u64,
+}
+
 /// Makes a file, or the list of names in a directory, durable.
 pub(crate) fn sync(path: &Path) -> Result<(), StorageError> {
     File::open(path)
@@ -128,12 +137,16 @@ pub(crate) fn has_one_name(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
 }
 
-/// Bytes that an unprivileged process can still write to the file system of `dir`.
-#[allow(clippy::useless_conversion)] // the count has 32 bits on macOS
-pub(crate) fn free_bytes(dir: &Path) -> Result<u64, StorageError> {
+/// Of the file system that `dir` is on.
+#[allow(clippy::useless_conversion)] // the counts have 32 bits on macOS
+pub(crate) fn disk_space(dir: &Path) -> Result<DiskSpace, StorageError> {
     let disk = nix::sys::statvfs::statvfs(dir)
         .map_err(|errno| StorageError::io(format!("measure the disk of {}", dir.display()))(errno.into()))?;
-    Ok(u64::from(disk.blocks_available()).saturating_mul(disk.fragment_size().into()))
+    let bytes = |blocks| u64::from(blocks).saturating_mul(disk.fragment_size().into());
+    Ok(DiskSpace {
+        free_bytes: bytes(disk.blocks_available()),
+        total_bytes: bytes(disk.blocks()),
+    })
 }
 
 /// Bytes that the files under `path` occupy on disk. A file of several names counts with each in part.

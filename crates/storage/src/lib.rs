@@ -97,6 +97,7 @@ mod throttle;
 
 pub use contents::{Content, Contents};
 pub use error::{OpenError, StorageError};
+pub use files::DiskSpace;
 pub use journal::{Coverage, Journal, JournalStats};
 pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, Record};
 pub use options::{LogEngine, Options, Split};

@@ -95,7 +95,7 @@ pub(crate) fn shrink(
 
 /// Fails early where the copy would fill the disk, which would also stop other programs that write to it.
 fn require_space(dir: &Path, needed: u64) -> Result<(), StorageError> {
-    let free = files::free_bytes(dir)?;
+    let free = files::disk_space(dir)?.free_bytes;
     if free < needed {
         let action = format!("find {needed} bytes in {}, where {free} are free", dir.display());
         return Err(StorageError::io(action)(std::io::ErrorKind::StorageFull.into()));

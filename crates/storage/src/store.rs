@@ -10,6 +10,7 @@ use crate::contents::Contents;
 use crate::door::Paths;
 use crate::error::{OpenError, StorageError};
 use crate::failure::Failure;
+use crate::files::{self, DiskSpace};
 use crate::journal::Journal;
 use crate::log::Log;
 use crate::medium::Medium;
@@ -157,6 +158,17 @@ impl Store {
                 Ok(())
             }
         }
+    }
+
+    /// Makes this node a member of another cluster, durably: for disaster recovery. Blocks on the disk.
+    pub fn replace_cluster_id(&self, cluster_id: [u8; 16]) -> Result<(), StorageError> {
+        self.inner.identity.lock().cluster_id = None;
+        self.set_cluster_id(cluster_id)
+    }
+
+    /// Of the file system that holds the directory. Blocks on the disk.
+    pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
+        files::disk_space(&self.inner.paths.dir)
     }
 
     /// What occupies the disk. Reads directories; call it now and then.

@@ -43,6 +43,7 @@ use crate::codec::{self, Malformed};
 use crate::config::Config;
 use crate::identity::{self, Identity};
 use crate::snapshot::{self, SnapshotData};
+use crate::state_machine::Shared;
 use crate::types::{Member, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
@@ -54,6 +55,7 @@ pub(crate) struct Network {
     pub(crate) pool: Pool,
     /// What this node can send.
     log: Log,
+    state: Arc<Shared>,
     connect: Duration,
     stream_stall: Duration,
     /// What each peer last failed with, so that only news is logged.
@@ -61,11 +63,12 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(identity: Arc<Identity>, pool: Pool, log: Log, config: &Config) -> Self {
+    pub(crate) fn new(identity: Arc<Identity>, pool: Pool, state: Arc<Shared>, config: &Config) -> Self {
         Self {
             identity,
             pool,
-            log,
+            log: state.store.log.clone(),
+            state,
             connect: config.connect,
             stream_stall: config.stream_stall,
             complaints: Arc::default(),
@@ -202,7 +205,8 @@ impl Peer {
         limit: Duration,
     ) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
         let mut client = self.client()?;
-        let request = convert::append(request, self.envelope());
+        let leaderships = self.network.state.history.lock().starts();
+        let request = convert::append(request, self.envelope(), leaderships);
         let response = self
             .call(RPCTypes::AppendEntries, limit, client.heartbeat(request))
             .await?;
@@ -323,9 +327,17 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 noticed.fetch_or(lacks, Ordering::Relaxed);
                 std::future::ready(!lacks)
             });
+            let (state, mut sent) = (Arc::downgrade(&self.network.state), 0);
             let requests = requests.map(move |request| {
                 noted.lock().push_back(Instant::now());
-                convert::append(request, identity.envelope(target))
+                let leaderships = state
+                    .upgrade()
+                    .map(|state| state.history.lock().starts_after(&mut sent));
+                convert::append(
+                    request,
+                    identity.envelope(target),
+                    leaderships.unwrap_or_default(),
+                )
             });
             let limit = self.network.connect;
             let mut client = self.client()?;
@@ -404,6 +416,7 @@ impl NetSnapshot<TypeConfig> for Peer {
             envelope: Some(self.envelope()),
             vote: Some(convert::vote(&vote)),
             meta: crate::codec::encode_snapshot_meta(&snapshot.meta).into(),
+            leaderships: self.network.state.history.lock().starts(),
         };
         // The frames are read from disk as fast as the other side takes them.
         let (frames, mut progress) = snapshot::send(begin, snapshot.snapshot);

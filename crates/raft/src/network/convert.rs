@@ -66,8 +66,10 @@ fn entry_back(entry: wire::Entry) -> Result<Entry, Malformed> {
 pub(crate) fn append(
     request: AppendEntriesRequest<TypeConfig>,
     envelope: wire::Envelope,
+    leaderships: Vec<wire::LeadershipStart>,
 ) -> wire::AppendRequest {
     wire::AppendRequest {
+        leaderships,
         envelope: Some(envelope),
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),
@@ -262,13 +264,13 @@ mod tests {
     fn a_commit_of_a_later_leader_than_the_sender_is_ignored() {
         let mut stale = request(&[7]);
         stale.leader_commit = Some(LogId::new(LeaderId::new(4, 1), 7));
-        let back = append_back(append(stale, wire::Envelope::default())).unwrap();
+        let back = append_back(append(stale, wire::Envelope::default(), Vec::new())).unwrap();
         assert_eq!((back.leader_commit, back.entries.len()), (None, 1));
     }
 
     #[test]
     fn appends_round_trip() {
-        let there = append(request(&[7, 8]), wire::Envelope::default());
+        let there = append(request(&[7, 8]), wire::Envelope::default(), Vec::new());
         let back = append_back(there).unwrap();
         assert_eq!(back.entries, request(&[7, 8]).entries);
         assert_eq!(back.vote, Vote::new_committed(3, 4));
@@ -279,7 +281,7 @@ mod tests {
     #[test]
     fn a_hole_in_an_append_is_malformed() {
         for indexes in [&[8][..], &[7, 9], &[6, 7]] {
-            assert!(append_back(append(request(indexes), wire::Envelope::default())).is_err());
+            assert!(append_back(append(request(indexes), wire::Envelope::default(), Vec::new())).is_err());
         }
     }
 

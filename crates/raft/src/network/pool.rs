@@ -29,6 +29,10 @@ pub(crate) struct Pool {
 
 struct Shared {
     dial: BTreeMap<String, String>,
+    /// Peer addresses that replace those with which callers ask, by node id.
+    addresses: Mutex<BTreeMap<u64, String>>,
+    /// What members say their peer addresses are, unverified.
+    announced: Mutex<BTreeMap<u64, String>>,
     connect: Duration,
     transport: Arc<dyn Transport>,
     /// Several node ids may share an address, when one replaces another: what
@@ -41,6 +45,8 @@ impl Pool {
         Self {
             shared: Arc::new(Shared {
                 dial: config.peer_dial.clone(),
+                addresses: Mutex::default(),
+                announced: Mutex::default(),
                 connect: config.connect,
                 transport: Arc::clone(&config.transport),
                 channels: Mutex::default(),
@@ -48,9 +54,29 @@ impl Pool {
         }
     }
 
+    /// From now on a node is dialled at this address.
+    pub(crate) fn set_address(&self, node: u64, address: &str) {
+        self.shared.addresses.lock().insert(node, address.to_owned());
+    }
+
+    /// The last address that was [set](Self::set_address) for a node.
+    pub(crate) fn address(&self, node: u64) -> Option<String> {
+        self.shared.addresses.lock().get(&node).cloned()
+    }
+
+    pub(crate) fn set_announced(&self, member: u64, address: String) {
+        self.shared.announced.lock().insert(member, address);
+    }
+
+    pub(crate) fn announced(&self, member: u64) -> Option<String> {
+        self.shared.announced.lock().get(&member).cloned()
+    }
+
     /// The address to dial for a node: its own, unless overridden.
     pub(crate) fn dial(&self, node: Option<u64>, address: &str) -> String {
         let dial = &self.shared.dial;
+        let moved = node.and_then(|id| self.address(id));
+        let address = moved.as_deref().unwrap_or(address);
         node.and_then(|id| dial.get(&id.to_string()))
             .or_else(|| dial.get(address))
             .map_or_else(|| address.to_owned(), Clone::clone)

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
+use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
 use quorate_proto::internal as wire;
@@ -17,10 +18,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
+use super::pool::Pool;
 use crate::bootstrap::Seen;
 use crate::clock::Clock;
 use crate::codec::Malformed;
 use crate::failover::Contact;
+use crate::history;
 use crate::identity::Identity;
 use crate::snapshot::Receiver;
 use crate::state_machine::Shared;
@@ -35,6 +38,7 @@ pub(crate) struct PeerService {
     pub(crate) contact: Arc<Contact>,
     pub(crate) receiver: Receiver,
     pub(crate) clock: Clock,
+    pub(crate) pool: Pool,
     pub(crate) state: Arc<Shared>,
     pub(crate) machine_version_max: MachineVersion,
 }
@@ -52,6 +56,24 @@ impl From<Malformed> for Status {
 }
 
 impl PeerService {
+    /// Takes note of the address that a member announces. Returns where it is dialled, if that is not its address in the
+    /// membership.
+    fn meet(&self, request: wire::HelloRequest) -> Option<String> {
+        let envelope = request.envelope?;
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics
+            .membership_config
+            .membership()
+            .get_node(&envelope.from_node)?;
+        if !self.identity.is_own_cluster(&envelope.cluster_id) || request.peer_address.is_empty() {
+            return None;
+        }
+        self.pool.set_announced(envelope.from_node, request.peer_address);
+        let found = self.pool.address(envelope.from_node);
+        found.filter(|address| *address != member.peer_address)
+    }
+
     fn note(&self, from: u64, vote: &Vote) {
         if vote.committed && vote.leader_id.node_id == from {
             self.contact.heard(from);
@@ -61,7 +83,11 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    async fn hello(&self, _: Request<wire::HelloRequest>) -> Result<Response<wire::HelloResponse>, Status> {
+    async fn hello(
+        &self,
+        request: Request<wire::HelloRequest>,
+    ) -> Result<Response<wire::HelloResponse>, Status> {
+        let sender_found_at = self.meet(request.into_inner()).unwrap_or_default();
         let initialized = self.raft.is_initialized().await.map_err(|e| stopped(&e))?;
         let member = &self.identity.member;
         let seen = self.seen.lock().clone();
@@ -87,6 +113,14 @@ impl Peer for PeerService {
             machine_version_min: MachineVersion::V1.0.into(),
             machine_version_max: self.machine_version_max.0.into(),
             machine_version: state.machine_version().0.into(),
+            sender_found_at,
+            alarm: self
+                .state
+                .alarm
+                .lock()
+                .as_ref()
+                .map(|alarm| alarm.reason.clone())
+                .unwrap_or_default(),
             state_index: state.index(),
             state_hash: state.state_hash().to_le_bytes().to_vec().into(),
         }))
@@ -96,7 +130,6 @@ impl Peer for PeerService {
         &self,
         _: Request<wire::JoinInfoRequest>,
     ) -> Result<Response<wire::JoinInfoResponse>, Status> {
-        use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let committed = &metrics.committed_membership_config;
@@ -179,10 +212,7 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
-        let request = request.into_inner();
-        let from = self.identity.admit(request.envelope.as_ref()).await?;
-        let request = convert::append_back(request)?;
-        self.note(from, &request.vote);
+        let (_, request) = self.admit_append(request.into_inner()).await?;
         let one = futures_util::stream::once(std::future::ready(request));
         let mut results = Box::pin(self.raft.stream_append(one));
         match results.next().await {
@@ -283,7 +313,7 @@ impl PeerService {
 
     async fn admit_append(
         &self,
-        frame: wire::AppendRequest,
+        mut frame: wire::AppendRequest,
     ) -> Result<
         (
             u64,
@@ -292,8 +322,15 @@ impl PeerService {
         Status,
     > {
         let from = self.identity.admit(frame.envelope.as_ref()).await?;
+        let leaderships = std::mem::take(&mut frame.leaderships);
         let request = convert::append_back(frame)?;
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let log_ids = request.prev_log_id.into_iter().chain(entries);
+        history::check(&self.state, &leaderships, &request.vote, log_ids)?;
         self.note(from, &request.vote);
+        if let Some(committed) = request.leader_commit {
+            self.state.committed_at_start.get_or_init(|| committed.index);
+        }
         Ok((from, request))
     }
 }

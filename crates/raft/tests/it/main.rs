@@ -3,6 +3,7 @@
 //! Run with `RUST_LOG=quorate_raft=debug,openraft=info` to see what they say.
 
 mod cluster;
+mod long_apply;
 mod membership;
 mod peers;
 mod replication;

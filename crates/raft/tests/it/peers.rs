@@ -49,6 +49,7 @@ async fn strangers_are_refused_and_change_nothing() {
     // Meant for another node.
     envelope = node.envelope(stranger.node_id());
     let append = wire::AppendRequest {
+        leaderships: Vec::new(),
         envelope: Some(envelope),
         ..wire::AppendRequest::default()
     };
@@ -149,6 +150,7 @@ async fn a_snapshot_that_is_not_what_was_sent_is_not_installed() {
         .map(|digits| u8::from_str_radix(std::str::from_utf8(digits).unwrap(), 16).unwrap())
         .collect();
     let begin = Frame::Begin(wire::SnapshotBegin {
+        leaderships: Vec::new(),
         envelope: Some(node.envelope(node.node_id())),
         vote: Some(wire::Vote {
             term: 1_000,

@@ -54,6 +54,7 @@ fn snapshot_up_to(last: EntryId, envelope: wire::Envelope) -> Vec<wire::Snapshot
     let membership = (vec![vec![node]], vec![(node, "n", "client", "peer")]);
     let meta = (1_u8, Some((term, node, index)), None::<()>, membership);
     let begin = wire::SnapshotBegin {
+        leaderships: Vec::new(),
         envelope: Some(envelope),
         vote: Some(wire::Vote {
             term,
@@ -95,6 +96,7 @@ fn a_read_that_waits_for_its_index_ends_when_the_leader_is_deposed() {
         assert!(waited.is_err(), "it waits for that entry: {waited:?}");
 
         let heartbeat = wire::AppendRequest {
+            leaderships: Vec::new(),
             envelope: Some(other.envelope(leader.node_id())),
             vote: Some(wire::Vote {
                 term: leader.status().term + 1,

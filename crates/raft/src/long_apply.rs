@@ -1,0 +1,130 @@
+//! Keeps a long apply from causing an election.
+//!
+//! Apply runs on the runtime that sends and answers heartbeats, and some commands take long: a purge of millions of
+//! messages, a queue that is resumed with thousands of consumers. A thread outside the runtime watches. While one entry
+//! is being applied for longer than half a heartbeat, it sends the leader's heartbeats, and keeps a follower from
+//! campaigning until that has had time to read the heartbeats that came meanwhile.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
+use quorate_proto::internal as wire;
+
+use crate::config::Config;
+use crate::identity::Identity;
+use crate::network::convert;
+use crate::network::pool::{Pool, Use};
+use crate::state_machine::members;
+use crate::types::Raft;
+
+/// A leader that applies one entry for longer is taken to hang, and may be replaced.
+const APPLY_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The index of the entry that is being applied; 0 between entries.
+#[derive(Clone, Default)]
+pub(crate) struct Applying(Arc<AtomicU64>);
+
+impl Applying {
+    pub(crate) fn set(&self, index: u64) {
+        self.0.store(index, Ordering::Relaxed);
+    }
+
+    fn index(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+pub(crate) struct Watchdog {
+    pub(crate) applying: Applying,
+    pub(crate) raft: Raft,
+    /// Weak, so that the thread does not keep the data directory locked.
+    pub(crate) identity: Weak<Identity>,
+    /// The node's own, for the addresses that it has learned.
+    pub(crate) pool: Pool,
+    pub(crate) config: Config,
+}
+
+impl Watchdog {
+    /// Runs the thread until this future is dropped.
+    pub(crate) async fn run(self) {
+        let (_running, stopped) = mpsc::channel();
+        let thread = std::thread::Builder::new().name("apply-watchdog".to_owned());
+        if let Err(error) = thread.spawn(move || self.watch(&stopped)) {
+            tracing::warn!(%error, "start the thread that sends heartbeats during a long apply");
+        }
+        std::future::pending::<()>().await;
+    }
+
+    fn watch(&self, stopped: &mpsc::Receiver<()>) {
+        let mut seen = 0;
+        let mut campaign_from: Option<Instant> = None;
+        while stopped.recv_timeout(self.config.heartbeat / 2) == Err(RecvTimeoutError::Timeout) {
+            let index = self.applying.index();
+            if index != 0 && index == seen {
+                self.raft.runtime_config().elect(false);
+                self.wait_out(index);
+                campaign_from = Some(Instant::now() + self.config.election_timeout_max);
+            } else if campaign_from.take_if(|from| *from <= Instant::now()).is_some() {
+                self.raft.runtime_config().elect(true);
+            }
+            seen = index;
+        }
+    }
+
+    /// Returns when an entry is applied.
+    fn wait_out(&self, index: u64) {
+        let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+            return;
+        };
+        let began = Instant::now();
+        runtime.block_on(async {
+            // The node's own connections belong to the runtime that is held up.
+            let pool = Pool::new(&self.config);
+            let mut interval = tokio::time::interval(self.config.heartbeat);
+            while self.applying.index() == index {
+                if began.elapsed() < APPLY_TIME_MAX {
+                    self.send_heartbeats(&pool).await;
+                }
+                interval.tick().await;
+            }
+        });
+        if began.elapsed() > self.config.election_timeout_max {
+            tracing::warn!(index, took = ?began.elapsed(), "applying one entry took long; clients had to wait");
+        }
+    }
+
+    /// Such a heartbeat names no entry, and its answer is ignored: it only renews the follower's timer.
+    async fn send_heartbeats(&self, pool: &Pool) {
+        let metrics = self.raft.server_metrics().borrow_watched().clone();
+        let Some(identity) = self
+            .identity
+            .upgrade()
+            .filter(|_| metrics.state == ServerState::Leader)
+        else {
+            return;
+        };
+        let mut followers = members(&metrics.membership_config);
+        followers.remove(&identity.node_id);
+        let calls = followers.iter().filter_map(|(id, member)| {
+            let address = self
+                .pool
+                .address(*id)
+                .unwrap_or_else(|| member.peer_address.clone());
+            let mut client = pool.client(Some(*id), &address, Use::Heartbeat)?;
+            let request = wire::AppendRequest {
+                envelope: Some(identity.envelope(*id)),
+                vote: Some(convert::vote(&metrics.vote)),
+                ..wire::AppendRequest::default()
+            };
+            Some(tokio::time::timeout(self.config.heartbeat, async move {
+                client.heartbeat(request).await
+            }))
+        });
+        join_all(calls).await;
+    }
+}

@@ -1,0 +1,91 @@
+//! Asks the other members about themselves once a second, and acts on what they say.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use quorate_core::UnsupportedVersion;
+use quorate_core::ids::NodeId;
+use tokio::sync::watch;
+
+use crate::addresses::Addresses;
+use crate::divergence::{self, Divergence};
+use crate::membership::Membership;
+use crate::survey::Survey;
+
+const ASK_EVERY: Duration = Duration::from_secs(1);
+/// A node is behind if it lacks what the leader had applied so many rounds ago.
+const BEHIND_AFTER_ROUNDS: usize = 3;
+/// Nodes that fill up together raise their alarms within so many rounds; then no other would lead better.
+const HAND_OVER_AFTER_ROUNDS: u32 = 3;
+
+/// What the last round found.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Findings {
+    /// By how many entries this node is behind the leader, if it does not keep up.
+    pub(crate) behind: Option<u64>,
+    /// The alarm of another member, if the voters that answer and have none are no majority.
+    pub(crate) alarm: Option<String>,
+}
+
+/// Returns when a member has a machine version that this node cannot apply.
+pub(crate) async fn run(
+    cluster: Membership,
+    peer_list: Vec<String>,
+    findings: watch::Sender<Findings>,
+    diverged: watch::Sender<Option<Divergence>>,
+) -> UnsupportedVersion {
+    let mut addresses = Addresses::new(cluster.clone(), peer_list);
+    let mut leader_indexes = VecDeque::new();
+    let mut alarm_rounds = 0;
+    loop {
+        tokio::time::sleep(ASK_EVERY).await;
+        let survey = cluster.survey().await;
+
+        leader_indexes.push_back(leader_index(&survey));
+        let earlier = (leader_indexes.len() > BEHIND_AFTER_ROUNDS).then(|| leader_indexes.pop_front());
+        let applied = cluster.state.applied().map_or(0, |id| id.index);
+        let is_behind = earlier.flatten().is_some_and(|index| applied < index);
+        let latest = leader_indexes.iter().copied().max().unwrap_or(0);
+        let has_alarm = cluster.state.alarm.lock().is_some();
+        let with_room = voters_with_room(&survey);
+        let majority_has_room = with_room.len() + usize::from(!has_alarm) > survey.voters.len() / 2;
+        let hellos = survey.peers.iter().filter_map(|peer| peer.hello.as_ref());
+        let mut alarms = hellos.map(|hello| &hello.alarm).filter(|alarm| !alarm.is_empty());
+        findings.send_replace(Findings {
+            behind: is_behind.then(|| latest.saturating_sub(applied).max(1)),
+            alarm: alarms.next().filter(|_| !majority_has_room).cloned(),
+        });
+
+        if let Err(unsupported) = divergence::update(&cluster, &survey, &diverged).await {
+            return unsupported;
+        }
+        addresses.update(&survey).await;
+
+        // A leader refuses publishes under its own alarm, and a minority must not stop the cluster.
+        let should_hand_over = has_alarm && majority_has_room && cluster.lead().is_ok();
+        alarm_rounds = if should_hand_over { alarm_rounds + 1 } else { 0 };
+        if alarm_rounds >= HAND_OVER_AFTER_ROUNDS
+            && let Err(error) = cluster.transfer(with_room.first().copied()).await
+        {
+            tracing::warn!(%error, "hand over the leadership of a node that is past a watermark");
+        }
+    }
+}
+
+/// The other voters that answer and have no alarm.
+fn voters_with_room(survey: &Survey) -> Vec<NodeId> {
+    let voters = survey
+        .peers
+        .iter()
+        .filter(|peer| survey.voters.contains(&peer.id));
+    let with_room = voters.filter(|peer| peer.hello.as_ref().is_some_and(|hello| hello.alarm.is_empty()));
+    with_room.map(|peer| NodeId(peer.id)).collect()
+}
+
+/// 0 if this node leads, or the leader did not answer.
+fn leader_index(survey: &Survey) -> u64 {
+    let leader = survey.peers.iter().find(|peer| Some(peer.id) == survey.leader);
+    leader
+        .and_then(|peer| peer.hello.as_ref())
+        .map_or(0, |hello| hello.state_index)
+}
