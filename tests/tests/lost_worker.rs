@@ -117,7 +117,8 @@ async fn came_back(client: &Client, message: &str, way: Way, lease: Duration) ->
     );
     let mut last = trace.events.iter().rev();
     let (end, begin) = last.next().zip(last.next()).context("no trace")?;
-    let of_session = end.change == "session-ended" && begin.session.is_some();
+    // The leader may have seen the worker's connection break before it died itself.
+    let of_session = ["session-ended", "connection-broke"].contains(&end.change.as_str());
     let of_time = end.change == "lease-expired" && begin.until_ms.is_some_and(|until| end.at_ms >= until);
     let expected = match way {
         Way::Pulled => of_time,
@@ -125,7 +126,7 @@ async fn came_back(client: &Client, message: &str, way: Way, lease: Duration) ->
         Way::Pushed => of_time || of_session,
     };
     ensure!(
-        expected && begin.change == "leased",
+        expected && ["leased", "extended"].contains(&begin.change.as_str()),
         "after {begin:?} it came back by {end:?}"
     );
     Ok(())

@@ -222,10 +222,14 @@ async fn see(cluster: &Cluster, client: &Client) -> Result<Seen> {
         queue.active_consumer = None;
         queue.read_index = 0;
         let here = client.browse(&queue.name).with_content();
-        let here: Vec<MessageInfo> = here.messages().map_ok(without_node).try_collect().await?;
+        let here: Vec<MessageInfo> = here.messages().map_ok(without_node_and_end).try_collect().await?;
         for endpoint in cluster.endpoints() {
             let there = client.browse(&queue.name).with_content().at(&endpoint);
-            let there: Vec<MessageInfo> = there.messages().map_ok(without_node).try_collect().await?;
+            let there: Vec<MessageInfo> = there
+                .messages()
+                .map_ok(without_node_and_end)
+                .try_collect()
+                .await?;
             ensure!(there == here, "{endpoint} shows {there:?} instead of {here:?}");
         }
         verdict(&nothing_is_forgotten(&here.iter().map(seen).collect::<Vec<_>>()))?;
@@ -238,10 +242,11 @@ async fn see(cluster: &Cluster, client: &Client) -> Result<Seen> {
     })
 }
 
-/// A consumer may come back between two looks.
-fn without_node(mut message: MessageInfo) -> MessageInfo {
+/// A consumer may come back between two looks, and the time without a leader is added to leases.
+fn without_node_and_end(mut message: MessageInfo) -> MessageInfo {
     if let Some(lease) = &mut message.lease {
         lease.node_id = None;
+        lease.until_ms = 0;
     }
     message
 }

@@ -1,5 +1,6 @@
 //! `quorate cluster …`
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -7,10 +8,10 @@ use quorate_client::{Error, Member, NodeDetails, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, quoted};
-use crate::json;
 use crate::options::{Context, Options};
 use crate::table::{Align, table};
 use crate::values::{bytes, span};
+use crate::{backup, json};
 
 /// Arguments of `cluster`.
 #[derive(Debug, Args)]
@@ -44,6 +45,12 @@ enum ClusterCommand {
         /// Its id, name or client address [default: the most advanced one]
         node: Option<String>,
     },
+    /// Write all queues and messages to a file, for `quorate serve --restore`
+    #[command(after_help = "Example:\n  quorate cluster backup quorate.backup")]
+    Backup {
+        /// Replaced only when the new backup is whole
+        file: PathBuf,
+    },
     /// Write a snapshot now
     #[command(after_help = "Example:\n  quorate cluster snapshot")]
     Snapshot {
@@ -63,6 +70,9 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::Add { peer_address } => add(&peer_address, context).await,
         ClusterCommand::Remove { node } => remove(&node, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
+        ClusterCommand::Backup { file } => {
+            backup::run(&file, &context.patient_client(PATIENT), context).await
+        }
         ClusterCommand::Snapshot { address } => snapshot(address, context).await,
     }
 }
@@ -291,7 +301,44 @@ fn status_text(answers: &Answers) -> String {
             text.push_str(&format!("\n{problem}\n"));
         }
     }
+    let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
+    for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
+        if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
+            text.push_str(&format!(
+                "\n{address} belongs to another cluster than the leader. To bring it into this one, stop it, empty its \
+                 data directory, start it, and run `quorate cluster add` with its peer address.\n"
+            ));
+        }
+    }
+    let refusing = leading.and_then(|leader| leader.alarm.as_ref());
+    if let Some(alarm) = refusing.or_else(|| answering(answers).find_map(|(_, node)| node.alarm.as_ref())) {
+        let effect = if refusing.is_some() {
+            "Publishes are refused"
+        } else {
+            "A node is running out of room"
+        };
+        text.push_str(&format!(
+            "\n{effect}: {alarm}. Consume or purge messages, or give it more room.\n"
+        ));
+    }
+    text.extend(lost_majority_text(answers));
     text
+}
+
+/// Set if nobody leads and no majority of the voters answers with its data.
+fn lost_majority_text(answers: &Answers) -> Option<String> {
+    let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
+    let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
+    let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
+    let present = voters.iter().filter(answers_as).count();
+    (leader(answers).is_none() && !voters.is_empty() && present <= voters.len() / 2).then(|| {
+        format!(
+            "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
+             lost for good, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
+             flags, and add empty nodes with `quorate cluster add`.\n",
+            voters.len()
+        )
+    })
 }
 
 /// What is wrong with a node, and what repairs it. `member` is the one that has its address.

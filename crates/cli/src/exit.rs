@@ -231,6 +231,7 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         Reason::ExchangeNotFound | Reason::ExchangeConflict | Reason::ExchangeInUse | Reason::Unroutable => {
             exchange_advice(refusal.reason, &quoted(exchange.unwrap_or("NAME")))
         }
+        Reason::ResourcesLow => Some("`quorate queue list` shows where the messages are.".to_owned()),
         Reason::Overloaded | Reason::LimitExceeded if refusal.retryable => {
             Some("Try again in a moment.".to_owned())
         }

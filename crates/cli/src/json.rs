@@ -310,6 +310,7 @@ pub(crate) fn node(address: &str, status: &NodeDetails) -> Value {
         "machine_version_max": status.machine_version_max,
         "diverged": status.diverged,
         "not_ready": status.not_ready,
+        "alarm": status.alarm,
         "uptime_ms": millis(status.uptime),
         "quorum_ack_age_ms": status.quorum_ack_age.map(millis),
         "members": status.members.iter().map(|member| json!({

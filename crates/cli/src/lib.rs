@@ -30,6 +30,7 @@
 
 #![allow(clippy::print_stderr, reason = "it talks to a person")]
 
+mod backup;
 mod binding;
 mod body;
 mod browse;

@@ -12,7 +12,7 @@ use crate::error::{Error, Result, Sought};
 /// Operations on a cluster; see [`Client::cluster`].
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    client: Client,
+    pub(crate) client: Client,
 }
 
 /// What a node knows of itself and its cluster.
@@ -75,6 +75,8 @@ pub struct NodeDetails {
     pub diverged: Option<String>,
     /// Why it can neither serve nor redirect, if so.
     pub not_ready: Option<String>,
+    /// Set while it is short of disk space or memory, or no majority has room: why. A leader refuses publishes then.
+    pub alarm: Option<String>,
 }
 
 impl std::ops::Deref for NodeDetails {
@@ -300,6 +302,7 @@ impl From<v1::StatusResponse> for NodeDetails {
             machine_version_max: wire.machine_version_max.max(1),
             diverged: wire.diverged.take(),
             not_ready: wire.not_ready.take(),
+            alarm: wire.alarm.take(),
             status: wire.into(),
         }
     }

@@ -167,6 +167,8 @@ pub enum Reason {
     Other,
     /// The call needs a newer machine version than the cluster has: some node runs an older release.
     UpgradePending,
+    /// A node is short of disk space or memory: publishes are refused until consumers have made room.
+    ResourcesLow,
 }
 
 /// What every call returns.
@@ -321,6 +323,7 @@ impl Reason {
             Reason::ShuttingDown => "SHUTTING_DOWN",
             Reason::WrongCluster => "WRONG_CLUSTER",
             Reason::UpgradePending => "UPGRADE_PENDING",
+            Reason::ResourcesLow => "RESOURCES_LOW",
             Reason::UnknownOutcome => "UNKNOWN_OUTCOME",
             Reason::Internal => "INTERNAL",
             Reason::Other => "OTHER",

@@ -206,6 +206,7 @@ pub(crate) fn reason(reason: v1::Reason) -> Reason {
         v1::Reason::ShuttingDown => Reason::ShuttingDown,
         v1::Reason::WrongCluster => Reason::WrongCluster,
         v1::Reason::UpgradePending => Reason::UpgradePending,
+        v1::Reason::ResourcesLow => Reason::ResourcesLow,
         v1::Reason::UnknownOutcome => Reason::UnknownOutcome,
         v1::Reason::Internal => Reason::Internal,
         v1::Reason::Unspecified => Reason::Other,

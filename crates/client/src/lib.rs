@@ -84,6 +84,7 @@
 //! consumers resume their session with its leases.
 
 mod backoff;
+mod backup;
 mod binding;
 mod browse;
 mod call;
@@ -120,6 +121,7 @@ mod target;
 mod trace;
 mod transaction;
 
+pub use backup::{Backup, BackupPart};
 pub use binding::{Binding, Destination, HeaderMatch};
 pub use browse::{Browse, DeadInfo, GetMessage, LeaseInfo, MessageInfo, Page, Selector};
 pub use client::Client;

@@ -80,7 +80,7 @@ pub struct TraceEvent {
     /// The queue.
     pub queue: String,
     /// `published`, `arrived`, `duplicate`, `due`, `leased`, `extended`,
-    /// `nacked`, `lease-expired`, `released`, `session-ended`, `rescheduled`,
+    /// `nacked`, `lease-expired`, `connection-broke`, `released`, `session-ended`, `rescheduled`,
     /// `died`, `redriven`, `redrive-undone`, `acked`, `expired`,
     /// `dead-lettered`, `dropped`, `deleted` or `moved`.
     pub change: String,

@@ -2,14 +2,21 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use quorate_node::metrics::Usage;
 use quorate_node::types::NodeId;
-use quorate_node::{Broker, BrokerError};
+use quorate_node::{Backup, Broker, BrokerError};
 use quorate_proto::v1;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::addresses::Addresses;
 use crate::error;
+
+const BACKUP_PART_BYTES: usize = 1024 * 1024;
+/// A client that reads nothing of a backup for this long is cut off.
+const BACKUP_STALL: Duration = Duration::from_secs(30);
 
 pub(crate) struct Service {
     pub(crate) broker: Broker,
@@ -58,6 +65,7 @@ impl v1::cluster_server::Cluster for Service {
             machine_version_max: status.machine_version_max.0.into(),
             diverged: status.diverged.map(|found| found.to_string()),
             not_ready: self.broker.ready().err(),
+            alarm: status.alarm,
             members,
             quorum_ack_age_ms: status
                 .quorum_ack_age
@@ -125,6 +133,21 @@ impl v1::cluster_server::Cluster for Service {
         Ok(Response::new(v1::SnapshotResponse { snapshot_index }))
     }
 
+    type BackupStream = ReceiverStream<Result<v1::BackupResponse, Status>>;
+
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
+        let backup = self.broker.backup().await;
+        let backup = backup.map_err(|error| error::status(&error, &Addresses::of(&request)))?;
+        let (answers, stream) = mpsc::channel(2);
+        tokio::spawn(async move {
+            if let Err(status) = send_backup(backup, &answers).await {
+                // However long it takes: without it the stream would end as if the file were whole.
+                let _ = answers.send(Err(status)).await;
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
     async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
         let usage = Usage::read()
             .map_err(|error| Status::unimplemented(format!("this node cannot read /proc: {error}")))?;
@@ -135,6 +158,26 @@ impl v1::cluster_server::Cluster for Service {
             resident_peak_bytes: usage.resident_peak_bytes,
         }))
     }
+}
+
+async fn send_backup(
+    mut backup: Backup,
+    answers: &mpsc::Sender<Result<v1::BackupResponse, Status>>,
+) -> Result<(), Status> {
+    while let Some(part) = backup.parts.next().await {
+        let failed = |error| error::status(&BrokerError::Internal(format!("{error}")), &Addresses::default());
+        let mut part = part.map_err(failed)?;
+        while !part.is_empty() {
+            let answer = v1::BackupResponse {
+                data: part.split_to(part.len().min(BACKUP_PART_BYTES)),
+                index: backup.index,
+                estimated_bytes: backup.estimated_bytes,
+            };
+            let sent = answers.send_timeout(Ok(answer), BACKUP_STALL).await;
+            sent.map_err(|_| Status::aborted("the client does not read the backup"))?;
+        }
+    }
+    Ok(())
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -3,13 +3,15 @@
 //! The stream ends with an `ended` answer that says why. When leadership has
 //! moved, it names the leader and the session is kept for a grace: the client
 //! opens a stream there with the same session number and goes on, with its
-//! leases. When the client goes, the session ends and its leases are released.
+//! leases. When the client closes or cancels the stream, the session ends and its leases are released. When its
+//! connection breaks instead, they count as failed attempts.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt as _};
+use prost::Message as _;
 use quorate_node::broker::ConsumerOptions;
 use quorate_node::session::{Event, Session};
 use quorate_node::types::{ConsumerId, SessionId};
@@ -28,7 +30,7 @@ use crate::{convert, error};
 const CREDIT_MAX: u64 = 65_535;
 /// Deliveries in one answer.
 const DELIVERIES_PER_ANSWER: usize = 256;
-/// Bytes of bodies in one answer, unless a single one is larger.
+/// Bytes of deliveries in one answer, unless a single one is larger.
 const BYTES_PER_ANSWER: usize = 1024 * 1024;
 /// Answers that wait for the client to read them.
 const ANSWERS_WAITING: usize = 8;
@@ -39,6 +41,8 @@ const SETTLES_IN_FLIGHT: usize = 256;
 const STALL: Duration = Duration::from_secs(15);
 /// Deliveries or settlements of no more than one part in so many of the credit are in no hurry.
 const SPARE_SHARE: usize = 16;
+/// The requests of a client that is gone end at once. One that has only stopped reading is not waited for longer.
+const END_WITHIN: Duration = Duration::from_millis(250);
 /// A native stream has one consumer.
 const CONSUMER: ConsumerId = ConsumerId(1);
 
@@ -63,7 +67,7 @@ pub(crate) fn run(
                 let _ =
                     tokio::time::timeout(STALL, answers.send(Err(error::status(&error, &addresses)))).await;
             }
-            Err(End::Gone) => {}
+            Err(End::Gone | End::Broken) => {}
         }
     });
     ReceiverStream::new(receiver)
@@ -77,6 +81,8 @@ enum End {
     Refused(BrokerError),
     /// There is nobody to tell.
     Gone,
+    /// The client's connection broke.
+    Broken,
 }
 
 async fn serve(
@@ -101,10 +107,44 @@ async fn serve(
             Err(End::Told(moved))
         }
         result = deliver(broker, &session, &credit, answers) => result,
-        result = take(broker, addresses, &session, &credit, requests, answers) => result,
+        result = take(broker, addresses, &session, &credit, &mut requests, answers) => result,
     };
+    let broke = match result {
+        Err(End::Broken) => true,
+        Err(End::Gone) => {
+            let rest = read_to_end(broker, addresses, &credit, &mut requests);
+            tokio::time::timeout(END_WITHIN, rest).await.unwrap_or(false)
+        }
+        _ => false,
+    };
+    if broke {
+        session.connection_broke();
+    }
     drop(session);
     result
+}
+
+/// Hands in the settlements that a client sent before it went. True if its requests end in an error: a close and a cancel
+/// end them without one.
+async fn read_to_end(
+    broker: &Broker,
+    addresses: &Addresses,
+    credit: &Credit,
+    requests: &mut Streaming<v1::ConsumeRequest>,
+) -> bool {
+    while let Some(request) = requests.next().await {
+        match request.map(|request| request.request) {
+            Ok(Some(Request::Settle(settle))) => drop(submit(broker, addresses, settle, credit).await),
+            Ok(_) => {}
+            Err(status) => return is_broken(&status),
+        }
+    }
+    false
+}
+
+/// tonic's own complaints, such as of a request that it cannot decode, have no source.
+fn is_broken(status: &Status) -> bool {
+    std::error::Error::source(status).is_some()
 }
 
 async fn open_session(
@@ -179,13 +219,14 @@ async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &
                         continue;
                     };
                     let delivery = convert::delivery(leased, content, position);
-                    bytes += delivery.body.len();
-                    deliveries.push(delivery);
-                    if bytes >= BYTES_PER_ANSWER {
+                    let delivery_bytes = delivery.encoded_len();
+                    if bytes + delivery_bytes > BYTES_PER_ANSWER && !deliveries.is_empty() {
                         bytes = 0;
                         let deliveries = std::mem::take(&mut deliveries);
                         send(answers, Response::Deliveries(v1::Deliveries { deliveries })).await?;
                     }
+                    bytes += delivery_bytes;
+                    deliveries.push(delivery);
                 }
                 Event::Cancelled { queue, .. } => {
                     return Err(End::Told(BrokerError::ConsumerCancelled(queue)));
@@ -207,7 +248,7 @@ async fn take(
     addresses: &Addresses,
     session: &Session,
     credit: &Credit,
-    mut requests: Streaming<v1::ConsumeRequest>,
+    requests: &mut Streaming<v1::ConsumeRequest>,
     answers: &Answers,
 ) -> Result<(), End> {
     let mut in_flight = FuturesUnordered::new();
@@ -221,6 +262,7 @@ async fn take(
             request = requests.next(), if reading && in_flight.len() < SETTLES_IN_FLIGHT => {
                 match request {
                     None => reading = false,
+                    Some(Err(status)) if is_broken(&status) => return Err(End::Broken),
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
                         let set = checked_credit(update.credit).map_err(End::Told)?;

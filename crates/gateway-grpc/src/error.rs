@@ -122,6 +122,7 @@ fn classify(error: &BrokerError) -> (Code, Reason) {
         BrokerError::NotLeader(_) => (Code::Unavailable, Reason::NotLeader),
         BrokerError::NoLeader | BrokerError::Diverged(_) => (Code::Unavailable, Reason::NoLeader),
         BrokerError::Overloaded => (Code::ResourceExhausted, Reason::Overloaded),
+        BrokerError::ResourcesLow(_) => (Code::ResourceExhausted, Reason::ResourcesLow),
         BrokerError::ShuttingDown => (Code::Unavailable, Reason::ShuttingDown),
         BrokerError::UpgradePending(_) => (Code::FailedPrecondition, Reason::UpgradePending),
         BrokerError::SessionLost => (Code::FailedPrecondition, Reason::SessionLost),

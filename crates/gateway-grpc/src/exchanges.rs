@@ -3,7 +3,7 @@
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
-use crate::convert;
+use crate::{answer_size, convert};
 
 type Answer<T> = Result<T, BrokerError>;
 
@@ -65,10 +65,12 @@ pub(crate) async fn list_exchanges(
     let (read_index, mut exchanges) = broker.exchanges(after.as_ref(), size + 1).await?;
     let more = exchanges.len() > size;
     exchanges.truncate(size);
+    let mut exchanges: Vec<_> = exchanges.into_iter().map(convert::exchange_info).collect();
+    let more = answer_size::truncate(&mut exchanges).is_some() || more;
     let last = exchanges.last().filter(|_| more);
     Ok(v1::ListExchangesResponse {
-        next: last.map_or_else(String::new, |exchange| exchange.name.to_string()),
-        exchanges: exchanges.into_iter().map(convert::exchange_info).collect(),
+        next: last.map_or_else(String::new, |exchange| exchange.name.clone()),
+        exchanges,
         read_index,
     })
 }

@@ -16,7 +16,9 @@
 //! | `trace` | what happened to a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
-//! | `cluster` | status and membership |
+//! | `cluster` | status, membership and backup |
+//! | `receive` | reads publishes within the node's memory limit |
+//! | `answer_size` | keeps answers within what gRPC libraries accept |
 //! | `addresses` | which client addresses a caller is told |
 //!
 //! Health follows the gRPC health protocol: the empty service name tells
@@ -24,6 +26,7 @@
 //! leads. Reflection shows the public API.
 
 mod addresses;
+mod answer_size;
 mod cluster;
 mod consume;
 mod convert;
@@ -33,6 +36,7 @@ mod messages;
 mod operate;
 mod publish_stream;
 mod queues;
+mod receive;
 mod service;
 mod trace;
 
@@ -61,6 +65,8 @@ pub use addresses::ClientAliases;
 /// Largest request: a message of the largest body with the largest headers, or
 /// a publish of the most bytes, and what surrounds them.
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
+/// Bytes that a client may send on one stream before they are read.
+const STREAM_WINDOW: u32 = 1024 * 1024;
 
 /// Why the gateway stopped.
 #[derive(Debug)]
@@ -135,12 +141,19 @@ where
     let result = Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-        .initial_stream_window_size(1024 * 1024)
+        .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
         .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .max_concurrent_streams(1_000)
         .layer(MapRequestLayer::new(move |request| {
             Addresses::select(&aliases, request)
+        }))
+        .layer(tower::layer::layer_fn({
+            let broker = broker.clone();
+            move |inner| receive::Receive {
+                broker: broker.clone(),
+                inner,
+            }
         }))
         .add_service(
             BrokerServer::new(service::Service {

@@ -5,7 +5,7 @@ use quorate_node::types::{MessageId, QueueName, Rejection, Selector};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
-use crate::{convert, error};
+use crate::{answer_size, convert, error};
 
 type Answer<T> = Result<T, BrokerError>;
 
@@ -15,9 +15,11 @@ const REDRIVE_DEFAULT: usize = 1_000;
 pub(crate) async fn browse(broker: &Broker, request: v1::BrowseRequest) -> Answer<v1::BrowseResponse> {
     let browse = convert::browse(request)?;
     let (read_index, page) = broker.browse(&browse).await?;
+    let mut messages = page.messages.into_iter().map(convert::message_info).collect();
+    let cut = answer_size::truncate(&mut messages);
     Ok(v1::BrowseResponse {
-        messages: page.messages.into_iter().map(convert::message_info).collect(),
-        next: page.next.unwrap_or_default(),
+        messages,
+        next: cut.map(|first| first.position).or(page.next).unwrap_or_default(),
         read_index,
     })
 }
@@ -59,7 +61,7 @@ pub(crate) async fn operate_messages(
         });
     Ok(v1::OperateMessagesResponse {
         commit: Some(convert::commit(position)),
-        results: results.collect(),
+        results: answer_size::shorten(results.collect()),
     })
 }
 
@@ -79,14 +81,14 @@ pub(crate) async fn redrive(broker: &Broker, request: v1::RedriveRequest) -> Ans
         continues: convert::log_index(request.continues),
     };
     let redriven = broker.redrive(id, redrive).await?;
+    let refusals = redriven
+        .refused
+        .into_iter()
+        .map(|(message, why)| refused(message, why));
     Ok(v1::RedriveResponse {
         commit: redriven.position.map(convert::commit),
         redriven: redriven.count,
-        refused: redriven
-            .refused
-            .into_iter()
-            .map(|(message, why)| refused(message, why))
-            .collect(),
+        refused: answer_size::shorten(refusals.collect()),
         next: redriven.next.unwrap_or_default(),
         redrive: redriven.redrive.unwrap_or_default(),
         queues: redriven.queues.iter().map(QueueName::to_string).collect(),

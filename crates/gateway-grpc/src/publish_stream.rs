@@ -12,15 +12,18 @@ use std::time::Duration;
 use futures_util::future::{Fuse, FusedFuture as _};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use quorate_node::{Broker, BrokerError, Order};
+use prost::Message as _;
+use quorate_node::broker::Publish;
+use quorate_node::{Broker, BrokerError, Order, Reservation};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::addresses::Addresses;
-use crate::{convert, error};
+use crate::receive::{Failed, Messages};
+use crate::{STREAM_WINDOW, answer_size, convert, error};
 
 /// Publishes in one frame.
 const PUBLISHES_PER_FRAME_MAX: usize = 4_096;
@@ -36,7 +39,7 @@ type Answers = mpsc::Sender<Result<v1::PublishStreamResponse, Status>>;
 pub(crate) fn run(
     broker: Broker,
     addresses: Addresses,
-    frames: Streaming<v1::PublishStreamRequest>,
+    frames: Messages,
 ) -> impl Stream<Item = Result<v1::PublishStreamResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
@@ -50,11 +53,14 @@ pub(crate) fn run(
 async fn serve(
     broker: &Broker,
     addresses: &Addresses,
-    mut frames: Streaming<v1::PublishStreamRequest>,
+    frames: Messages,
     answers: &Answers,
 ) -> Result<(), Status> {
     let order = Order::default();
     let mut in_flight = FuturesUnordered::new();
+    let mut reading = std::pin::pin!(read(broker, addresses, frames).fuse());
+    // The frame that is handed in next.
+    let mut next: Option<Frame> = None;
     // The frame that waits for room. Confirms go on meanwhile.
     let mut entering = std::pin::pin!(Fuse::terminated());
     // Once there is one, nothing more is handed in.
@@ -65,21 +71,32 @@ async fn serve(
             return end.map_err(|error| error::status(&error, addresses));
         }
         if end.is_some() {
+            // This frees what has been received of the stream.
+            reading.set(Fuse::terminated());
             entering.set(Fuse::terminated());
+            next = None;
         }
-        let reads = end.is_none() && entering.is_terminated() && in_flight.len() < FRAMES_IN_FLIGHT;
+        if let Some(frame) = next.take_if(|_| in_flight.len() < FRAMES_IN_FLIGHT) {
+            entering.set(submit(broker, addresses, frame, &order).fuse());
+        }
+        let reads = entering.is_terminated() && next.is_none() && !reading.is_terminated();
         tokio::select! {
             biased;
             () = answers.closed() => return Ok(()),
             Some(confirms) = in_flight.next(), if !in_flight.is_empty() => match confirms {
-                Ok(confirms) => {
+                Ok(mut confirms) => loop {
+                    let rest = answer_size::split_off(&mut confirms);
                     let response = v1::PublishStreamResponse { confirms };
                     match tokio::time::timeout(STALL, answers.send(Ok(response))).await {
                         Ok(Ok(())) => {}
                         Ok(Err(_)) => return Ok(()),
                         Err(_) => return Err(Status::cancelled("the client does not read its confirms")),
                     }
-                }
+                    if rest.is_empty() {
+                        break;
+                    }
+                    confirms = rest;
+                },
                 Err(BrokerError::Overloaded) => end = Some(Err(BrokerError::Overloaded)),
                 // Refused because a frame before it was.
                 Err(BrokerError::NoLeader) if matches!(end, Some(Err(BrokerError::Overloaded))) => {}
@@ -87,24 +104,56 @@ async fn serve(
             },
             moved = &mut gone, if end.is_none() => end = Some(Err(moved)),
             entered = &mut entering => match entered {
-                Ok(confirms) => in_flight.push(confirms),
+                Ok((confirms, rest)) => {
+                    in_flight.push(confirms);
+                    next = rest;
+                }
                 Err(error) => end = Some(Err(error)),
             },
-            frame = frames.next(), if reads => match frame {
-                None => end = Some(Ok(())),
-                Some(frame) => entering.set(submit(broker, addresses, frame?, &order).fuse()),
+            received = &mut reading, if reads => match received {
+                Ok(Some((frame, frames))) => {
+                    next = Some(frame);
+                    reading.set(read(broker, addresses, frames).fuse());
+                }
+                Ok(None) => end = Some(Ok(())),
+                Err(Failed::Refused(error)) => end = Some(Err(error)),
+                Err(Failed::Transport(status)) => return Err(status),
             },
         }
     }
 }
 
-/// Hands a frame in; the future gives its confirms.
-async fn submit<'a>(
+/// What of a frame has not been handed in.
+struct Frame {
+    publishes: std::vec::IntoIter<Publish>,
+    /// One for each of those.
+    sequences: Vec<u64>,
+    /// Of publishes that are malformed.
+    refused: Vec<v1::Confirm>,
+    _reservation: Reservation,
+}
+
+/// The next frame, and the rest of the stream.
+async fn read(
     broker: &Broker,
-    addresses: &'a Addresses,
+    addresses: &Addresses,
+    mut frames: Messages,
+) -> Result<Option<(Frame, Messages)>, Failed> {
+    // While the frame waits, the client fills the stream's window behind it.
+    let Some((bytes, reservation)) = frames.next(broker, STREAM_WINDOW as usize).await? else {
+        return Ok(None);
+    };
+    let frame = v1::PublishStreamRequest::decode(bytes);
+    let frame = frame.map_err(|error| Failed::Transport(Status::internal(error.to_string())))?;
+    let frame = parse(addresses, frame, reservation).map_err(Failed::Refused)?;
+    Ok(Some((frame, frames)))
+}
+
+fn parse(
+    addresses: &Addresses,
     frame: v1::PublishStreamRequest,
-    order: &Order,
-) -> Result<impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<'a>, BrokerError> {
+    reservation: Reservation,
+) -> Result<Frame, BrokerError> {
     if frame.publishes.len() > PUBLISHES_PER_FRAME_MAX {
         let problem = format!(
             "at most {PUBLISHES_PER_FRAME_MAX} in a frame, not {}",
@@ -127,8 +176,34 @@ async fn submit<'a>(
             Err(error) => confirms.push(refused(sequence, &error, addresses)),
         }
     }
-    let submitted = broker.submit_publishes(publishes, order).await?;
-    Ok(async move {
+    Ok(Frame {
+        publishes: publishes.into_iter(),
+        sequences,
+        refused: confirms,
+        _reservation: reservation,
+    })
+}
+
+/// Hands in as much of a frame as one entry takes. Returns the future of its confirms, and what is left of the frame.
+async fn submit<'a>(
+    broker: &Broker,
+    addresses: &'a Addresses,
+    mut frame: Frame,
+    order: &Order,
+) -> Result<
+    (
+        impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<'a>,
+        Option<Frame>,
+    ),
+    BrokerError,
+> {
+    let submitted = broker.submit_publishes(&mut frame.publishes, order).await?;
+    let left = frame
+        .sequences
+        .split_off(frame.sequences.len() - frame.publishes.len());
+    let sequences = std::mem::replace(&mut frame.sequences, left);
+    let mut confirms = std::mem::take(&mut frame.refused);
+    let confirms = async move {
         let answers = submitted.answer().await?;
         for (sequence, answer) in sequences.into_iter().zip(answers) {
             confirms.push(match answer {
@@ -140,7 +215,8 @@ async fn submit<'a>(
             });
         }
         Ok(confirms)
-    })
+    };
+    Ok((confirms, (!frame.sequences.is_empty()).then_some(frame)))
 }
 
 fn refused(sequence: u64, error: &BrokerError, addresses: &Addresses) -> v1::Confirm {

@@ -3,7 +3,7 @@
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
-use crate::convert;
+use crate::{answer_size, convert};
 
 type Answer<T> = Result<T, BrokerError>;
 
@@ -56,10 +56,12 @@ pub(crate) async fn list_queues(
     let (read_index, mut queues) = broker.queues(after.as_ref(), size + 1).await?;
     let more = queues.len() > size;
     queues.truncate(size);
+    let mut queues: Vec<_> = queues.iter().map(convert::queue_info).collect();
+    let more = answer_size::truncate(&mut queues).is_some() || more;
     let last = queues.last().filter(|_| more);
     Ok(v1::ListQueuesResponse {
-        next: last.map_or_else(String::new, |queue| queue.name.to_string()),
-        queues: queues.iter().map(convert::queue_info).collect(),
+        next: last.map_or_else(String::new, |queue| queue.name.clone()),
+        queues,
         read_index,
     })
 }

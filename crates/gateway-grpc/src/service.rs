@@ -8,6 +8,7 @@ use quorate_proto::v1;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::addresses::Addresses;
+use crate::receive::Messages;
 use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, trace};
 
 pub(crate) struct Service {
@@ -150,7 +151,8 @@ impl v1::broker_server::Broker for Service {
         &self,
         request: Request<Streaming<v1::PublishStreamRequest>>,
     ) -> Answer<Self::PublishStreamStream> {
-        let stream = publish_stream::run(self.broker.clone(), Addresses::of(&request), request.into_inner());
+        let frames = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
+        let stream = publish_stream::run(self.broker.clone(), Addresses::of(&request), frames);
         Ok(Response::new(Box::pin(stream)))
     }
 

@@ -3,7 +3,7 @@
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
-use crate::convert;
+use crate::{answer_size, convert};
 
 pub(crate) async fn trace(
     broker: &Broker,
@@ -15,13 +15,15 @@ pub(crate) async fn trace(
         to: *gap.end(),
     };
     let (begins_at_index, begins_at_ms) = trace.begins.map_or((0, 0), |(index, at)| (index, at.0));
+    let mut events = trace.events.into_iter().map(convert::traced).collect();
+    let truncated = answer_size::truncate(&mut events).is_some() || trace.truncated;
     Ok(v1::TraceResponse {
         gaps: trace.gaps.iter().map(gap).collect(),
-        events: trace.events.into_iter().map(convert::traced).collect(),
+        events,
         begins_at_index,
         begins_at_ms,
         read_index: trace.read_index,
         node_id: broker.node_id().0,
-        truncated: trace.truncated,
+        truncated,
     })
 }

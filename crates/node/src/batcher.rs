@@ -35,18 +35,19 @@ use quorate_core::outcome::Outcome;
 use quorate_core::{Repeated, batch};
 use quorate_mutants::mutant;
 use quorate_raft::{Appended, Consensus, Epoch, Leadership, ProposeError, Proposed};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use crate::balance::Balance;
 use crate::broker::Position;
+use crate::budget::{Budget, Reservation};
 use crate::clock::ClusterClock;
 use crate::config::{Limits, PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
 use crate::error::BrokerError;
 use crate::guess;
 use crate::metrics::Counters;
-use crate::upgrade;
+use crate::{leadership, upgrade, work};
 
 /// Requests of one caller that go into one entry, in order.
 pub(crate) struct Proposal {
@@ -159,7 +160,7 @@ struct Caller {
     order: Order,
     reply: oneshot::Sender<Answer>,
     /// Given back when the answer is there.
-    _room: OwnedSemaphorePermit,
+    _room: Reservation,
 }
 
 impl Caller {
@@ -173,7 +174,7 @@ impl Caller {
 
 struct Waiting {
     proposal: Proposal,
-    /// [`Proposal::checked_bytes`], and [`MESSAGE_BYTES`] for each message.
+    /// [`Proposal::checked_bytes`], its [`work::weight`], and [`MESSAGE_BYTES`] for each message.
     weight: usize,
     /// From here on it is not proposed.
     deadline: Instant,
@@ -186,38 +187,9 @@ pub(crate) struct Batcher {
     consensus: Consensus,
     queue: mpsc::Sender<Waiting>,
     /// For requests that carry messages.
-    cargo: Room,
+    cargo: Budget,
     /// For all others.
-    light: Room,
-}
-
-/// Bytes that may wait.
-#[derive(Clone)]
-struct Room {
-    free: Arc<Semaphore>,
-    bytes: usize,
-}
-
-impl Room {
-    fn new(bytes: usize) -> Self {
-        Self {
-            free: Arc::new(Semaphore::new(bytes)),
-            bytes,
-        }
-    }
-
-    /// Takes some of it, or all if that is not enough; waits up to the deadline.
-    async fn take(&self, bytes: usize, deadline: Instant) -> Result<OwnedSemaphorePermit, BrokerError> {
-        let permits = u32::try_from(bytes.min(self.bytes)).unwrap_or(u32::MAX);
-        if let Ok(room) = self.free.clone().try_acquire_many_owned(permits) {
-            return Ok(room);
-        }
-        let room = self.free.clone().acquire_many_owned(permits);
-        tokio::time::timeout_at(deadline, room)
-            .await
-            .map_err(|_| BrokerError::Overloaded)?
-            .map_err(|_| BrokerError::ShuttingDown)
-    }
+    light: Budget,
 }
 
 /// What a message counts for beside its bytes where an entry is measured, about what it costs: entries of small messages
@@ -256,8 +228,8 @@ impl Batcher {
         limits: Limits,
     ) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_CALLS);
-        let cargo = Room::new(limits.proposal_bytes);
-        let light = Room::new(limits.proposal_bytes / LIGHT_SHARE);
+        let cargo = Budget::new(limits.proposal_bytes);
+        let light = Budget::new(limits.proposal_bytes / LIGHT_SHARE);
         let leadership = consensus.leadership();
         let appended = consensus.appended();
         let task = Task {
@@ -283,27 +255,29 @@ impl Batcher {
     }
 
     /// Hands requests in, waiting for room if there is none. Of those that carry
-    /// messages, and of those that do not, what is handed in first is in the log first.
+    /// messages, and of those that do not, what is handed in first is in the log first. `work` is the sum of their
+    /// [`work::weight`].
     pub(crate) async fn submit(
         &self,
         proposal: Proposal,
+        work: usize,
         order: &Order,
         deadline: Instant,
     ) -> Result<Submitted, BrokerError> {
         upgrade::check(&self.consensus, &proposal.requests).await?;
         let bytes = proposal.checked_bytes()?;
         let held = bytes + proposal.requests.len() * REQUEST_BYTES;
-        let room = if proposal.contents.is_empty() {
-            &self.light
+        let (room, held) = if proposal.contents.is_empty() {
+            (&self.light, held)
         } else {
-            &self.cargo
+            (&self.cargo, held + work)
         };
         let now = Instant::now();
         let time = deadline.saturating_duration_since(now);
         let room = room.take(held, now + time / PATIENCE_FOR_ROOM).await?;
         let (reply, answer) = oneshot::channel();
         let waiting = Waiting {
-            weight: bytes + proposal.contents.len() * MESSAGE_BYTES,
+            weight: bytes + work + proposal.contents.len() * MESSAGE_BYTES,
             proposal,
             deadline: now + time / PATIENCE_FOR_ENTRY,
             caller: Caller {
@@ -321,10 +295,19 @@ impl Batcher {
 
     /// Proposes requests and waits until they are applied.
     pub(crate) async fn propose(&self, proposal: Proposal, deadline: Instant) -> Answer {
-        self.submit(proposal, &Order::default(), deadline)
+        let commands = proposal.requests.iter().map(|request| &request.command);
+        let work = commands
+            .map(|command| work::weight(&self.consensus, command))
+            .sum::<Result<_, _>>()?;
+        self.submit(proposal, work, &Order::default(), deadline)
             .await?
             .answer()
             .await
+    }
+
+    /// Waits until every request with messages that was handed in so far has its answer.
+    pub(crate) async fn publishes_answered(&self, deadline: Instant) -> Result<(), BrokerError> {
+        self.cargo.take(usize::MAX, deadline).await.map(drop)
     }
 }
 
@@ -544,11 +527,7 @@ impl Task {
             (_, true) => {
                 self.clock.stop();
                 let (consensus, epoch) = (self.consensus.clone(), now.epoch);
-                let sample = Box::pin(async move {
-                    let at = consensus.quorum_clock().await?;
-                    upgrade::start_at_newest(&consensus, epoch, at).await;
-                    Some(at)
-                });
+                let sample = Box::pin(async move { leadership::begin(&consensus, epoch).await });
                 self.role = Role::Starting(now, sample);
             }
             (_, false) => {
@@ -563,10 +542,9 @@ impl Task {
             return;
         };
         let Some(sample) = sample else {
-            // Without a quorum of clocks there is no quorum to commit either.
             warn!(
                 term = leadership.term,
-                "no quorum answered a clock sample; asking again"
+                "no quorum confirmed the start of this leadership; trying again"
             );
             self.take_role(leadership);
             return;
@@ -821,7 +799,7 @@ mod tests {
                 contents,
             },
             deadline,
-            caller: caller(&Arc::new(Semaphore::new(1)), order, reply),
+            caller: caller(&Budget::new(1), order, reply),
         };
         (waiting, answer)
     }
@@ -947,11 +925,11 @@ mod tests {
         assert_eq!(next_entry(&mut lines).callers.len(), 2);
     }
 
-    fn caller(room: &Arc<Semaphore>, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {
+    fn caller(room: &Budget, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {
         Caller {
             order: order.clone(),
             reply,
-            _room: room.clone().try_acquire_owned().unwrap(),
+            _room: room.try_take(1).unwrap(),
         }
     }
 
@@ -1030,7 +1008,7 @@ mod tests {
 
     #[test]
     fn each_caller_is_told_where_its_own_requests_stand() {
-        let room = Arc::new(Semaphore::new(3));
+        let room = Budget::new(3);
         let (mut callers, mut answers) = (Vec::new(), Vec::new());
         for count in [2, 1, 3] {
             let (reply, answer) = oneshot::channel();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::MachineVersion;
-use quorate_raft::{Clock, LogEngine, Transport};
+use quorate_raft::{Clock, LogEngine, Recovery, Transport};
 
 use crate::audit::Audit;
 
@@ -22,6 +22,8 @@ pub const MESSAGES_PER_REQUEST_MAX: usize = 4096;
 pub const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
 /// Most messages in one frame of a publish stream.
 pub const PROPOSAL_MESSAGES_MAX: usize = 65_536;
+/// Most [steps](quorate_core::work) that one request may take to apply: a fraction of a second.
+pub const REQUEST_STEPS_MAX: usize = 8_000_000;
 
 /// Settings of one node.
 #[derive(Clone, Debug)]
@@ -39,7 +41,7 @@ pub struct Config {
     /// `host:port` under which clients reach this node, as told in redirects.
     pub client_advertise: String,
     /// `host:port` of the peer listeners of all first members of the cluster.
-    /// Used by a node with an empty data directory only. Empty: wait to be added.
+    /// A node with data looks for members there that have moved. Empty: wait to be added.
     pub peers: Vec<String>,
     /// Dial another address than a peer advertises: `advertised -> dialled`.
     pub peer_dial: BTreeMap<String, String>,
@@ -65,6 +67,14 @@ pub struct Config {
     pub node_down_after: Duration,
     /// The newest machine version that this node agrees to.
     pub machine_version_max: MachineVersion,
+    /// Makes the data directory that of a new cluster before the node starts.
+    pub recovery: Option<Recovery>,
+    /// Publishes are refused while less disk space is free, besides what the next snapshot needs. None = a quarter of
+    /// the file system, at most 1 GiB; 0 = never.
+    pub disk_free_min: Option<u64>,
+    /// Publishes are refused while the process has more resident memory. None = 60 % of what its machine or cgroup has;
+    /// 0 = never.
+    pub memory_max: Option<u64>,
     /// Makes the connections between nodes: TCP, but in a simulation.
     pub transport: Arc<dyn Transport>,
     /// The time as this node sees it: the machine's, but in a simulation.
@@ -88,6 +98,9 @@ pub struct Config {
 /// Bounds of what may wait in one node.
 #[derive(Clone, Debug)]
 pub struct Limits {
+    /// Most bytes of publishes that gateways are receiving, or hold until there is room for them in `proposal_bytes`.
+    /// Callers beyond are refused as overloaded at once.
+    pub receive_bytes: usize,
     /// Most bytes of requests and contents that wait for their entry to commit.
     /// Callers beyond wait for a tenth of their time, and are then refused as overloaded.
     pub proposal_bytes: usize,
@@ -105,6 +118,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            receive_bytes: 128 * 1024 * 1024,
             proposal_bytes: 64 * 1024 * 1024,
             entry_bytes: 1024 * 1024,
             entry_requests: 4096,
@@ -135,6 +149,9 @@ impl Default for Config {
             journal_bytes: raft.storage.journal_bytes,
             journal_age: raft.storage.journal_age,
             machine_version_max: MachineVersion::NEWEST,
+            recovery: None,
+            disk_free_min: None,
+            memory_max: None,
             node_down_after: Duration::from_secs(10),
             transport: raft.transport,
             clock: raft.clock,

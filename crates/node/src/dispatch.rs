@@ -99,6 +99,16 @@ impl Dispatch {
         }
     }
 
+    /// A request was applied, so the state has dropped the waiting ones that its client has given up: nothing more comes
+    /// for them.
+    pub(crate) fn forget_given_up(&self, request: RequestId) {
+        let given_up = (request.client, 0)..(request.client, request.oldest_unanswered);
+        let gone = &mut self.waiters.lock().gone;
+        while let Some(waiter) = gone.range(given_up.clone()).next().copied() {
+            gone.remove(&waiter);
+        }
+    }
+
     fn answer(&self, request: RequestId, leased: Vec<Leased>, position: Position) {
         let waiter = (request.client, request.sequence);
         let mut waiters = self.waiters.lock();

@@ -49,6 +49,9 @@ pub enum BrokerError {
     /// More is waiting than the node accepts, or it waited past its deadline.
     #[error("the node has more work queued than it accepts; try again in a moment")]
     Overloaded,
+    /// A node is past its disk or memory watermark.
+    #[error("publishes are refused for now: {0}; consume or purge messages, or give the node more room")]
+    ResourcesLow(String),
     /// The node is on its way out.
     #[error("the node is shutting down; use another one")]
     ShuttingDown,
@@ -86,6 +89,7 @@ impl BrokerError {
             Self::NotLeader(_)
             | Self::NoLeader
             | Self::Overloaded
+            | Self::ResourcesLow(_)
             | Self::ShuttingDown
             | Self::Diverged(_)
             | Self::UpgradePending(_)
@@ -106,6 +110,7 @@ impl BrokerError {
         match self {
             Self::NoLeader | Self::Diverged(_) => Some(Duration::from_millis(50)),
             Self::Overloaded => Some(Duration::from_millis(100)),
+            Self::ResourcesLow(_) => Some(Duration::from_secs(1)),
             Self::Rejected(rejection) if lacks_room(rejection) => Some(Duration::from_millis(250)),
             _ => None,
         }

@@ -9,6 +9,11 @@
 //! | --- | --- |
 //! | [`broker`] | the handle: one method per intent of a client |
 //! | `batcher` | merges the requests of all clients into entries, several in flight |
+//! | `work`, `budget` | what a command counts for, and how many bytes may wait |
+//! | `watermarks` | raises an alarm when disk or memory run short |
+//! | `stalls` | notices when this node has stood still |
+//! | `leadership` | the first entry of a leadership |
+//! | `lease_ids` | request ids for leases that wait and bring none |
 //! | `clock` | cluster time of a leadership: quorum median, then monotonic |
 //! | `dispatch` | performs the effects that are addressed to this node |
 //! | [`session`] | connections that hold leases, and their outboxes |
@@ -46,22 +51,29 @@ pub mod session;
 
 mod balance;
 mod batcher;
+mod budget;
 mod clock;
 mod dispatch;
 mod forward;
 mod guess;
+mod leadership;
+mod lease_ids;
 mod node;
 mod nodes;
 mod observers;
+mod stalls;
 mod ticker;
 mod upgrade;
+mod watermarks;
+mod work;
 
 pub use batcher::Order;
 pub use broker::Broker;
+pub use budget::Reservation;
 pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
-pub use quorate_raft::{LogEngine, panic_is_caught};
+pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
 
 /// Where a node's connections and time come from: see [`Config::transport`] and
 /// [`Config::clock`].

@@ -12,6 +12,7 @@ use crate::broker::Broker;
 use crate::config::Config;
 use crate::dispatch::Dispatch;
 use crate::observers::Observers;
+use crate::watermarks::Watermarks;
 use crate::{forward, nodes, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
@@ -35,7 +36,9 @@ impl Node {
         // The peer listener serves before the broker exists; until then it says so.
         let forwarded = Arc::new(OnceLock::new());
         let extra = tonic::service::Routes::new(forward::Service(forwarded.clone()).into_server());
+        let watermarks = Watermarks::new(&config);
         let mut raft = quorate_raft::Config {
+            recovery: config.recovery,
             data_dir: config.data_dir,
             listen: config.peer_listen,
             advertise_peer: config.peer_advertise,
@@ -62,15 +65,20 @@ impl Node {
         raft.storage.log_engine = config.log_engine;
         raft.storage.journal_bytes = config.journal_bytes;
         raft.storage.journal_age = config.journal_age;
+        #[cfg(feature = "simulation")]
+        let has_resources = raft.storage.disk.is_none();
+        #[cfg(not(feature = "simulation"))]
+        let has_resources = true;
         let observers = Arc::new(Observers::new(dispatch, config.audit));
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());
         let broker = Broker::new(consensus, observers, config.limits);
         let _ = forwarded.set(broker.clone());
 
-        let give_back = broker.clone();
-        let tasks = vec![
+        let (give_back, watched) = (broker.clone(), broker.clone());
+        let mut tasks = vec![
             tokio::spawn(ticker::run(broker.clone())),
+            tokio::spawn(async move { watched.stalls().watch().await }),
             tokio::spawn(upgrade::run(broker.clone())),
             tokio::spawn(nodes::announce(broker.clone())),
             tokio::spawn(nodes::watch(broker.clone(), config.node_down_after)),
@@ -81,6 +89,9 @@ impl Node {
                 }
             }),
         ];
+        if has_resources {
+            tasks.push(tokio::spawn(watermarks.watch(broker.consensus().clone())));
+        }
         Ok(Self { broker, tasks })
     }
 

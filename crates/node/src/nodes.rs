@@ -90,12 +90,18 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
 
 /// Ends sessions of this node that have been without a connection for `grace`.
 pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
-    let (node, incarnation) = (broker.consensus().node_id(), broker.consensus().incarnation());
+    let node = broker.consensus().node_id();
     let mut interval = tokio::time::interval((grace / 4).max(Duration::from_millis(100)));
     // By session and epoch: an attach since is another connection.
     let mut abandoned_since = BTreeMap::new();
     loop {
         interval.tick().await;
+        // No client can come back while there is no leader.
+        if !broker.consensus().hears_leader() {
+            abandoned_since.clear();
+            continue;
+        }
+        let incarnation = broker.incarnation();
         let here = broker.consensus().with_state(|state| {
             state
                 .sessions_on(node)

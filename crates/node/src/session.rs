@@ -103,7 +103,15 @@ pub struct Session {
     pub(crate) epoch: u64,
     pub(crate) resumed: bool,
     pub(crate) outbox: Arc<Outbox>,
-    pub(crate) keep: bool,
+    pub(crate) ending: Ending,
+}
+
+/// What becomes of a session when its [`Session`] is dropped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Ending {
+    Close,
+    Detach,
+    Abort,
 }
 
 impl Session {
@@ -140,7 +148,13 @@ impl Session {
     /// The connection goes, but its client may come back through another node
     /// within the grace: the session is not ended at once.
     pub fn keep_for_resume(&mut self) {
-        self.keep = true;
+        self.ending = Ending::Detach;
+    }
+
+    /// The client's connection broke without an orderly close: what the session holds counts as failed, unless this
+    /// node has just stood still and so may be the cause.
+    pub fn connection_broke(&mut self) {
+        self.ending = Ending::Abort;
     }
 }
 
@@ -150,6 +164,6 @@ impl Drop for Session {
             return;
         }
         self.broker
-            .end_session(self.id, self.epoch, &self.outbox, self.keep);
+            .end_session(self.id, self.epoch, &self.outbox, self.ending);
     }
 }

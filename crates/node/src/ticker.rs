@@ -3,11 +3,15 @@
 //! Nothing expires because a node looked at its watch: it expires because an
 //! applied entry carried that time. Any entry does; when there is none, the
 //! leader proposes a `Tick`, once the state's next deadline has passed.
+//!
+//! It also proposes one after [`LEASE_TICK`] without an entry while leases run: the next leader adds the time since the
+//! last entry to them, and that should be little more than the time without a leader.
 
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::Millis;
+use quorate_core::ids::{Millis, Timestamp};
+use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
 use crate::batcher::Proposal;
@@ -17,12 +21,27 @@ use crate::broker::Broker;
 /// entries come, the state is looked at no more often.
 const RESOLUTION: Duration = Duration::from_millis(4);
 
+const LEASE_TICK: Millis = Millis(1_000);
+
+/// When the next entry is needed.
+fn next_tick(state: &State, now: Option<Timestamp>) -> Option<Timestamp> {
+    let quiet_from = state.now().after(LEASE_TICK);
+    // Looking for leases walks the queues, so it waits until the log has been quiet.
+    let for_leases = state.machine_version() > MachineVersion::V1
+        && now.is_none_or(|now| now < quiet_from || state.has_leases());
+    state
+        .next_deadline()
+        .into_iter()
+        .chain(for_leases.then_some(quiet_from))
+        .min()
+}
+
 pub(crate) async fn run(broker: Broker) {
     let dispatch = broker.dispatch().clone();
     let mut leadership = broker.consensus().leadership();
     loop {
-        let next = broker.consensus().with_state(quorate_core::Broker::next_deadline);
         let now = broker.clock().now();
+        let next = broker.consensus().with_state(|state| next_tick(state, now));
         let left = match (next, now) {
             (Some(next), Some(now)) => on_tokios_clock(&broker, next.since(now)),
             // It leads, but does not know the time yet.

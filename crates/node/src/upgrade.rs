@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::Timestamp;
-use quorate_core::{Broker as State, MachineVersion, batch};
-use quorate_raft::{Consensus, Epoch};
+use quorate_core::{Broker as State, MachineVersion};
+use quorate_raft::Consensus;
 use tokio::time::Instant;
 
 use crate::batcher::Proposal;
@@ -28,7 +27,10 @@ pub(crate) async fn run(broker: Broker) {
         }
         let to = MachineVersion(in_force.0 + 1);
         let proposal = Proposal {
-            requests: vec![upgrade(to)],
+            requests: vec![Request {
+                id: None,
+                command: Command::Upgrade { to },
+            }],
             contents: Vec::new(),
         };
         let deadline = Instant::now() + broker.limits().request_timeout;
@@ -42,17 +44,6 @@ pub(crate) async fn run(broker: Broker) {
             tracing::info!("{outcome}");
             logged = outcome;
         }
-    }
-}
-
-/// Makes the upgrade to the newest version the first batch of a new cluster. If that fails, [`run`] upgrades later.
-///
-/// For a leader whose batcher has not proposed anything yet.
-pub(crate) async fn start_at_newest(consensus: &Consensus, epoch: Epoch, at: Timestamp) {
-    let to = MachineVersion::NEWEST;
-    if consensus.with_state(State::index) == 0 && consensus.allow_upgrade(to).await.is_ok() {
-        let entry = batch::encode(to, at, &[upgrade(to)], &[]);
-        let _ = consensus.propose(entry, epoch).await;
     }
 }
 
@@ -72,11 +63,4 @@ pub(crate) async fn check(consensus: &Consensus, requests: &[Request]) -> Result
         }
     }
     Ok(())
-}
-
-fn upgrade(to: MachineVersion) -> Request {
-    Request {
-        id: None,
-        command: Command::Upgrade { to },
-    }
 }

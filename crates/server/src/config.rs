@@ -20,6 +20,7 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use quorate_gateway_grpc::ClientAliases;
 use quorate_load::Size;
+use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::types::MachineVersion;
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,14 @@ pub(crate) struct ServeArgs {
     /// Print the settings as they would be used, as TOML, and exit
     #[arg(long)]
     pub(crate) print_config: bool,
+    /// Disaster recovery, when a majority is lost for good: make this node, with its
+    /// data, a new cluster of one. Give it once; see docs/operations.md
+    #[arg(long, conflicts_with = "restore")]
+    force_new_cluster: bool,
+    /// Start a new cluster of one from a file of `quorate cluster backup`. The data
+    /// directory must be empty
+    #[arg(long, value_name = "FILE")]
+    restore: Option<PathBuf>,
     /// End when this process ends, which must be the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with_parent: Option<u32>,
@@ -126,8 +135,8 @@ pub(crate) struct Settings {
     advertise_peer: Option<String>,
 
     /// Peer addresses of all first members, this node included, the same list on
-    /// each of them: a:7401,b:7401,c:7401. Only a node without data looks at it;
-    /// without it such a node waits to be added to a cluster
+    /// each of them: a:7401,b:7401,c:7401. Without it a node without data waits to be
+    /// added to a cluster. A node with data looks there for members that have moved
     #[arg(
         long,
         env = "QUORATE_PEERS",
@@ -236,6 +245,21 @@ pub(crate) struct Settings {
     )]
     journal_age: Option<Span>,
 
+    /// Publishes are refused while less disk space is free, besides what the next
+    /// snapshot needs; 0 = never [default: a quarter of the file system, at most 1GiB]
+    #[arg(
+        long,
+        env = "QUORATE_DISK_FREE_MIN",
+        hide_env_values = true,
+        value_name = "SIZE"
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk_free_min: Option<Size>,
+    /// Publishes are refused while the node uses more memory; 0 = never [default: 60%
+    /// of the machine's memory or of its cgroup's limit]
+    #[arg(long, env = "QUORATE_MEMORY_MAX", hide_env_values = true, value_name = "SIZE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory_max: Option<Size>,
     /// Threads that serve clients and run consensus, 1 to 255; the disk has its own
     /// [default: half the cores]
     #[arg(long, env = "QUORATE_THREADS", hide_env_values = true, value_name = "N")]
@@ -329,7 +353,11 @@ impl ServeArgs {
             Some(path) => Settings::from_file(path)?,
             None => Settings::default(),
         };
-        Config::new(self.settings.or(file).or(Settings::defaults()))
+        let mut config = Config::new(self.settings.or(file).or(Settings::defaults()))?;
+        // Flags only: in a file or a variable they would act again at every start.
+        let forced = self.force_new_cluster.then_some(Recovery::ForceNewCluster);
+        config.node.recovery = self.restore.map(Recovery::Restore).or(forced);
+        Ok(config)
     }
 }
 
@@ -378,6 +406,8 @@ impl Settings {
             log_keep_bytes: self.log_keep_bytes.or(other.log_keep_bytes),
             journal_bytes: self.journal_bytes.or(other.journal_bytes),
             journal_age: self.journal_age.or(other.journal_age),
+            disk_free_min: self.disk_free_min.or(other.disk_free_min),
+            memory_max: self.memory_max.or(other.memory_max),
             threads: self.threads.or(other.threads),
             drain_timeout: self.drain_timeout.or(other.drain_timeout),
             audit_file: self.audit_file.or(other.audit_file),
@@ -388,7 +418,7 @@ impl Settings {
     }
 
     /// What the help texts above promise. The advertised addresses follow from
-    /// the others, the log engine from the data directory, and the audit and
+    /// the others, the log engine from the data directory, the watermarks from the machine, and the audit and
     /// ready files have none.
     fn defaults() -> Self {
         let node = quorate_node::Config::default();
@@ -416,6 +446,8 @@ impl Settings {
             log_keep_bytes: Some(Size(node.log_keep_bytes)),
             journal_bytes: Some(Size(node.journal_bytes)),
             journal_age: Some(Span(node.journal_age)),
+            disk_free_min: None,
+            memory_max: None,
             threads: Some(runtime::default_threads()),
             drain_timeout: Some(Span(Duration::from_secs(20))),
             audit_file: None,
@@ -545,6 +577,8 @@ impl Config {
             log_keep_bytes: known(settings.log_keep_bytes, "log-keep-bytes")?.0,
             journal_bytes,
             journal_age: known(settings.journal_age, "journal-age")?.0,
+            disk_free_min: settings.disk_free_min.map(|size| size.0),
+            memory_max: settings.memory_max.map(|size| size.0),
             node_down_after: known(settings.node_down_after, "node-down-after")?.0,
             ..quorate_node::Config::default()
         };
@@ -746,10 +780,9 @@ mod tests {
     #[test]
     fn every_setting_can_come_from_the_environment() {
         let command = <Program as clap::CommandFactory>::command();
-        for argument in command
-            .get_arguments()
-            .filter(|argument| argument.get_id() != "print_config")
-        {
+        for argument in command.get_arguments().filter(|argument| {
+            !["print_config", "force_new_cluster", "restore"].contains(&argument.get_id().as_str())
+        }) {
             let flag = argument.get_long().expect("all have a flag");
             let env = argument.get_env().map(|env| env.to_string_lossy().into_owned());
             let expected = format!("QUORATE_{}", flag.to_uppercase().replace('-', "_"));

@@ -428,6 +428,26 @@ impl Cluster {
         self.listening(node).await
     }
 
+    /// Starts a node that does not run with more flags, for this start only.
+    ///
+    /// # Errors
+    ///
+    /// When it ends before it listens.
+    pub async fn start_with(&mut self, node: usize, flags: &[&str]) -> Result<()> {
+        ensure!(!self.is_running(node), "node {node} runs");
+        self.spawn_with(node, flags)?;
+        self.listening(node).await
+    }
+
+    /// Gives a node other ports from its next start on, and puts its new peer address into the peer lists.
+    pub fn set_ports(&mut self, node: usize, ports: Ports) {
+        let before = local(std::mem::replace(&mut self.nodes[node].ports, ports).peer);
+        let listed = self.nodes.iter_mut().flat_map(|node| &mut node.peers);
+        listed
+            .filter(|address| **address == before)
+            .for_each(|address| *address = local(ports.peer));
+    }
+
     /// Starts nodes that do not run, all at once, on their ports and data, and
     /// waits until each listens or has ended; says which did not come to listen,
     /// and why.
@@ -543,8 +563,14 @@ impl Cluster {
     }
 
     fn spawn(&mut self, node: usize) -> Result<()> {
+        self.spawn_with(node, &[])
+    }
+
+    fn spawn_with(&mut self, node: usize, flags: &[&str]) -> Result<()> {
         let _ = fs::remove_file(self.ready_file(node));
-        let process = Process::start(self.command(node), &self.log_file(node));
+        let mut command = self.command(node);
+        command.args(flags);
+        let process = Process::start(command, &self.log_file(node));
         self.nodes[node].process = Some(process.with_context(|| format!("start node {node}"))?);
         Ok(())
     }

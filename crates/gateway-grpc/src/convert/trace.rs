@@ -93,12 +93,13 @@ fn described(change: Change) -> v1::TraceEvent {
             error,
             until: ready,
         } => v1::TraceEvent {
-            error,
+            error: error.clone(),
             until_ms: until(ready),
             ..named(match reason {
                 Returned::Nacked => "nacked",
                 Returned::LeaseExpired => "lease-expired",
                 Returned::Released => "released",
+                Returned::SessionEnded if !error.is_empty() => "connection-broke",
                 Returned::SessionEnded => "session-ended",
             })
         },

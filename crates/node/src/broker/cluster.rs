@@ -1,10 +1,13 @@
 //! The cluster as this node sees it, and its membership.
 
+use futures_util::StreamExt as _;
 use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, Timestamp};
-use quorate_raft::{MembershipError, Role, Status};
+use quorate_core::outcome::Rejection;
+use quorate_raft::{Backup, MembershipError, Role, Status};
 
 use super::Broker;
+use crate::budget::Reservation;
 use crate::config::Limits;
 use crate::error::BrokerError;
 
@@ -62,6 +65,9 @@ impl Broker {
             }
             .to_owned());
         }
+        if let Some(entries) = status.behind {
+            return Err(format!("is {entries} entries behind the leader"));
+        }
         if status.state_index == 0 {
             return Err("has applied no command yet".to_owned());
         }
@@ -90,6 +96,29 @@ impl Broker {
             .snapshot()
             .await
             .map_err(|error| BrokerError::Internal(error.to_string()))
+    }
+
+    /// A backup that holds everything that was confirmed before this call. Leader only, and one at a time: until it is
+    /// dropped, the disk keeps the files that it reads.
+    pub async fn backup(&self) -> Result<Backup, BrokerError> {
+        let turn = self.0.backup.clone().try_lock_owned();
+        let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
+        self.read_barrier().await?;
+        let backup = self.0.consensus.backup().await;
+        let mut backup = backup.map_err(|error| BrokerError::Internal(error.to_string()))?;
+        backup.parts = backup
+            .parts
+            .inspect(move |_| {
+                let _turn = &turn;
+            })
+            .boxed();
+        Ok(backup)
+    }
+
+    /// Reserves memory for a publish that a gateway is about to receive, until it has been submitted. Refused as
+    /// overloaded at once when there is none.
+    pub fn reserve(&self, bytes: usize) -> Result<Reservation, BrokerError> {
+        self.0.receiving.try_take(bytes)
     }
 
     /// Cluster time: the leader's clock, or what was last applied here.

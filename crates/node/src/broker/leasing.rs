@@ -1,11 +1,10 @@
 //! Leases that are pulled, and what becomes of leases.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ClientId, Millis, QueueName, RequestId, Token};
+use quorate_core::ids::{Millis, QueueName, RequestId, Token};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, check_count, unexpected};
@@ -40,12 +39,6 @@ pub struct Leases {
 impl Broker {
     /// Leases messages, waiting for a first one if asked to.
     pub async fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> Answered<Leases> {
-        let id = id.unwrap_or_else(|| self.own_request_id());
-        let wait = Duration::from_millis(options.wait.0);
-        if !wait.is_zero() {
-            self.announced().await?;
-        }
-        let mut waiter = self.dispatch().wait_for_lease(id);
         let command = Command::Lease {
             queue: options.queue,
             count_max: options.count_max,
@@ -53,6 +46,29 @@ impl Broker {
             wait: options.wait,
             node: self.0.consensus.node_id(),
         };
+        let wait = Duration::from_millis(options.wait.0);
+        if !wait.is_zero() {
+            self.announced().await?;
+        }
+        match id {
+            Some(id) => self.lease_as(id, command, wait).await,
+            None if wait.is_zero() => match self.one(None, command).await? {
+                (granted, Reply::Leased(leased)) => Ok((granted, Leases { leased, granted })),
+                (_, other) => Err(unexpected(&other)),
+            },
+            None => {
+                let mut own = self.0.lease_ids.borrow();
+                match self.lease_as(own.id, command.clone(), wait).await {
+                    Err(BrokerError::Rejected(Rejection::RequestForgotten)) => own.renew(),
+                    answer => return answer,
+                }
+                self.lease_as(own.id, command, wait).await
+            }
+        }
+    }
+
+    async fn lease_as(&self, id: RequestId, command: Command, wait: Duration) -> Answered<Leases> {
+        let mut waiter = self.dispatch().wait_for_lease(id);
         let (position, reply) = match self.one(Some(id), command).await {
             Ok(answered) => answered,
             Err(error) => {
@@ -62,6 +78,7 @@ impl Broker {
                 return Err(error);
             }
         };
+        self.dispatch().forget_given_up(id);
         match reply {
             Reply::Leased(leased) => {
                 waiter.settled();
@@ -117,7 +134,7 @@ impl Broker {
             contents: Vec::new(),
         };
         let order = Order::default();
-        let submitted = self.0.batcher.submit(proposal, &order, self.deadline());
+        let submitted = self.0.batcher.submit(proposal, 0, &order, self.deadline());
         Ok(SubmittedSettle(submitted.await?))
     }
 
@@ -148,19 +165,6 @@ impl Broker {
             command: Command::Settle { settlements },
         };
         forward::insist(self, request, Duration::from_secs(30)).await;
-    }
-
-    /// An id under which nothing is ever repeated; it only names a waiting call.
-    /// Each client id serves a limited number of calls, as if it were new each
-    /// time, so that it makes no difference when the state has forgotten it.
-    fn own_request_id(&self) -> RequestId {
-        const CALLS_PER_CLIENT: u64 = 1_000;
-        let call = self.0.own_sequence.fetch_add(1, Ordering::Relaxed);
-        RequestId {
-            client: ClientId(self.0.own_client.0.wrapping_add(call / CALLS_PER_CLIENT).max(1)),
-            sequence: call % CALLS_PER_CLIENT + 1,
-            oldest_unanswered: 1,
-        }
     }
 }
 

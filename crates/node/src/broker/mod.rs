@@ -10,7 +10,7 @@
 //! | `sessions` | sessions, their consumers and credit |
 //! | `browse` | messages and their contents, without touching them |
 //! | `operate` | what an operator does with single messages; redrive and its undo |
-//! | `cluster` | status, membership, readiness |
+//! | `cluster` | status, membership, readiness, backup |
 
 mod browse;
 mod cluster;
@@ -23,13 +23,13 @@ mod sessions;
 mod transact;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{ClientId, RequestId, Timestamp};
+use quorate_core::ids::{Incarnation, RequestId, Timestamp};
 use quorate_core::outcome::Reply;
 use quorate_raft::{Consensus, ReadError};
 use tokio::sync::watch;
@@ -43,14 +43,17 @@ pub use self::queues::Explanation;
 pub use self::sessions::ConsumerOptions;
 pub use self::transact::Transacted;
 use crate::batcher::{Batcher, Committed, Proposal};
+use crate::budget::Budget;
 use crate::clock::ClusterClock;
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};
 use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::forward;
 use crate::journal::Journal;
+use crate::lease_ids::LeaseIds;
 use crate::metrics::{Counters, Flow};
 use crate::observers::Observers;
+use crate::stalls::Stalls;
 
 /// A node's broker; a cheap clone.
 #[derive(Clone)]
@@ -68,9 +71,12 @@ struct Inner {
     closing: watch::Sender<bool>,
     /// Set when the state knows of this life of the node.
     announced: watch::Sender<bool>,
-    /// Request ids for callers that bring none: see `own_request_id`.
-    own_client: ClientId,
-    own_sequence: AtomicU64,
+    lease_ids: LeaseIds,
+    stalls: Stalls,
+    /// See [`Limits::receive_bytes`].
+    receiving: Budget,
+    /// Held while a backup is read.
+    backup: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Where in the log an answer stands: in the entry in which the request was
@@ -100,12 +106,14 @@ impl Broker {
             clock,
             observers,
             counters,
+            receiving: Budget::new(limits.receive_bytes),
             limits,
             draining: AtomicBool::new(false),
             closing: watch::Sender::new(false),
             announced: watch::Sender::new(false),
-            own_client: ClientId(rand::random::<u64>().max(1)),
-            own_sequence: AtomicU64::new(0),
+            lease_ids: LeaseIds::new(),
+            stalls: Stalls::new(),
+            backup: Arc::default(),
         }))
     }
 
@@ -247,6 +255,20 @@ impl Broker {
 
     pub(crate) fn consensus(&self) -> &Consensus {
         &self.0.consensus
+    }
+
+    /// This life of the node. A data directory that was put back from a copy counts lives again, and the state would
+    /// take their sessions for leftovers.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        let consensus = &self.0.consensus;
+        let known = consensus.with_state(|state| state.incarnation_of(consensus.node_id()));
+        known.map_or(consensus.incarnation(), |known| {
+            known.max(consensus.incarnation())
+        })
+    }
+
+    pub(crate) fn stalls(&self) -> &Stalls {
+        &self.0.stalls
     }
 
     pub(crate) fn batcher(&self) -> &Batcher {

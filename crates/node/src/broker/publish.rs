@@ -12,6 +12,7 @@ use crate::batcher::{Committed, Order, Proposal, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::work;
 
 /// Most bytes of bodies and headers in one command: those of the largest message.
 const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
@@ -60,40 +61,69 @@ impl Broker {
         answers.pop().expect("one answer for one publish")
     }
 
-    /// Many publishes, each a command of its own, in one entry. The answers are
-    /// in order; an error in place of all of them concerns all.
+    /// Many publishes, each a command of its own. The answers are in order; an error in place of all of them concerns
+    /// the first.
     pub async fn publish_many(
         &self,
         publishes: Vec<Publish>,
     ) -> Result<Vec<Answered<Published>>, BrokerError> {
-        let order = Order::default();
-        self.submit_publishes(publishes, &order).await?.answer().await
+        let (order, count) = (Order::default(), publishes.len());
+        let mut publishes = publishes.into_iter();
+        let mut answers = Vec::with_capacity(count);
+        while answers.len() < count {
+            match async {
+                self.submit_publishes(&mut publishes, &order)
+                    .await?
+                    .answer()
+                    .await
+            }
+            .await
+            {
+                Ok(part) => answers.extend(part),
+                Err(error) if answers.is_empty() => return Err(error),
+                Err(error) => answers.resize(count, Err(error)),
+            }
+        }
+        Ok(answers)
     }
 
-    /// The first half of [`publish_many`](Self::publish_many): what is handed in
-    /// first is in the log first, whenever the answer is awaited; and once something of an order
-    /// is refused, all that is handed in after it is, too.
+    /// Hands publishes in for one entry: all of them, unless routing them is more work than one entry should take. The
+    /// others are left in the iterator. What is handed in first is in the log first, whenever the answer is awaited; and
+    /// once this fails for an order, it fails for all that is handed in after it.
     pub async fn submit_publishes(
         &self,
-        publishes: Vec<Publish>,
+        publishes: &mut std::vec::IntoIter<Publish>,
         order: &Order,
     ) -> Result<SubmittedPublishes, BrokerError> {
-        let routed = self.queues_that_route(&publishes);
+        let alarm = self.alarm().await?;
+        let routed = self.queues_that_route(publishes.as_slice());
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
-        let mut malformed = Vec::with_capacity(publishes.len());
-        for publish in publishes {
+        let mut refused = Vec::with_capacity(publishes.len());
+        // Of those that are refused too: finding that out has taken this node's time.
+        let (mut work, mut work_refused) = (0, 0);
+        while work + work_refused < self.0.limits.entry_bytes
+            && let Some(publish) = publishes.next()
+        {
             let id = publish.id;
             let mut encoder = Encoder::new(&routed);
-            match encoder.publish(publish) {
-                Ok(publish) => {
-                    let command = Command::Publish(publish);
+            let checked = self.check_alarm(alarm.as_deref(), id).and_then(|()| {
+                let command = Command::Publish(encoder.publish(publish)?);
+                work += work::weight(&self.0.consensus, &command)
+                    .inspect_err(|_| work_refused = self.0.limits.entry_bytes)?;
+                Ok(command)
+            });
+            match checked {
+                Ok(command) => {
                     requests.push(Request { id, command });
                     contents.extend(encoder.contents);
-                    malformed.push(None);
+                    refused.push(None);
                 }
-                Err(error) => malformed.push(Some(error)),
+                Err(error) => refused.push(Some(error)),
             }
+        }
+        if publishes.len() > 0 {
+            tokio::task::yield_now().await;
         }
         let submitted = if requests.is_empty() {
             None
@@ -102,11 +132,31 @@ impl Broker {
             Some(
                 self.0
                     .batcher
-                    .submit(Proposal { requests, contents }, order, self.deadline())
+                    .submit(Proposal { requests, contents }, work, order, self.deadline())
                     .await?,
             )
         };
-        Ok(SubmittedPublishes { submitted, malformed })
+        Ok(SubmittedPublishes { submitted, refused })
+    }
+
+    /// Why publishes are refused, if they are. The state then holds every publish that was handed in
+    /// before, so that a repeat can be told from a new one.
+    pub(super) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
+        let Some(alarm) = self.0.consensus.alarm() else {
+            return Ok(None);
+        };
+        self.0.batcher.publishes_answered(self.deadline()).await?;
+        // Another node redirects, and need not have the latest state.
+        Ok(self.0.consensus.leadership().borrow().leading.then_some(alarm))
+    }
+
+    /// Under an alarm only a repeat passes: its first outcome is its answer.
+    pub(super) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
+        let is_repeat = |id| self.0.consensus.with_state(|state| state.knows_request(id));
+        match alarm {
+            Some(alarm) if !id.is_some_and(is_repeat) => Err(BrokerError::ResourcesLow(alarm.to_owned())),
+            _ => Ok(()),
+        }
     }
 
     /// The queues that the publishes go to whose dead letters an exchange
@@ -132,10 +182,10 @@ impl Broker {
 
 /// Publishes that are on their way.
 pub struct SubmittedPublishes {
-    /// None if every one was malformed.
+    /// None if every one was refused.
     submitted: Option<Submitted>,
-    /// For each publish; those that are malformed are answered without taking part.
-    malformed: Vec<Option<BrokerError>>,
+    /// For each publish; those that were refused are answered without taking part.
+    refused: Vec<Option<BrokerError>>,
 }
 
 impl SubmittedPublishes {
@@ -146,8 +196,8 @@ impl SubmittedPublishes {
             None => None,
         };
         let mut answers = committed.into_iter().flat_map(Committed::into_answers);
-        let answer = |malformed: Option<BrokerError>| {
-            if let Some(error) = malformed {
+        let answer = |refused: Option<BrokerError>| {
+            if let Some(error) = refused {
                 return Err(error);
             }
             let (position, outcome) = answers.next().expect("an outcome for each request");
@@ -156,7 +206,7 @@ impl SubmittedPublishes {
                 other => Err(unexpected(&other)),
             }
         };
-        Ok(self.malformed.into_iter().map(answer).collect())
+        Ok(self.refused.into_iter().map(answer).collect())
     }
 }
 

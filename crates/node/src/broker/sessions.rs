@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::Broker as State;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId};
 use quorate_core::outcome::Reply;
 
 use super::{Answered, Broker, unexpected};
 use crate::forward;
-use crate::session::{Outbox, Session};
+use crate::session::{Ending, Outbox, Session};
 
 /// What a consumer asks for.
 #[derive(Clone, Debug)]
@@ -33,7 +34,7 @@ impl Broker {
         let command = Command::AttachSession {
             session,
             node: self.0.consensus.node_id(),
-            incarnation: self.0.consensus.incarnation(),
+            incarnation: self.incarnation(),
         };
         match self.one(None, command).await {
             Ok((position, Reply::Attached { epoch, resumed })) => {
@@ -44,7 +45,7 @@ impl Broker {
                     epoch,
                     resumed,
                     outbox,
-                    keep: false,
+                    ending: Ending::Close,
                 };
                 Ok((position, session))
             }
@@ -88,12 +89,16 @@ impl Broker {
     /// A connection is gone. What is kept for its client is given nothing until
     /// that comes back. If nobody can be told of either now,
     /// [`nodes::end_abandoned`](crate::nodes::end_abandoned) ends it.
-    pub(crate) fn end_session(&self, session: SessionId, epoch: u64, outbox: &Arc<Outbox>, keep: bool) {
+    pub(crate) fn end_session(&self, session: SessionId, epoch: u64, outbox: &Arc<Outbox>, ending: Ending) {
         self.dispatch().unregister(session, outbox);
-        let command = if keep || self.is_draining() {
-            Command::DetachSession { session, epoch }
-        } else {
-            Command::CloseSession { session, epoch }
+        let abort = Command::AbortSession { session, epoch };
+        let can_abort = || abort.machine_version() <= self.0.consensus.with_state(State::machine_version);
+        let command = match ending {
+            _ if self.is_draining() => Command::DetachSession { session, epoch },
+            Ending::Detach => Command::DetachSession { session, epoch },
+            Ending::Abort if self.stalls().is_recent() => Command::DetachSession { session, epoch },
+            Ending::Abort if can_abort() => abort,
+            Ending::Abort | Ending::Close => Command::CloseSession { session, epoch },
         };
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let broker = self.clone();

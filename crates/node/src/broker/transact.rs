@@ -1,6 +1,6 @@
 //! Settlements and publishes as one.
 
-use quorate_core::command::{Command, Request, Settlement};
+use quorate_core::command::{Command, Request, Settlement, Verdict};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
@@ -35,6 +35,18 @@ impl Broker {
         }
         if !settlements.is_empty() {
             check_count("settlements", settlements.len())?;
+        }
+        // A stage of a pipeline is a consumer: refusing it would use up the attempts of what it holds.
+        let acks = settlements
+            .iter()
+            .filter(|settlement| settlement.verdict == Verdict::Ack);
+        if publishes
+            .iter()
+            .map(|publish| publish.messages.len())
+            .sum::<usize>()
+            > acks.count()
+        {
+            self.check_alarm(self.alarm().await?.as_deref(), id)?;
         }
         let routed = self.queues_that_route(&publishes);
         let mut encoder = Encoder::new(&routed);

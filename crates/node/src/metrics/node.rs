@@ -55,6 +55,7 @@ fn consensus(status: &Status, families: &mut Families) {
     families.count(metric::SNAPSHOT_INDEX, &[], status.snapshot_index);
     families.count(metric::STATE_INDEX, &[], status.state_index);
     families.number(metric::STATE_HASH, &[], (status.state_hash & HASH_MASK) as f64);
+    families.count(metric::WATERMARK_ALARM, &[], u64::from(status.alarm.is_some()));
     families.count(metric::DIVERGED, &[], u64::from(status.diverged.is_some()));
     families.count(metric::MACHINE_VERSION, &[], status.machine_version.0.into());
     families.number(metric::CLUSTER_TIME, &[], seconds(status.cluster_time.0));

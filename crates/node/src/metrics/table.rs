@@ -158,4 +158,6 @@ metrics! {
         "Since this process opened its data.";
     WAITING_LEASES = Gauge "quorate_waiting_leases":
         "Lease calls that wait for a message, of all queues.";
+    WATERMARK_ALARM = Gauge "quorate_watermark_alarm":
+        "1 while this node is short of disk space or memory, or no majority has room; a leader refuses publishes then.";
 }

@@ -221,6 +221,12 @@ impl Broker for Node {
 
 #[tonic::async_trait]
 impl Cluster for Node {
+    type BackupStream = futures_util::stream::Empty<Result<v1::BackupResponse, Status>>;
+
+    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        Err(Status::unimplemented("the fake keeps no data"))
+    }
+
     async fn status(&self, _: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
         let role = self.inner.role.lock().unwrap().clone();
         let members = role.members.into_iter().map(|client_address| v1::Member {

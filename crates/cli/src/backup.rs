@@ -1,0 +1,93 @@
+//! `quorate cluster backup`
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+use serde_json::json;
+use tokio::fs::{self, File};
+use tokio::io::AsyncWriteExt as _;
+
+use crate::exit::Failure;
+use crate::interrupts::Interrupts;
+use crate::options::Context;
+use crate::values::bytes;
+
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+/// Writes beside the file and renames, so that the file is a whole backup or is as it was.
+pub(crate) async fn run(path: &Path, client: &Client, context: &Context) -> Result<(), Failure> {
+    if fs::metadata(path).await.is_ok_and(|existing| !existing.is_file()) || path == Path::new("-") {
+        return Err(Failure::Usage(format!(
+            "{}: name a regular file for the backup",
+            path.display()
+        )));
+    }
+    let mut draft = path.as_os_str().to_owned();
+    draft.push(format!(".{}.partial", std::process::id()));
+    let draft = PathBuf::from(draft);
+
+    let mut interrupts = Interrupts::listen()?;
+    let written = tokio::select! {
+        written = write(path, &draft, client) => written,
+        () = interrupts.next() => Err(Failure::Interrupted),
+    };
+    if written.is_err() {
+        let _ = fs::remove_file(&draft).await;
+    }
+    let (index, length) = written?;
+    context.output.show(
+        || json!({ "file": path.display().to_string(), "bytes": length, "index": index }),
+        || format!("{}: {}, up to log index {index}\n", path.display(), bytes(length)),
+    )
+}
+
+/// Returns the log index of the backup, and its length.
+async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64), Failure> {
+    let failed = |source| Failure::Io {
+        action: format!("write {}", path.display()),
+        source,
+    };
+    let mut options = File::options();
+    // It holds every message.
+    #[cfg(unix)]
+    options.mode(0o600);
+    let mut file = options
+        .write(true)
+        .create_new(true)
+        .open(draft)
+        .await
+        .map_err(failed)?;
+
+    eprintln!("waiting for the leader to write a snapshot");
+    let mut backup = client.cluster().backup().await?;
+    let (mut index, mut length) = (0, 0);
+    let mut told_at: Option<Instant> = None;
+    while let Some(part) = backup.next().await? {
+        file.write_all(&part.data).await.map_err(failed)?;
+        (index, length) = (part.index, length + part.data.len() as u64);
+        if told_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
+            eprintln!(
+                "{} of about {}",
+                bytes(length),
+                bytes(part.estimated_bytes.max(length))
+            );
+            told_at = Some(Instant::now());
+        }
+    }
+    commit(file, draft, path).await.map_err(failed)?;
+    Ok((index, length))
+}
+
+async fn commit(mut file: File, draft: &Path, path: &Path) -> io::Result<()> {
+    // `sync_all` does not report the error of a write that was still under way.
+    file.flush().await?;
+    file.sync_all().await?;
+    fs::rename(draft, path).await?;
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new(".")))
+        .await?
+        .sync_all()
+        .await
+}

@@ -1,0 +1,84 @@
+//! Reading a backup from a running cluster.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::v1;
+use quorate_proto::v1::cluster_client::ClusterClient;
+use tonic::{Response, Status, Streaming};
+
+use crate::call::{Call, Effect};
+use crate::cluster::Cluster;
+use crate::error::{Error, Result};
+use crate::failure::Failure;
+use crate::links::Link;
+
+/// The bytes of a backup file as they arrive; see [`Cluster::backup`].
+#[derive(Debug)]
+pub struct Backup {
+    parts: Streaming<v1::BackupResponse>,
+    timeout: Duration,
+}
+
+/// A part of a backup file.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BackupPart {
+    /// The next bytes of the file.
+    pub data: Bytes,
+    /// The last log index that the backup contains.
+    pub index: u64,
+    /// About how long the whole file is.
+    pub estimated_bytes: u64,
+}
+
+impl Cluster {
+    /// Begins a backup that holds everything that was confirmed before this call. `quorate serve --restore` starts a new
+    /// cluster from it. The leader writes a snapshot first: use a long [timeout](crate::Client::with_timeout).
+    ///
+    /// # Errors
+    ///
+    /// Refused while another backup is being read; unreachable.
+    pub async fn backup(&self) -> Result<Backup> {
+        let parts = self.client.call_slow(v1::BackupRequest {}).await?;
+        let timeout = self.client.timeout();
+        Ok(Backup { parts, timeout })
+    }
+}
+
+impl Backup {
+    /// The next part. None: the file is whole.
+    ///
+    /// # Errors
+    ///
+    /// If the transfer broke off. What was read so far is of no use then.
+    pub async fn next(&mut self) -> Result<Option<BackupPart>> {
+        let cause = match tokio::time::timeout(self.timeout, self.parts.message()).await {
+            Ok(Ok(part)) => {
+                return Ok(part.map(|part| BackupPart {
+                    data: part.data,
+                    index: part.index,
+                    estimated_bytes: part.estimated_bytes,
+                }));
+            }
+            Ok(Err(status)) => match Failure::from_status(&status) {
+                Failure::Again(again) => again.cause,
+                Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
+                    refusal.to_string()
+                }
+            },
+            Err(_) => "no answer in time".to_owned(),
+        };
+        Err(Error::no_leader(format!("the backup broke off: {cause}")))
+    }
+}
+
+impl Call for v1::BackupRequest {
+    type Answer = Streaming<v1::BackupResponse>;
+    const ACTION: &'static str = "backup";
+    const EFFECT: Effect = Effect::None;
+
+    async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
+        ClusterClient::new(link.channel.clone()).backup(self).await
+    }
+}

@@ -1,0 +1,58 @@
+//! Keeps answers within the 4 MiB that gRPC libraries accept by default.
+
+use prost::Message;
+use quorate_proto::v1;
+
+/// For the items of one answer. The rest of the 4 MiB is for its other fields.
+const ITEMS_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
+/// The tag and the length before each item, at most.
+const ITEM_OVERHEAD: usize = 8;
+
+/// Keeps as many items as fit one answer, and returns the others. A single larger item stays.
+pub(crate) fn split_off<T: Message>(items: &mut Vec<T>) -> Vec<T> {
+    let mut bytes = 0;
+    let beyond = items.iter().position(|item| {
+        bytes += item.encoded_len() + ITEM_OVERHEAD;
+        bytes > ITEMS_BYTES_MAX
+    });
+    beyond.map_or_else(Vec::new, |beyond| items.split_off(beyond.max(1)))
+}
+
+/// Cuts items off the end until they fit one answer, and returns the first that was cut.
+pub(crate) fn truncate<T: Message>(items: &mut Vec<T>) -> Option<T> {
+    split_off(items).into_iter().next()
+}
+
+/// For an answer that must have every result: drops the context of errors if they would not fit. Their messages name the
+/// same things.
+pub(crate) fn shorten(mut results: Vec<v1::OperateResult>) -> Vec<v1::OperateResult> {
+    if results
+        .iter()
+        .map(|result| result.encoded_len() + ITEM_OVERHEAD)
+        .sum::<usize>()
+        > ITEMS_BYTES_MAX
+    {
+        let errors = results.iter_mut().filter_map(|result| result.error.as_mut());
+        errors.for_each(|error| error.context.clear());
+    }
+    results
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_beyond_4_mib_is_cut_and_a_larger_item_comes_alone() {
+        let cut = |kib: &[usize]| {
+            let mut items: Vec<Vec<u8>> = kib.iter().map(|kib| vec![1; kib << 10]).collect();
+            let first_cut = truncate(&mut items).map(|item| item.len() >> 10);
+            (items.len(), first_cut)
+        };
+        assert_eq!(cut(&[]), (0, None));
+        assert_eq!(cut(&[2_000, 2_000]), (2, None));
+        assert_eq!(cut(&[2_000, 2_000, 100, 1]), (2, Some(100)));
+        assert_eq!(cut(&[5_000]), (1, None));
+        assert_eq!(cut(&[5_000, 1]), (1, Some(1)));
+    }
+}

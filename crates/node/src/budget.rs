@@ -1,0 +1,53 @@
+//! A number of bytes that the callers of a node share.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use crate::error::BrokerError;
+
+/// Clones are the same budget.
+#[derive(Clone)]
+pub(crate) struct Budget {
+    free: Arc<Semaphore>,
+    bytes: usize,
+}
+
+/// Bytes of a budget, given back when this is dropped.
+#[derive(Debug)]
+pub struct Reservation {
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Budget {
+    pub(crate) fn new(bytes: usize) -> Self {
+        let free = Arc::new(Semaphore::new(bytes));
+        Self { free, bytes }
+    }
+
+    /// Takes bytes, or the whole budget if that is less, without waiting.
+    pub(crate) fn try_take(&self, bytes: usize) -> Result<Reservation, BrokerError> {
+        let permit = self.free.clone().try_acquire_many_owned(self.permits(bytes));
+        permit
+            .map(|_permit| Reservation { _permit })
+            .map_err(|_| BrokerError::Overloaded)
+    }
+
+    /// The same, waiting up to a deadline behind those that came first.
+    pub(crate) async fn take(&self, bytes: usize, deadline: Instant) -> Result<Reservation, BrokerError> {
+        if let Ok(taken) = self.try_take(bytes) {
+            return Ok(taken);
+        }
+        let permit = self.free.clone().acquire_many_owned(self.permits(bytes));
+        let _permit = tokio::time::timeout_at(deadline, permit)
+            .await
+            .map_err(|_| BrokerError::Overloaded)?
+            .map_err(|_| BrokerError::ShuttingDown)?;
+        Ok(Reservation { _permit })
+    }
+
+    fn permits(&self, bytes: usize) -> u32 {
+        u32::try_from(bytes.min(self.bytes)).unwrap_or(u32::MAX)
+    }
+}

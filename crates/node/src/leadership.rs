@@ -1,0 +1,37 @@
+//! What a new leader does before it proposes anything for clients.
+
+use std::time::Duration;
+
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::Timestamp;
+use quorate_core::{Broker as State, MachineVersion, batch};
+use quorate_raft::{Consensus, Epoch};
+
+/// After a refused first entry: the leadership is probably ending.
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// Finds cluster time, and commits the entry that adds the time without a leader to running leases. A new cluster goes
+/// to the newest machine version in the same entry. None: try again.
+pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timestamp> {
+    let at = consensus.quorum_clock().await?;
+    let (index, mut version) = consensus.with_state(|state| (State::index(state), state.machine_version()));
+    let mut commands = vec![Command::BeginLeadership];
+    // If that fails, `upgrade::run` raises the version later.
+    if index == 0 && consensus.allow_upgrade(MachineVersion::NEWEST).await.is_ok() {
+        version = MachineVersion::NEWEST;
+        commands.push(Command::Upgrade { to: version });
+    }
+    if version < Command::BeginLeadership.machine_version() {
+        return Some(at);
+    }
+    let requests: Vec<_> = commands
+        .into_iter()
+        .map(|command| Request { id: None, command })
+        .collect();
+    let entry = batch::encode(version, at, &requests, &[]);
+    if consensus.propose(entry, epoch).await.is_err() {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        return None;
+    }
+    Some(at)
+}

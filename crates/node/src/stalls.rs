@@ -1,0 +1,46 @@
+//! Notices when this node itself has stood still: frozen, starved of processor time, or busy with one entry.
+//!
+//! Clients drop a connection on which the node does not answer. That says nothing about the messages that they hold.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+const LOOK_EVERY: Duration = Duration::from_millis(125);
+/// Less than a client waits for the answer to a ping.
+const STALL: Duration = Duration::from_millis(500);
+/// Time to read what happened to connections meanwhile.
+const AFTERMATH: Duration = Duration::from_secs(2);
+
+pub(crate) struct Stalls(Mutex<Seen>);
+
+struct Seen {
+    looked_at: Instant,
+    stall_ended_at: Option<Instant>,
+}
+
+impl Stalls {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(Seen {
+            looked_at: Instant::now(),
+            stall_ended_at: None,
+        }))
+    }
+
+    pub(crate) async fn watch(&self) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            self.is_recent();
+        }
+    }
+
+    /// Whether a stall has just ended.
+    pub(crate) fn is_recent(&self) -> bool {
+        let (mut seen, now) = (self.0.lock(), Instant::now());
+        if now - std::mem::replace(&mut seen.looked_at, now) >= STALL {
+            seen.stall_ended_at = Some(now);
+        }
+        seen.stall_ended_at.is_some_and(|at| now - at < AFTERMATH)
+    }
+}

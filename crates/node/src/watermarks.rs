@@ -1,0 +1,211 @@
+//! Raises an alarm while this node is short of disk space or memory.
+//!
+//! Every node holds the same messages, so all would run out together. While the leader has an alarm, or no majority is
+//! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_core::Broker as State;
+use quorate_raft::{Alarm, Consensus, DiskSpace};
+
+use crate::config::Config;
+use crate::metrics::Usage;
+
+const MEASURE_EVERY: Duration = Duration::from_millis(100);
+/// The default for free disk space is a quarter of the file system, and at most this.
+const DISK_FREE_DEFAULT: u64 = 1 << 30;
+/// The default for memory. The rest is for snapshots, which keep old pages of the state, and for the page cache.
+const MEMORY_DEFAULT_PERCENT: u64 = 60;
+/// An alarm ends this far on the safe side of its watermark, so that it does not flap.
+const HYSTERESIS_PERCENT: u64 = 5;
+
+pub(crate) struct Watermarks {
+    node_name: String,
+    disk_free_min: Option<u64>,
+    memory_max: Option<u64>,
+    is_disk_low: bool,
+    /// Set while resident memory is past its watermark.
+    memory_full: Option<MemoryFull>,
+}
+
+/// Caches and the allocator keep memory that messages have left, and use it again. So an alarm also ends when half of the
+/// messages are gone, until there are as many as before or resident memory grows further.
+#[derive(Clone, Copy)]
+struct MemoryFull {
+    /// In all queues, when the alarm was raised.
+    messages: u64,
+    /// Resident bytes when the alarm ended; None while it lasts.
+    ended_at: Option<u64>,
+}
+
+impl Watermarks {
+    pub(crate) fn new(config: &Config) -> Self {
+        Self {
+            node_name: config.name.clone(),
+            disk_free_min: config.disk_free_min,
+            memory_max: config.memory_max,
+            is_disk_low: false,
+            memory_full: None,
+        }
+    }
+
+    pub(crate) async fn watch(mut self, consensus: Consensus) {
+        self.memory_max = self
+            .memory_max
+            .or_else(|| Some(memory_limit()? / 100 * MEMORY_DEFAULT_PERCENT));
+        let mut raised = false;
+        loop {
+            let node = consensus.clone();
+            let measure = move || {
+                (
+                    node.disk_space(),
+                    Usage::read().ok().map(|usage| usage.resident_bytes),
+                )
+            };
+            let Ok((disk, resident)) = tokio::task::spawn_blocking(measure).await else {
+                return;
+            };
+            let messages = || {
+                let counts = consensus.with_state(State::totals).counts;
+                counts.ready + counts.delayed + counts.leased + counts.dead
+            };
+            let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
+            let alarm = disk.and_then(|disk| self.disk_alarm(disk)).or(memory);
+            match (&alarm, raised) {
+                (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),
+                (None, true) => tracing::info!("this node has room again"),
+                _ => {}
+            }
+            raised = alarm.is_some();
+            consensus.set_alarm(alarm);
+            tokio::time::sleep(MEASURE_EVERY).await;
+        }
+    }
+
+    fn disk_alarm(&mut self, disk: DiskSpace) -> Option<Alarm> {
+        let min = self
+            .disk_free_min
+            .unwrap_or(DISK_FREE_DEFAULT.min(disk.total_bytes / 4));
+        let margin = if self.is_disk_low { hysteresis(min) } else { 0 };
+        self.is_disk_low = disk.free_bytes < min.saturating_add(margin);
+        let (node, free, min) = (&self.node_name, disk.free_bytes >> 20, min >> 20);
+        self.is_disk_low.then(|| Alarm {
+            reason: format!(
+                "node {node} has {free} MiB of disk space to spare, and disk-free-min is {min} MiB"
+            ),
+            disk: true,
+        })
+    }
+
+    fn memory_alarm(&mut self, resident: u64, messages: impl FnOnce() -> u64) -> Option<Alarm> {
+        let max = self.memory_max.filter(|max| *max > 0)?;
+        let is_raised = self.memory_full.is_some_and(|full| full.ended_at.is_none());
+        if resident <= max - if is_raised { hysteresis(max) } else { 0 } {
+            self.memory_full = None;
+            return None;
+        }
+        let messages = messages();
+        let full = match self.memory_full {
+            Some(full) if is_raised => MemoryFull {
+                ended_at: (2 * messages < full.messages).then_some(resident),
+                ..full
+            },
+            Some(full)
+                if messages < full.messages && full.ended_at >= Some(resident - hysteresis(resident)) =>
+            {
+                full
+            }
+            _ => MemoryFull {
+                messages,
+                ended_at: None,
+            },
+        };
+        self.memory_full = Some(full);
+        let (node, resident, max) = (&self.node_name, resident >> 20, max >> 20);
+        full.ended_at.is_none().then(|| Alarm {
+            reason: format!("node {node} uses {resident} MiB of memory, and memory-max is {max} MiB"),
+            disk: false,
+        })
+    }
+}
+
+fn hysteresis(bytes: u64) -> u64 {
+    bytes / 100 * HYSTERESIS_PERCENT
+}
+
+/// The machine's memory, or the limit of this process's cgroup or of one above it if that is less. Linux only.
+fn memory_limit() -> Option<u64> {
+    let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let machine = total.split_whitespace().next()?.parse::<u64>().ok()? << 10;
+
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limits = cgroups.lines().filter_map(|line| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let limit = |group: &Path| {
+            fs::read_to_string(Path::new(root).join(group).join(file))
+                .ok()?
+                .trim()
+                .parse()
+                .ok()
+        };
+        Path::new(path).ancestors().filter_map(limit).min()
+    });
+    limits.chain([machine]).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn the_default_for_the_disk_fits_small_and_large_file_systems() {
+        let is_low = |free: u64, total: u64| {
+            let (free_bytes, total_bytes) = (free * MIB, total * MIB);
+            let disk = DiskSpace {
+                free_bytes,
+                total_bytes,
+            };
+            Watermarks::new(&Config::default()).disk_alarm(disk).is_some()
+        };
+        assert_eq!([is_low(99, 400), is_low(100, 400)], [true, false]);
+        assert_eq!([is_low(1_023, 100_000), is_low(1_024, 100_000)], [true, false]);
+    }
+
+    #[test]
+    fn a_memory_alarm_ends_below_its_watermark_or_when_half_of_the_messages_are_gone() {
+        let mut watermarks = Watermarks::new(&Config {
+            memory_max: Some(1_000),
+            ..Config::default()
+        });
+        for (resident, messages, is_raised) in [
+            (1_000, 80, false),
+            (1_001, 80, true),
+            (951, 80, true),
+            (950, 80, false),
+            (1_010, 100, true),
+            (1_010, 50, true),
+            (1_010, 49, false),
+            (1_020, 99, false),
+            (1_020, 100, true),
+            (1_020, 0, false),
+            (1_100, 10, true),
+        ] {
+            let alarm = watermarks.memory_alarm(resident, || messages);
+            assert_eq!(
+                alarm.is_some(),
+                is_raised,
+                "{resident} bytes, {messages} messages"
+            );
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Counts the work of a command as bytes, so that the limits on entries and on what waits for them bound both.
+
+use quorate_core::command::{Command, Target};
+use quorate_raft::Consensus;
+
+use crate::config::REQUEST_STEPS_MAX;
+use crate::error::BrokerError;
+
+/// A copy of a message in a queue then counts about what it takes in memory.
+const BYTES_PER_STEP: usize = 4;
+
+/// What a command counts for beside its size. Refuses one that would hold up all others for too long.
+pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, BrokerError> {
+    // The commonest commands need not wait for the state's lock.
+    match command {
+        Command::Publish(publish) if matches!(publish.target, Target::Queue(_)) => return Ok(0),
+        Command::Settle { .. } => return Ok(0),
+        _ => {}
+    }
+    let steps = consensus.with_state(|state| state.work(command, REQUEST_STEPS_MAX));
+    if steps > REQUEST_STEPS_MAX {
+        return Err(BrokerError::Invalid {
+            field: "messages",
+            problem: "routing them through so many bindings takes too long for one request; publish fewer at a time"
+                .to_owned(),
+        });
+    }
+    Ok(steps * BYTES_PER_STEP)
+}
