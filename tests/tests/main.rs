@@ -3,6 +3,8 @@
 //! `cargo test --workspace faults::` runs the tests of one file.
 
 mod accidents;
+mod answer_sizes;
+mod attempts;
 mod bad_input;
 mod chain;
 mod cli;
@@ -12,6 +14,7 @@ mod divergence;
 mod documentation;
 mod exactly_once;
 mod faults;
+mod followers;
 mod full_disk;
 mod groups;
 mod limits;
@@ -20,6 +23,7 @@ mod many_queues;
 mod membership;
 mod overuse;
 mod power_loss;
+mod recovery;
 mod recreate;
 mod requests;
 mod routing;
@@ -29,4 +33,5 @@ mod standalone;
 mod state;
 mod trace;
 mod upgrade;
+mod watermarks;
 mod wrong_clock;

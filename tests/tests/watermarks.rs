@@ -1,0 +1,119 @@
+//! Past a watermark publishes are refused, and everything else goes on.
+
+use anyhow::{Context, Result};
+use quorate_client::{Client, Reason};
+use quorate_proto::v1;
+use quorate_test_cluster::Cluster;
+use quorate_tests::{alive, harm, program, raw};
+
+const MORE_THAN_ANY_DISK: &str = "1000000GiB";
+
+async fn refused(cluster: &Cluster, client: &Client) -> Result<quorate_client::Error> {
+    let refusal = async || {
+        client
+            .publish("probe", "")
+            .await
+            .err()
+            .filter(|error| error.refusal().is_some())
+    };
+    let error = cluster.wait_until("a refusal", refusal).await?;
+    assert_eq!(error.reason(), Some(Reason::ResourcesLow));
+    assert!(error.is_retryable() && !error.may_have_applied());
+    Ok(error)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn past_the_memory_watermark_consumers_pipelines_and_repeats_go_on() -> Result<()> {
+    let mut cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    for queue in ["jobs", "probe"] {
+        client.declare_queue(queue).send().await?;
+    }
+    let mut publish = raw::publish("jobs", "before");
+    publish.request_id = Some(v1::RequestId {
+        client: 7,
+        sequence: 1,
+        oldest_unanswered: 1,
+    });
+    let first = raw::broker(&cluster.endpoint(0))
+        .await?
+        .publish(publish.clone())
+        .await?
+        .into_inner();
+
+    cluster.set_setting(0, "memory-max", "1MiB");
+    harm::restart_all(&mut cluster).await?;
+    assert!(
+        refused(&cluster, &client)
+            .await?
+            .to_string()
+            .contains("memory-max")
+    );
+    let streamed = program::run(&cluster, &["publish", "jobs", "--count", "3"])?.exits(1)?;
+    assert!(streamed.error.contains("memory-max"), "{streamed:?}");
+    let status = program::run(&cluster, &["cluster", "status"])?;
+    assert!(
+        status.output.contains("Publishes are refused: node node-0"),
+        "{status:?}"
+    );
+
+    let mut broker = raw::broker(&cluster.endpoint(0)).await?;
+    assert_eq!(
+        broker.publish(publish).await?.into_inner().message_ids,
+        first.message_ids
+    );
+
+    let leased = broker
+        .lease(raw::lease("jobs", 10))
+        .await?
+        .into_inner()
+        .deliveries;
+    assert_eq!(leased.len(), 1);
+    let ack = raw::settle(&leased[0].token, v1::settlement::Verdict::Ack(Default::default()));
+    let transact = |count| v1::TransactRequest {
+        request_id: None,
+        settlements: ack.settlements.clone(),
+        publishes: vec![raw::publish("probe", "next stage"); count],
+    };
+    let growing = broker.transact(transact(2)).await.err().context("it is done")?;
+    assert_eq!(raw::detail(&growing).reason(), v1::Reason::ResourcesLow);
+    broker.transact(transact(1)).await?;
+
+    // The process is still past its watermark, with memory that it can use again.
+    client.purge_queue("probe").send().await?;
+    cluster
+        .wait_until("a confirm", async || client.publish("probe", "").await.ok())
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_without_room_does_not_stop_publishes_and_two_do() -> Result<()> {
+    let mut cluster = Cluster::builder(3)
+        .setting_of(0, "disk-free-min", MORE_THAN_ANY_DISK)
+        .start()
+        .await?;
+    let client = cluster.client().await?;
+    client.declare_queue("probe").send().await?;
+    harm::lead(&cluster, &client, 0).await?;
+    assert!(
+        refused(&cluster, &client)
+            .await?
+            .to_string()
+            .contains("disk-free-min")
+    );
+    let leader = cluster.new_leader(0).await?;
+    alive::serves(&client).await?;
+
+    let other = 3 - leader;
+    cluster.set_setting(other, "disk-free-min", MORE_THAN_ANY_DISK);
+    cluster.restart(other).await?;
+    refused(&cluster, &client).await?;
+
+    cluster.set_setting(other, "disk-free-min", "0");
+    cluster.restart(other).await?;
+    cluster
+        .wait_until("a confirm", async || client.publish("probe", "").await.ok())
+        .await?;
+    Ok(())
+}
