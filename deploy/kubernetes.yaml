@@ -59,7 +59,7 @@ spec:
   replicas: 3
   # No pod becomes ready alone, so all must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
-  # A restarted node needs a few seconds to notice that it is behind the leader.
+  # Time for clients to reconnect before the next node restarts.
   minReadySeconds: 15
   selector:
     matchLabels:
