@@ -154,7 +154,7 @@ async fn publishes_beyond_the_memory_for_receiving_are_refused_until_stalled_sen
                 let (mut client, mut node) = (relay.accept().await?.0, TcpStream::connect(node).await?);
                 let ((from_client, mut to_client), (mut from_node, mut to_node)) =
                     (client.split(), node.split());
-                let mut beginning = from_client.take(32 << 10);
+                let mut beginning = from_client.take(600 << 10);
                 let up = tokio::io::copy(&mut beginning, &mut to_node);
                 tokio::try_join!(up, tokio::io::copy(&mut from_node, &mut to_client))
             };

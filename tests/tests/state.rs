@@ -246,7 +246,7 @@ async fn see(cluster: &Cluster, client: &Client) -> Result<Seen> {
 fn without_node_and_end(mut message: MessageInfo) -> MessageInfo {
     if let Some(lease) = &mut message.lease {
         lease.node_id = None;
-        lease.until_ms = 0;
+        lease.until_ms = u64::MAX;
     }
     message
 }

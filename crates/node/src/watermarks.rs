@@ -34,7 +34,7 @@ pub(crate) struct Watermarks {
 /// messages are gone, until there are as many as before or resident memory grows further.
 #[derive(Clone, Copy)]
 struct MemoryFull {
-    /// In all queues, when the alarm was raised.
+    /// The most in all queues while the alarm lasted.
     messages: u64,
     /// Resident bytes when the alarm ended; None while it lasts.
     ended_at: Option<u64>,
@@ -109,8 +109,8 @@ impl Watermarks {
         let messages = messages();
         let full = match self.memory_full {
             Some(full) if is_raised => MemoryFull {
+                messages: messages.max(full.messages),
                 ended_at: (2 * messages < full.messages).then_some(resident),
-                ..full
             },
             Some(full)
                 if messages < full.messages && full.ended_at >= Some(resident - hysteresis(resident)) =>

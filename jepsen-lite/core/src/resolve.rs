@@ -41,6 +41,7 @@ pub fn resolve(history: &History, audit: &Audit, barrier: Option<u64>) -> Resolv
     if !audit.is_whole() || !audit.differences().is_empty() {
         return resolved;
     }
+    remove_outages(&mut resolved.history, audit);
     resolved.given_back = give_back(&mut resolved.history, audit);
     let Some(barrier) = barrier.filter(|barrier| audit.entry(*barrier).is_some()) else {
         return resolved;
@@ -206,6 +207,37 @@ fn place_of(entry: &Entry) -> Place {
         term: entry.term,
         time_ms: entry.at_ms,
         node: None,
+    }
+}
+
+/// A delivery that first reaches its consumer on a resumed session tells an end to which outages were added. Puts the end
+/// of its grant in its place, from which checkers work out when it was granted.
+fn remove_outages(history: &mut History, audit: &Audit) {
+    let mut current: BTreeMap<(u64, MessageId), (u64, u64)> = BTreeMap::new();
+    // By fence and later end.
+    let mut granted: BTreeMap<(u64, u64), u64> = BTreeMap::new();
+    for entry in audit.entries() {
+        for event in &entry.events {
+            let place = (event.queue_id, event.message);
+            match (event.change.as_str(), event.fence, event.until_ms) {
+                ("leased", Some(fence), Some(until_ms)) => {
+                    current.insert(place, (fence, until_ms));
+                }
+                ("extended", _, Some(later_ms)) if entry.does("begin-leadership") => {
+                    granted.extend(
+                        current
+                            .get(&place)
+                            .map(|&(fence, until_ms)| ((fence, later_ms), until_ms)),
+                    );
+                }
+                _ => {}
+            }
+        }
+    }
+    for delivery in &mut history.deliveries {
+        if let Some(&until_ms) = granted.get(&(delivery.fence, delivery.leased_until_ms)) {
+            delivery.leased_until_ms = until_ms;
+        }
     }
 }
 

@@ -341,7 +341,7 @@ impl Model {
             let (leases, until) = (foreign.len() as u64, Timestamp(*until));
             return Some(Obstacle::SingleActiveBusy { leases, until });
         }
-        let has_credit = |c: &&Consumer| self.in_flight(c) < c.credit;
+        let has_credit = |c: &&Consumer| self.in_flight(c) < c.credit && self.isolation_allows(c);
         if asking.iter().any(has_credit) || self.waiters.iter().any(|w| w.queue == queue.id) {
             return None;
         }
