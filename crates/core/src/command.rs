@@ -9,6 +9,7 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
     Timestamp, Token,
 };
+pub use crate::settings::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::version::MachineVersion;
 
 /// A command, and the request id under which its outcome is remembered.
@@ -325,27 +326,6 @@ pub enum ExchangeKind {
     Headers,
 }
 
-/// Settings of an exchange; see `ExchangeSettings` in the public API for bounds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExchangeSettings {
-    /// Takes what this one has no route for.
-    pub alternate: Option<ExchangeName>,
-    /// A dedup id is remembered for this long; zero = not at all (default).
-    pub dedup_window: Millis,
-    /// At most so many dedup ids are remembered.
-    pub dedup_count_max: u32,
-}
-
-/// Settings of which each may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs)] // the fields of `ExchangeSettings`
-pub struct ExchangeSettingsPatch {
-    /// `Some(None)` clears it.
-    pub alternate: Option<Option<ExchangeName>>,
-    pub dedup_window: Option<Millis>,
-    pub dedup_count_max: Option<u32>,
-}
-
 /// From an exchange to a queue or an exchange. Two that differ in any part are
 /// two bindings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -507,68 +487,13 @@ pub enum Overflow {
     DropHead,
 }
 
-/// Settings of a queue; see `QueueSettings` in the public API for bounds.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Settings {
-    /// Default lease.
-    pub lease: Millis,
-    /// Failed leases before a message is dead-lettered; 0 = unlimited.
-    pub deliveries_max: u32,
-    /// None = this queue's dead set, unless there is an exchange.
-    pub dead_letter_queue: Option<QueueName>,
-    /// Routes dead letters instead. Not both.
-    pub dead_letter_exchange: Option<ExchangeName>,
-    /// Under this key; None = the message's own, or else the name of this queue.
-    pub dead_letter_routing_key: Option<String>,
-    /// Most messages ready, delayed or leased; 0 = unlimited.
-    pub length_max: u64,
-    /// Most bytes of those; 0 = unlimited.
-    pub bytes_max: u64,
-    /// When either is reached.
-    pub overflow: Overflow,
-    /// Life of a message that is not leased; zero = for ever. Holds for what is
-    /// published after it was set.
-    pub message_ttl: Millis,
-    /// Delay before the first retry.
-    pub backoff_initial: Millis,
-    /// Doubling stops here.
-    pub backoff_max: Millis,
-    /// A message rises by one priority for each time this has passed; zero =
-    /// priorities are strict.
-    pub priority_ageing: Millis,
-    /// Most messages of one group that are leased, or wait for a retry, at one
-    /// time. 1 keeps each group in order.
-    pub group_concurrency: u32,
-    /// A group that is not named has weight 1.
-    pub group_weights: BTreeMap<String, u32>,
-    /// One consumer at a time gets messages.
-    pub single_active_consumer: bool,
-    /// A dedup id is remembered for this long; zero = not at all.
-    pub dedup_window: Millis,
-    /// At most so many dedup ids are remembered.
-    pub dedup_count_max: u32,
-}
-
-/// Settings of which each may be left out.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs)] // the fields of `Settings`
-pub struct SettingsPatch {
-    pub lease: Option<Millis>,
-    pub deliveries_max: Option<u32>,
-    /// `Some(None)` clears it.
-    pub dead_letter_queue: Option<Option<QueueName>>,
-    pub dead_letter_exchange: Option<Option<ExchangeName>>,
-    pub dead_letter_routing_key: Option<Option<String>>,
-    pub length_max: Option<u64>,
-    pub bytes_max: Option<u64>,
-    pub overflow: Option<Overflow>,
-    pub message_ttl: Option<Millis>,
-    pub backoff_initial: Option<Millis>,
-    pub backoff_max: Option<Millis>,
-    pub priority_ageing: Option<Millis>,
-    pub group_concurrency: Option<u32>,
-    pub group_weights: Option<BTreeMap<String, u32>>,
-    pub single_active_consumer: Option<bool>,
-    pub dedup_window: Option<Millis>,
-    pub dedup_count_max: Option<u32>,
+impl Overflow {
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Reject => "reject",
+            Self::DropHead => "drop-head",
+        }
+    }
 }

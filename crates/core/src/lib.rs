@@ -136,6 +136,7 @@ mod queues;
 mod requests;
 mod room;
 mod session;
+mod settings;
 mod settle;
 mod single_active;
 pub mod snapshot;

@@ -3,20 +3,15 @@
 //! A field that has its default is left out. So a new setting changes no existing bytes,
 //! and an older node can read whatever does not use it. A tag is never reused, and a default never changes.
 
-use std::fmt;
-
-use serde::de::{Error as _, MapAccess, Visitor};
-use serde::ser::SerializeMap as _;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
-
+/// Implements `Serialize` and `Deserialize` for a struct whose fields have tags.
 macro_rules! tagged {
-    ($settings:ty, $patch:ty: $fields:tt) => {
-        tagged!($settings: $fields);
-        tagged!($patch: $fields);
-    };
-    ($type:ty: { $($tag:literal => $field:ident,)* }) => {
+    ($type:ty: { $($tag:literal => $field:ident,)* }) => { const _: () = {
+        use std::fmt;
+
+        use serde::de::{Error as _, MapAccess, Visitor};
+        use serde::ser::SerializeMap as _;
+        use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
                 // Names every field, so one without a tag does not compile.
@@ -57,38 +52,14 @@ macro_rules! tagged {
                 deserializer.deserialize_map(Fields)
             }
         }
-    };
+    }; };
 }
 
-tagged!(Settings, SettingsPatch: {
-    1 => lease,
-    2 => deliveries_max,
-    3 => dead_letter_queue,
-    4 => dead_letter_exchange,
-    5 => dead_letter_routing_key,
-    6 => length_max,
-    7 => bytes_max,
-    8 => overflow,
-    9 => message_ttl,
-    10 => backoff_initial,
-    11 => backoff_max,
-    12 => priority_ageing,
-    13 => group_concurrency,
-    14 => group_weights,
-    15 => single_active_consumer,
-    16 => dedup_window,
-    17 => dedup_count_max,
-});
-
-tagged!(ExchangeSettings, ExchangeSettingsPatch: {
-    1 => alternate,
-    2 => dedup_window,
-    3 => dedup_count_max,
-});
+pub(crate) use tagged;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use crate::command::{Settings, SettingsPatch};
 
     #[test]
     fn only_fields_that_differ_from_their_default_are_written() {

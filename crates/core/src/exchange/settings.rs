@@ -1,52 +1,12 @@
-//! Settings of an exchange: defaults, bounds, and how two of them differ.
+//! The bounds of the settings of an exchange, and of bindings.
 
-use crate::command::{Binding, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
+use crate::command::{Binding, ExchangeKind, ExchangeSettings};
 use crate::dedup::Span;
-use crate::ids::Millis;
 use crate::limits;
 use crate::outcome::Rejection;
-use crate::queue::{differences, invalid};
-
-impl Default for ExchangeSettings {
-    fn default() -> Self {
-        Self {
-            alternate: None,
-            dedup_window: Millis(0),
-            dedup_count_max: 100_000,
-        }
-    }
-}
+use crate::queue::invalid;
 
 impl ExchangeSettings {
-    /// These settings, with what the patch sets.
-    #[must_use]
-    pub fn patched(&self, patch: &ExchangeSettingsPatch) -> Self {
-        Self {
-            alternate: patch.alternate.clone().unwrap_or_else(|| self.alternate.clone()),
-            dedup_window: patch.dedup_window.unwrap_or(self.dedup_window),
-            dedup_count_max: patch.dedup_count_max.unwrap_or(self.dedup_count_max),
-        }
-    }
-
-    /// `field: is X, asked Y` for each field in which `asked` is another. Fields
-    /// are called as in the public API.
-    #[must_use]
-    pub fn differing(&self, asked: &Self) -> Vec<String> {
-        differences(self.fields(), asked.fields())
-    }
-
-    fn fields(&self) -> [(&'static str, String); 3] {
-        let alternate = self.alternate.as_ref();
-        [
-            (
-                "alternate_exchange",
-                alternate.map_or_else(|| "none".to_owned(), ToString::to_string),
-            ),
-            ("dedup_window_ms", self.dedup_window.0.to_string()),
-            ("dedup_max_ids", self.dedup_count_max.to_string()),
-        ]
-    }
-
     /// Every field is within its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         self.dedup().check()

@@ -1,106 +1,18 @@
-//! Settings of a queue: defaults, bounds, and how two of them differ.
+//! Settings of a queue: their bounds.
 //!
 //! Fields are called here as in the public API, since their names end up in
 //! rejections that people read.
 
 use std::collections::BTreeMap;
 
-use crate::command::{Overflow, Settings, SettingsPatch};
+use crate::command::Settings;
 use crate::dedup::Span;
 use crate::exchange::check_routing_key;
 use crate::ids::Millis;
 use crate::limits;
 use crate::outcome::Rejection;
 
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            lease: Millis(30_000),
-            deliveries_max: 5,
-            dead_letter_queue: None,
-            dead_letter_exchange: None,
-            dead_letter_routing_key: None,
-            length_max: 0,
-            bytes_max: 0,
-            overflow: Overflow::Reject,
-            message_ttl: Millis(0),
-            backoff_initial: Millis(0),
-            backoff_max: Millis(60_000),
-            priority_ageing: Millis(0),
-            group_concurrency: 1,
-            group_weights: BTreeMap::new(),
-            single_active_consumer: false,
-            dedup_window: Millis(5 * 60 * 1_000),
-            dedup_count_max: 100_000,
-        }
-    }
-}
-
 impl Settings {
-    /// These settings, with what the patch sets.
-    #[must_use]
-    pub fn patched(&self, patch: &SettingsPatch) -> Self {
-        let mut settings = self.clone();
-        macro_rules! take {
-            ($($field:ident)*) => {
-                $(if let Some(value) = &patch.$field {
-                    settings.$field = value.clone();
-                })*
-            };
-        }
-        take! {
-            lease deliveries_max dead_letter_queue dead_letter_exchange dead_letter_routing_key length_max
-            bytes_max overflow message_ttl backoff_initial backoff_max priority_ageing group_concurrency
-            group_weights single_active_consumer dedup_window dedup_count_max
-        }
-        settings
-    }
-
-    /// `field: is X, asked Y` for each field in which `asked` is another.
-    #[must_use]
-    pub fn differing(&self, asked: &Self) -> Vec<String> {
-        differences(self.fields(), asked.fields())
-    }
-
-    fn fields(&self) -> [(&'static str, String); 17] {
-        fn or_none<T: ToString>(value: Option<&T>) -> String {
-            value.map_or_else(|| "none".to_owned(), T::to_string)
-        }
-        let weights = self.group_weights.iter();
-        let weights: Vec<String> = weights
-            .map(|(group, weight)| format!("{group}={weight}"))
-            .collect();
-        let overflow = match self.overflow {
-            Overflow::Reject => "reject",
-            Overflow::DropHead => "drop-head",
-        };
-        [
-            ("lease_ms", self.lease.0.to_string()),
-            ("max_deliveries", self.deliveries_max.to_string()),
-            ("dead_letter_queue", or_none(self.dead_letter_queue.as_ref())),
-            (
-                "dead_letter_exchange",
-                or_none(self.dead_letter_exchange.as_ref()),
-            ),
-            (
-                "dead_letter_routing_key",
-                or_none(self.dead_letter_routing_key.as_ref()),
-            ),
-            ("max_length", self.length_max.to_string()),
-            ("max_bytes", self.bytes_max.to_string()),
-            ("overflow", overflow.to_owned()),
-            ("message_ttl_ms", self.message_ttl.0.to_string()),
-            ("backoff_initial_ms", self.backoff_initial.0.to_string()),
-            ("backoff_max_ms", self.backoff_max.0.to_string()),
-            ("priority_ageing_ms", self.priority_ageing.0.to_string()),
-            ("group_concurrency", self.group_concurrency.to_string()),
-            ("group_weights", weights.join(" ")),
-            ("single_active_consumer", self.single_active_consumer.to_string()),
-            ("dedup_window_ms", self.dedup_window.0.to_string()),
-            ("dedup_max_ids", self.dedup_count_max.to_string()),
-        ]
-    }
-
     /// Dead letters leave the queue, if they can.
     pub(crate) fn sends_dead_letters(&self) -> bool {
         self.dead_letter_queue.is_some() || self.dead_letter_exchange.is_some()
@@ -164,19 +76,6 @@ pub(crate) fn check_label(field: &str, label: &str) -> Result<(), Rejection> {
         return Err(invalid(field, format!("at most {max} bytes, not {is}")));
     }
     Ok(())
-}
-
-/// `field: is X, asked Y` for each field in which two lists of the same fields
-/// are not alike.
-pub(crate) fn differences<const N: usize>(
-    is: [(&'static str, String); N],
-    asked: [(&'static str, String); N],
-) -> Vec<String> {
-    is.into_iter()
-        .zip(asked)
-        .filter(|((_, is), (_, asked))| is != asked)
-        .map(|((field, is), (_, asked))| format!("{field}: is {is}, asked {asked}"))
-        .collect()
 }
 
 /// A lease, if one is given, is within its bounds.

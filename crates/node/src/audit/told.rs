@@ -1,7 +1,7 @@
 //! From what the state machine tells to records.
 
 use quorate_core::Broker as State;
-use quorate_core::command::{self, Command, Operation, Overflow, PurgeStates, Selector, Target, Verdict};
+use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Target, Verdict};
 use quorate_core::effect::DeadReason;
 use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
@@ -421,11 +421,7 @@ fn settings(settings: &command::Settings) -> Settings {
         max_deliveries: settings.deliveries_max,
         max_length: settings.length_max,
         max_bytes: settings.bytes_max,
-        overflow: match settings.overflow {
-            Overflow::Reject => "reject",
-            Overflow::DropHead => "drop-head",
-        }
-        .to_owned(),
+        overflow: settings.overflow.name().to_owned(),
         message_ttl_ms: settings.message_ttl.0,
         backoff_initial_ms: settings.backoff_initial.0,
         backoff_max_ms: settings.backoff_max.0,

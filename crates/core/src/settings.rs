@@ -1,0 +1,161 @@
+//! The settings of queues and exchanges, each declared once.
+//!
+//! A row has the setting's tag in the [encoding](crate::codec::tagged), its field, its name in the public API and in
+//! rejections, its type and its default. A tag is never reused, and a default never changes. Bounds are checked in
+//! `queue::settings` and `exchange::settings`.
+
+use std::collections::BTreeMap;
+
+use crate::codec::tagged::tagged;
+use crate::command::Overflow;
+use crate::ids::{ExchangeName, Millis, QueueName};
+
+macro_rules! settings {
+    (
+        $(#[$doc:meta])*
+        $settings:ident, $patch:ident {
+            $($(#[$field_doc:meta])* $tag:literal $field:ident $name:literal: $type:ty = $default:expr,)*
+        }
+    ) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct $settings {
+            $($(#[$field_doc])* pub $field: $type,)*
+        }
+
+        /// Settings of which each may be left out. `Some(None)` clears one that is optional.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub struct $patch {
+            $($(#[$field_doc])* pub $field: Option<$type>,)*
+        }
+
+        impl Default for $settings {
+            fn default() -> Self {
+                Self { $($field: $default,)* }
+            }
+        }
+
+        impl $settings {
+            /// These settings, with what the patch sets.
+            #[must_use]
+            pub fn patched(&self, patch: &$patch) -> Self {
+                Self { $($field: patch.$field.as_ref().unwrap_or(&self.$field).to_owned(),)* }
+            }
+
+            /// Each setting by its name in the public API, with its value as text.
+            pub fn pairs(&self) -> impl Iterator<Item = (&'static str, String)> {
+                [$(($name, self.$field.text()),)*].into_iter()
+            }
+
+            /// `name: is X, asked Y` for each setting in which `asked` differs.
+            #[must_use]
+            pub fn differing(&self, asked: &Self) -> Vec<String> {
+                self.pairs()
+                    .zip(asked.pairs())
+                    .filter(|(is, asked)| is != asked)
+                    .map(|((name, is), (_, asked))| format!("{name}: is {is}, asked {asked}"))
+                    .collect()
+            }
+        }
+
+        tagged!($settings: { $($tag => $field,)* });
+        tagged!($patch: { $($tag => $field,)* });
+    };
+}
+
+settings! {
+    /// Settings of a queue; see `QueueSettings` in the public API for bounds.
+    Settings, SettingsPatch {
+        /// Default lease.
+        1 lease "lease_ms": Millis = Millis(30_000),
+        /// Failed leases before a message is dead-lettered; 0 = unlimited.
+        2 deliveries_max "max_deliveries": u32 = 5,
+        /// None = this queue's dead set, unless there is an exchange.
+        3 dead_letter_queue "dead_letter_queue": Option<QueueName> = None,
+        /// Routes dead letters instead. Not both.
+        4 dead_letter_exchange "dead_letter_exchange": Option<ExchangeName> = None,
+        /// Under this key; None = the message's own, or else the name of this queue.
+        5 dead_letter_routing_key "dead_letter_routing_key": Option<String> = None,
+        /// Most messages ready, delayed or leased; 0 = unlimited.
+        6 length_max "max_length": u64 = 0,
+        /// Most bytes of those; 0 = unlimited.
+        7 bytes_max "max_bytes": u64 = 0,
+        /// When either is reached.
+        8 overflow "overflow": Overflow = Overflow::Reject,
+        /// Life of a message that is not leased; zero = for ever. Holds for what is
+        /// published after it was set.
+        9 message_ttl "message_ttl_ms": Millis = Millis(0),
+        /// Delay before the first retry.
+        10 backoff_initial "backoff_initial_ms": Millis = Millis(0),
+        /// Doubling stops here.
+        11 backoff_max "backoff_max_ms": Millis = Millis(60_000),
+        /// A message rises by one priority for each time this has passed; zero =
+        /// priorities are strict.
+        12 priority_ageing "priority_ageing_ms": Millis = Millis(0),
+        /// Most messages of one group that are leased, or wait for a retry, at one
+        /// time. 1 keeps each group in order.
+        13 group_concurrency "group_concurrency": u32 = 1,
+        /// A group that is not named has weight 1.
+        14 group_weights "group_weights": BTreeMap<String, u32> = BTreeMap::new(),
+        /// One consumer at a time gets messages.
+        15 single_active_consumer "single_active_consumer": bool = false,
+        /// A dedup id is remembered for this long; zero = not at all.
+        16 dedup_window "dedup_window_ms": Millis = Millis(5 * 60 * 1_000),
+        /// At most so many dedup ids are remembered.
+        17 dedup_count_max "dedup_max_ids": u32 = 100_000,
+    }
+}
+
+settings! {
+    /// Settings of an exchange; see `ExchangeSettings` in the public API for bounds.
+    ExchangeSettings, ExchangeSettingsPatch {
+        /// Takes what this one has no route for.
+        1 alternate "alternate_exchange": Option<ExchangeName> = None,
+        /// A dedup id is remembered for this long; zero = not at all (default).
+        2 dedup_window "dedup_window_ms": Millis = Millis(0),
+        /// At most so many dedup ids are remembered.
+        3 dedup_count_max "dedup_max_ids": u32 = 100_000,
+    }
+}
+
+/// The value of a setting as rejections show it. Machine version 1 hashes these texts.
+trait Value {
+    fn text(&self) -> String;
+}
+
+macro_rules! displayed {
+    ($($type:ty),*) => {$(
+        impl Value for $type {
+            fn text(&self) -> String {
+                self.to_string()
+            }
+        }
+    )*};
+}
+
+displayed!(u32, u64, bool, String, QueueName, ExchangeName);
+
+impl Value for Millis {
+    fn text(&self) -> String {
+        self.0.to_string()
+    }
+}
+
+impl<T: Value> Value for Option<T> {
+    fn text(&self) -> String {
+        self.as_ref().map_or_else(|| "none".to_owned(), T::text)
+    }
+}
+
+impl Value for Overflow {
+    fn text(&self) -> String {
+        self.name().to_owned()
+    }
+}
+
+impl Value for BTreeMap<String, u32> {
+    fn text(&self) -> String {
+        let entries: Vec<_> = self.iter().map(|(name, number)| format!("{name}={number}")).collect();
+        entries.join(" ")
+    }
+}
