@@ -155,7 +155,10 @@ impl Value for Overflow {
 
 impl Value for BTreeMap<String, u32> {
     fn text(&self) -> String {
-        let entries: Vec<_> = self.iter().map(|(name, number)| format!("{name}={number}")).collect();
+        let entries: Vec<_> = self
+            .iter()
+            .map(|(name, number)| format!("{name}={number}"))
+            .collect();
         entries.join(" ")
     }
 }

@@ -1,11 +1,9 @@
 //! From what went wrong to status codes and `ErrorDetail`, in one table.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_node::BrokerError;
-use quorate_node::types::{LeaderInfo, MembershipError, Rejection, Selector};
+use quorate_node::types::{LeaderInfo, MembershipError, Rejection};
 use quorate_proto::v1::{ERROR_DETAIL_TYPE_URL, ErrorDetail, NodeAddress, Reason};
 use tonic::{Code, Status};
 
@@ -24,7 +22,7 @@ struct RpcStatus {
 
 /// The detail of an error.
 pub(crate) fn detail(error: &BrokerError, addresses: &Addresses) -> ErrorDetail {
-    let (_, reason) = classify(error);
+    let reason = wire_reason(error.reason());
     let (leader, message) = match error {
         BrokerError::NotLeader(leader) => {
             let address = address(leader, addresses);
@@ -44,7 +42,7 @@ pub(crate) fn detail(error: &BrokerError, addresses: &Addresses) -> ErrorDetail 
         retry_after_ms: error
             .retry_after()
             .map_or(0, |after| u64::try_from(after.as_millis()).unwrap_or(u64::MAX)),
-        context: context(error),
+        context: error.context(),
     }
 }
 
@@ -55,7 +53,7 @@ pub(crate) fn rejection(rejection: Rejection) -> ErrorDetail {
 
 /// The status of an error, with its detail.
 pub(crate) fn status(error: &BrokerError, addresses: &Addresses) -> Status {
-    with_detail(classify(error).0, detail(error, addresses))
+    with_detail(code(error.reason()), detail(error, addresses))
 }
 
 /// A malformed field.
@@ -113,119 +111,35 @@ fn with_detail(code: Code, mut detail: ErrorDetail) -> Status {
     Status::with_details(code, message, Bytes::from(rpc.encode_to_vec()))
 }
 
-fn classify(error: &BrokerError) -> (Code, Reason) {
-    match error {
-        BrokerError::Rejected(rejection) => classify_rejection(rejection),
-        BrokerError::Invalid { .. } => (Code::InvalidArgument, Reason::InvalidArgument),
-        BrokerError::MessageTooLarge { .. } => (Code::InvalidArgument, Reason::MessageTooLarge),
-        BrokerError::HeadersTooLarge { .. } => (Code::InvalidArgument, Reason::HeadersTooLarge),
-        BrokerError::NotLeader(_) => (Code::Unavailable, Reason::NotLeader),
-        BrokerError::NoLeader | BrokerError::Diverged(_) => (Code::Unavailable, Reason::NoLeader),
-        BrokerError::Overloaded => (Code::ResourceExhausted, Reason::Overloaded),
-        BrokerError::ResourcesLow(_) => (Code::ResourceExhausted, Reason::ResourcesLow),
-        BrokerError::ShuttingDown => (Code::Unavailable, Reason::ShuttingDown),
-        BrokerError::UpgradePending(_) => (Code::FailedPrecondition, Reason::UpgradePending),
-        BrokerError::SessionLost => (Code::FailedPrecondition, Reason::SessionLost),
-        BrokerError::ConsumerCancelled(_) => (Code::NotFound, Reason::ConsumerCancelled),
-        BrokerError::Unknown(_) => (Code::Unknown, Reason::UnknownOutcome),
-        BrokerError::Internal(_) => (Code::Internal, Reason::Internal),
+fn code(reason: quorate_node::Reason) -> Code {
+    use quorate_node::Reason as Why;
+    match reason {
+        Why::InvalidArgument | Why::MessageTooLarge | Why::HeadersTooLarge => Code::InvalidArgument,
+        Why::NotLeader | Why::NoLeader | Why::ShuttingDown => Code::Unavailable,
+        Why::Overloaded | Why::ResourcesLow | Why::QueueFull | Why::LimitExceeded => Code::ResourceExhausted,
+        Why::UpgradePending
+        | Why::SessionLost
+        | Why::QueueNotEmpty
+        | Why::QueueInUse
+        | Why::StaleLease
+        | Why::RequestForgotten
+        | Why::ExchangeInUse
+        | Why::Unroutable
+        | Why::WrongState
+        | Why::SingleActiveConsumer
+        | Why::TransactionRefused => Code::FailedPrecondition,
+        Why::ConsumerCancelled | Why::QueueNotFound | Why::ExchangeNotFound | Why::MessageNotFound => {
+            Code::NotFound
+        }
+        Why::UnknownOutcome => Code::Unknown,
+        Why::Internal => Code::Internal,
+        Why::QueueConflict | Why::ExchangeConflict => Code::AlreadyExists,
     }
 }
 
-fn classify_rejection(rejection: &Rejection) -> (Code, Reason) {
-    match rejection {
-        Rejection::QueueNotFound(_) => (Code::NotFound, Reason::QueueNotFound),
-        Rejection::QueueConflict { .. } => (Code::AlreadyExists, Reason::QueueConflict),
-        Rejection::QueueNotEmpty { .. } => (Code::FailedPrecondition, Reason::QueueNotEmpty),
-        Rejection::QueueInUse { .. } => (Code::FailedPrecondition, Reason::QueueInUse),
-        Rejection::QueueFull { .. } => (Code::ResourceExhausted, Reason::QueueFull),
-        Rejection::InvalidArgument { .. } => (Code::InvalidArgument, Reason::InvalidArgument),
-        Rejection::StaleLease => (Code::FailedPrecondition, Reason::StaleLease),
-        Rejection::RequestForgotten => (Code::FailedPrecondition, Reason::RequestForgotten),
-        Rejection::SessionNotFound => (Code::FailedPrecondition, Reason::SessionLost),
-        Rejection::LimitExceeded(_) => (Code::ResourceExhausted, Reason::LimitExceeded),
-        Rejection::ExchangeNotFound(_) => (Code::NotFound, Reason::ExchangeNotFound),
-        Rejection::ExchangeConflict { .. } => (Code::AlreadyExists, Reason::ExchangeConflict),
-        Rejection::ExchangeInUse { .. } => (Code::FailedPrecondition, Reason::ExchangeInUse),
-        Rejection::Unroutable { .. } => (Code::FailedPrecondition, Reason::Unroutable),
-        Rejection::MessageNotFound { .. } => (Code::NotFound, Reason::MessageNotFound),
-        Rejection::WrongState { .. } => (Code::FailedPrecondition, Reason::WrongState),
-        Rejection::SingleActiveConsumer(_) => (Code::FailedPrecondition, Reason::SingleActiveConsumer),
-        Rejection::TransactionRefused { .. } => (Code::FailedPrecondition, Reason::TransactionRefused),
-    }
-}
-
-fn context(error: &BrokerError) -> BTreeMap<String, String> {
-    let pairs = match error {
-        BrokerError::Rejected(rejection) => return rejection_context(rejection),
-        BrokerError::Invalid { field, .. } => vec![pair("field", field)],
-        BrokerError::ConsumerCancelled(queue) => vec![pair("queue", queue)],
-        BrokerError::MessageTooLarge { bytes, limit } | BrokerError::HeadersTooLarge { bytes, limit } => {
-            vec![pair("bytes", bytes), pair("limit", limit)]
-        }
-        _ => vec![],
-    };
-    pairs.into_iter().collect()
-}
-
-fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
-    let pairs = match rejection {
-        Rejection::QueueNotFound(queue) | Rejection::SingleActiveConsumer(queue) => {
-            vec![pair("queue", queue)]
-        }
-        Rejection::QueueConflict { queue, differing } => {
-            vec![pair("queue", queue), pair("differing", &differing.join("; "))]
-        }
-        Rejection::QueueNotEmpty { queue, count } => vec![pair("queue", queue), pair("messages", count)],
-        Rejection::QueueInUse { queue, consumers } => {
-            vec![pair("queue", queue), pair("consumers", consumers)]
-        }
-        Rejection::QueueFull { queue, limit } => vec![pair("queue", queue), pair("limit", limit)],
-        Rejection::InvalidArgument { field, .. } => vec![pair("field", field)],
-        Rejection::LimitExceeded(limit) => vec![pair("limit", limit)],
-        Rejection::StaleLease | Rejection::RequestForgotten | Rejection::SessionNotFound => vec![],
-        Rejection::ExchangeNotFound(exchange) => vec![pair("exchange", exchange)],
-        Rejection::ExchangeConflict { exchange, differing } => {
-            vec![
-                pair("exchange", exchange),
-                pair("differing", &differing.join("; ")),
-            ]
-        }
-        Rejection::ExchangeInUse { exchange, bindings } => {
-            vec![pair("exchange", exchange), pair("bindings", bindings)]
-        }
-        Rejection::Unroutable {
-            exchange,
-            routing_key,
-        } => {
-            vec![pair("exchange", exchange), pair("routing_key", routing_key)]
-        }
-        Rejection::MessageNotFound { queue, message } => vec![
-            pair("queue", queue),
-            match message {
-                Selector::Message(id) => pair("message", id),
-                Selector::DedupId(dedup_id) => pair("dedup_id", dedup_id),
-            },
-        ],
-        Rejection::WrongState { message, state, .. } => {
-            vec![pair("message", message), pair("state", state)]
-        }
-        Rejection::TransactionRefused { part, cause } => return refusal_context(part, cause),
-    };
-    pairs.into_iter().collect()
-}
-
-/// What the refused part says of itself, which part it is, and its own reason.
-fn refusal_context(part: &str, cause: &Rejection) -> BTreeMap<String, String> {
-    let (_, reason) = classify_rejection(cause);
-    let reason = reason.as_str_name().trim_start_matches("REASON_");
-    let mut context = rejection_context(cause);
-    context.extend([pair("part", &part), pair("reason", &reason)]);
-    context
-}
-
-fn pair(name: &str, value: &dyn ToString) -> (String, String) {
-    (name.to_owned(), value.to_string())
+/// The API spells reasons as the node does.
+fn wire_reason(reason: quorate_node::Reason) -> Reason {
+    Reason::from_str_name(&format!("REASON_{}", reason.name())).unwrap_or_default()
 }
 
 pub(crate) fn address(leader: &LeaderInfo, addresses: &Addresses) -> NodeAddress {
@@ -237,9 +151,16 @@ pub(crate) fn address(leader: &LeaderInfo, addresses: &Addresses) -> NodeAddress
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::types::{MessageId, MessageState, QueueName};
+    use quorate_node::types::{MessageId, MessageState, QueueName, Selector};
 
     use super::*;
+
+    #[test]
+    fn the_api_has_every_reason_of_the_node() {
+        for reason in quorate_node::Reason::ALL {
+            assert_ne!(wire_reason(*reason), Reason::Unspecified, "{reason:?}");
+        }
+    }
 
     fn full() -> Rejection {
         Rejection::QueueFull {

@@ -23,6 +23,7 @@
 //! | `nodes` | tells the state machine which nodes live |
 //! | [`content`] | properties and body of a message, as stored |
 //! | [`error`] | what can go wrong, and what the caller may conclude |
+//! | `reason` | the reason and context of an error, for every protocol |
 //! | [`audit`] | what was applied, for checkers; off unless asked for |
 //! | [`journal`] | what happened to messages, kept for a while |
 //! | [`metrics`] | names, help and values |
@@ -61,6 +62,7 @@ mod lease_ids;
 mod node;
 mod nodes;
 mod observers;
+mod reason;
 mod stalls;
 mod ticker;
 mod upgrade;
@@ -74,6 +76,7 @@ pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
+pub use reason::Reason;
 
 /// Where a node's connections and time come from: see [`Config::transport`] and
 /// [`Config::clock`].

@@ -12,6 +12,7 @@ use super::record::{
     Asked, Binding, Change, Command as Told, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
     Request, Returned as Ready, Settings, Settlement,
 };
+use crate::reason::Reason;
 
 /// The hash of a state.
 pub(super) fn hash(state: &State) -> String {
@@ -69,31 +70,10 @@ fn texts<'a>(ids: impl IntoIterator<Item = &'a u64>) -> Vec<String> {
 }
 
 fn refused<T>(outcome: &Result<T, Rejection>) -> Option<String> {
-    outcome.as_ref().err().map(|why| reason(why).to_owned())
-}
-
-/// The name that the API gives to it; the gateway has the table that counts.
-fn reason(why: &Rejection) -> &'static str {
-    match why {
-        Rejection::QueueNotFound(_) => "QUEUE_NOT_FOUND",
-        Rejection::QueueConflict { .. } => "QUEUE_CONFLICT",
-        Rejection::QueueNotEmpty { .. } => "QUEUE_NOT_EMPTY",
-        Rejection::QueueInUse { .. } => "QUEUE_IN_USE",
-        Rejection::QueueFull { .. } => "QUEUE_FULL",
-        Rejection::InvalidArgument { .. } => "INVALID_ARGUMENT",
-        Rejection::StaleLease => "STALE_LEASE",
-        Rejection::RequestForgotten => "REQUEST_FORGOTTEN",
-        Rejection::SessionNotFound => "SESSION_LOST",
-        Rejection::LimitExceeded(_) => "LIMIT_EXCEEDED",
-        Rejection::ExchangeNotFound(_) => "EXCHANGE_NOT_FOUND",
-        Rejection::ExchangeConflict { .. } => "EXCHANGE_CONFLICT",
-        Rejection::ExchangeInUse { .. } => "EXCHANGE_IN_USE",
-        Rejection::Unroutable { .. } => "UNROUTABLE",
-        Rejection::MessageNotFound { .. } => "MESSAGE_NOT_FOUND",
-        Rejection::WrongState { .. } => "WRONG_STATE",
-        Rejection::SingleActiveConsumer(_) => "SINGLE_ACTIVE_CONSUMER",
-        Rejection::TransactionRefused { .. } => "TRANSACTION_REFUSED",
-    }
+    outcome
+        .as_ref()
+        .err()
+        .map(|why| Reason::of(why).name().to_owned())
 }
 
 /// A command and its outcome. A reply that belongs to another command tells nothing.
