@@ -116,3 +116,24 @@ pub enum DeadReason {
     /// Its queue was full with drop-head.
     DroppedByLimit,
 }
+
+impl DeadReason {
+    /// Every one.
+    pub const ALL: [Self; 4] = [
+        Self::Rejected,
+        Self::DeliveriesMax,
+        Self::Expired,
+        Self::DroppedByLimit,
+    ];
+
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::DeliveriesMax => "max-deliveries",
+            Self::Expired => "expired",
+            Self::DroppedByLimit => "dropped-by-limit",
+        }
+    }
+}

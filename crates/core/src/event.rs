@@ -8,7 +8,7 @@ use crate::effect::DeadReason;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp,
 };
-use crate::outcome::Exit;
+use crate::outcome::{Exit, MessageState};
 
 /// Something happened to a message, at the index and time of its entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,6 +140,31 @@ pub enum Returned {
 }
 
 impl Change {
+    /// As traces spell it.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Published { .. } => "published",
+            Self::Arrived { .. } => "arrived",
+            Self::Duplicate { .. } => "duplicate",
+            Self::Due => "due",
+            Self::Leased { .. } => "leased",
+            Self::Extended { .. } => "extended",
+            Self::Returned { reason, error, .. } => match reason {
+                Returned::Nacked => "nacked",
+                Returned::LeaseExpired => "lease-expired",
+                Returned::Released => "released",
+                Returned::SessionEnded if error.is_empty() => "session-ended",
+                Returned::SessionEnded => "connection-broke",
+            },
+            Self::Rescheduled { .. } => "rescheduled",
+            Self::Died { .. } => "died",
+            Self::Redriven => "redriven",
+            Self::RedriveUndone => "redrive-undone",
+            Self::Left { exit, .. } => MessageState::Gone(*exit).as_str(),
+        }
+    }
+
     /// It left, and there is no more to say of it.
     pub(crate) fn left(exit: Exit) -> Self {
         Self::Left {

@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::ConsumerOptions;
 use quorate_node::session::{Event, Session};
-use quorate_node::types::{ConsumerId, SessionId};
+use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Request;
@@ -26,8 +26,6 @@ use tonic::{Status, Streaming};
 use crate::addresses::Addresses;
 use crate::{convert, error};
 
-/// Most unsettled deliveries of one consumer.
-const CREDIT_MAX: u64 = 65_535;
 /// Deliveries in one answer.
 const DELIVERIES_PER_ANSWER: usize = 256;
 /// Bytes of deliveries in one answer, unless a single one is larger.
@@ -320,7 +318,7 @@ async fn submit<'a>(
 fn checked_credit(credit: u64) -> Result<u32, BrokerError> {
     u32::try_from(credit)
         .ok()
-        .filter(|_| credit <= CREDIT_MAX)
+        .filter(|credit| *credit <= CREDIT_MAX)
         .ok_or_else(|| error::invalid("credit", format!("0 to {CREDIT_MAX}, not {credit}")))
 }
 

@@ -100,7 +100,7 @@ pub mod types {
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
         SessionId, Timestamp, Token,
     };
-    pub use quorate_core::limits::PRIORITY_MAX;
+    pub use quorate_core::limits::{CREDIT_MAX, PRIORITY_MAX};
     pub use quorate_core::outcome::{Duplicate, Exit, MessageState, Rejection, Reply, Settled};
     pub use quorate_core::{MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};

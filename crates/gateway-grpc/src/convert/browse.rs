@@ -9,10 +9,7 @@ use quorate_node::types::{
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
 
-use super::{
-    DEAD_REASONS, at, at_ms, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name,
-    state,
-};
+use super::{at, at_ms, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
 use crate::error::invalid;
 
 pub(crate) fn browse(request: v1::BrowseRequest) -> Result<Browse, BrokerError> {
@@ -58,9 +55,9 @@ fn held_state(state: i32) -> Result<MessageState, BrokerError> {
 }
 
 fn parse_dead_reason(text: &str) -> Result<DeadReason, BrokerError> {
-    let spelled = DEAD_REASONS.iter().find(|(_, spelled)| *spelled == text);
-    spelled.map(|(reason, _)| *reason).ok_or_else(|| {
-        let known = DEAD_REASONS.map(|(_, spelled)| spelled).join(", ");
+    let spelled = DeadReason::ALL.into_iter().find(|reason| reason.name() == text);
+    spelled.ok_or_else(|| {
+        let known = DeadReason::ALL.map(DeadReason::name).join(", ");
         invalid("reason", format!("is one of {known}"))
     })
 }
@@ -199,7 +196,7 @@ mod tests {
 
     #[test]
     fn every_dead_reason_can_be_asked_for_as_it_is_told() {
-        for (reason, _) in DEAD_REASONS {
+        for reason in DeadReason::ALL {
             assert_eq!(parse_dead_reason(&dead_reason(reason)).unwrap(), reason);
         }
     }

@@ -99,17 +99,8 @@ fn state(state: MessageState) -> v1::MessageState {
     }
 }
 
-/// Every reason, and how it is spelled.
-const DEAD_REASONS: [(DeadReason, &str); 4] = [
-    (DeadReason::Rejected, "rejected"),
-    (DeadReason::DeliveriesMax, "max-deliveries"),
-    (DeadReason::Expired, "expired"),
-    (DeadReason::DroppedByLimit, "dropped-by-limit"),
-];
-
 fn dead_reason(reason: DeadReason) -> String {
-    let spelled = DEAD_REASONS.iter().find(|(is, _)| *is == reason);
-    spelled.map_or_else(String::new, |(_, spelled)| (*spelled).to_owned())
+    reason.name().to_owned()
 }
 
 fn dead_letter(dead: DeadLetter) -> v1::DeadLetterInfo {

@@ -2,7 +2,7 @@
 
 use quorate_node::BrokerError;
 use quorate_node::journal::{TraceOf, Traced};
-use quorate_node::types::{Change, Event, Exit, LeasedBy, QueueName, Returned, Timestamp};
+use quorate_node::types::{Change, Event, LeasedBy, MessageState, QueueName, Timestamp};
 use quorate_proto::v1;
 
 use super::dead_reason;
@@ -46,8 +46,8 @@ pub(crate) fn traced(traced: Traced) -> v1::TraceEvent {
 
 /// The fields that belong to a change.
 fn described(change: Change) -> v1::TraceEvent {
-    let named = |change: &str| v1::TraceEvent {
-        change: change.to_owned(),
+    let named = v1::TraceEvent {
+        change: change.name().to_owned(),
         ..v1::TraceEvent::default()
     };
     match change {
@@ -59,18 +59,17 @@ fn described(change: Change) -> v1::TraceEvent {
             exchange: exchange.map_or_else(String::new, |exchange| exchange.to_string()),
             until_ms: until(delayed_until),
             dedup_id,
-            ..named("published")
+            ..named
         },
         Change::Arrived { from, exit } => v1::TraceEvent {
-            reason: left(exit).to_owned(),
+            reason: MessageState::Gone(exit).as_str().to_owned(),
             queues: vec![from.to_string()],
-            ..named("arrived")
+            ..named
         },
         Change::Duplicate { refused } => v1::TraceEvent {
             reason: format!("the publish of {refused} was not taken"),
-            ..named("duplicate")
+            ..named
         },
-        Change::Due => named("due"),
         Change::Leased {
             grant,
             attempt,
@@ -82,50 +81,41 @@ fn described(change: Change) -> v1::TraceEvent {
             fence: grant,
             until_ms: until.0,
             took_ms: waited.map(|waited| waited.0),
-            ..held_by(holder, named("leased"))
+            ..held_by(holder, named)
         },
         Change::Extended { until } => v1::TraceEvent {
             until_ms: until.0,
-            ..named("extended")
+            ..named
         },
         Change::Returned {
-            reason,
-            error,
-            until: ready,
+            error, until: ready, ..
         } => v1::TraceEvent {
-            error: error.clone(),
+            error,
             until_ms: until(ready),
-            ..named(match reason {
-                Returned::Nacked => "nacked",
-                Returned::LeaseExpired => "lease-expired",
-                Returned::Released => "released",
-                Returned::SessionEnded if !error.is_empty() => "connection-broke",
-                Returned::SessionEnded => "session-ended",
-            })
+            ..named
         },
         Change::Rescheduled { until: ready } => v1::TraceEvent {
             until_ms: until(ready),
-            ..named("rescheduled")
+            ..named
         },
         Change::Died { reason, error } => v1::TraceEvent {
             reason: dead_reason(reason),
             error,
-            ..named("died")
+            ..named
         },
-        Change::Redriven => named("redriven"),
-        Change::RedriveUndone => named("redrive-undone"),
+        Change::Due | Change::Redriven | Change::RedriveUndone => named,
         Change::Left {
-            exit,
             reason,
             error,
             to,
             held,
+            ..
         } => v1::TraceEvent {
             reason: reason.map_or_else(String::new, dead_reason),
             error,
             queues: to.iter().map(QueueName::to_string).collect(),
             took_ms: held.map(|held| held.0),
-            ..named(left(exit))
+            ..named
         },
     }
 }
@@ -149,18 +139,6 @@ fn held_by(holder: LeasedBy, event: v1::TraceEvent) -> v1::TraceEvent {
     }
 }
 
-/// The word for how a message left.
-fn left(exit: Exit) -> &'static str {
-    match exit {
-        Exit::Acked => "acked",
-        Exit::Expired => "expired",
-        Exit::DeadLettered => "dead-lettered",
-        Exit::Dropped => "dropped",
-        Exit::Deleted => "deleted",
-        Exit::Moved => "moved",
-    }
-}
-
 /// Zero on the wire means "at once".
 fn until(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
@@ -168,7 +146,7 @@ fn until(at: Option<Timestamp>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::types::{ConsumerId, DeadReason, MessageId, Millis, NodeId, SessionId};
+    use quorate_node::types::{ConsumerId, DeadReason, Exit, MessageId, Millis, NodeId, SessionId};
 
     use super::*;
 

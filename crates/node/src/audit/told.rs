@@ -2,7 +2,6 @@
 
 use quorate_core::Broker as State;
 use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Target, Verdict};
-use quorate_core::effect::DeadReason;
 use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Exit, Outcome, Rejection, Reply, Settled};
@@ -470,7 +469,7 @@ fn change(change: &event::Change) -> Change {
         }
         Core::Rescheduled { until } => Change::Rescheduled { until_ms: ms(until) },
         Core::Died { reason, .. } => Change::Died {
-            reason: dead_reason(*reason).to_owned(),
+            reason: reason.name().to_owned(),
         },
         Core::Redriven => Change::Redriven,
         Core::RedriveUndone => Change::RedriveUndone,
@@ -478,7 +477,7 @@ fn change(change: &event::Change) -> Change {
             Exit::Acked => Change::Acked,
             Exit::Expired => Change::Expired,
             Exit::DeadLettered => Change::DeadLettered {
-                reason: reason.map(|reason| dead_reason(reason).to_owned()),
+                reason: reason.map(|reason| reason.name().to_owned()),
                 to: names(to),
             },
             Exit::Dropped => Change::Dropped,
@@ -513,13 +512,4 @@ fn held_by(holder: LeasedBy) -> Holder {
 
 fn exit_word(exit: Exit) -> &'static str {
     outcome::MessageState::Gone(exit).as_str()
-}
-
-fn dead_reason(reason: DeadReason) -> &'static str {
-    match reason {
-        DeadReason::Rejected => "rejected",
-        DeadReason::DeliveriesMax => "max-deliveries",
-        DeadReason::Expired => "expired",
-        DeadReason::DroppedByLimit => "dropped-by-limit",
-    }
 }

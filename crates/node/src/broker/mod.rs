@@ -3,6 +3,7 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `queues` | declare, update, purge, pause, delete, look |
+//! | `explain` | why a queue delivers nothing, in words |
 //! | `exchanges` | the same for exchanges, and their bindings |
 //! | `publish` | publishes to queues and exchanges |
 //! | `leasing` | leases that are pulled, and settlements |
@@ -15,6 +16,7 @@
 mod browse;
 mod cluster;
 mod exchanges;
+mod explain;
 mod leasing;
 mod operate;
 mod publish;
@@ -36,6 +38,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::browse::{Browse, Page, Seen};
+pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
