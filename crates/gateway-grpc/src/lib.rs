@@ -45,7 +45,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 
 use quorate_http2::Cork;
 use quorate_node::Broker;
@@ -55,6 +55,8 @@ use quorate_proto::v1;
 use quorate_proto::v1::broker_server::BrokerServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tower::util::MapRequestLayer;
@@ -67,6 +69,10 @@ pub use addresses::ClientAliases;
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Bytes that a client may send on one stream before they are read.
 const STREAM_WINDOW: u32 = 1024 * 1024;
+/// The same on a connection that is accepted while [`LARGE_WINDOW_CONNECTIONS`] are open. An overloaded node reads and
+/// discards a whole window of each stream that it refuses, and hundreds of large ones would leave it no time to answer.
+const SMALL_STREAM_WINDOW: u32 = 64 * 1024;
+const LARGE_WINDOW_CONNECTIONS: usize = 64;
 
 /// Why the gateway stopped.
 #[derive(Debug)]
@@ -92,16 +98,49 @@ impl std::error::Error for Error {
 ///
 /// When the listener fails.
 pub async fn serve(
-    listener: Listener,
+    mut listener: Listener,
     broker: Broker,
     aliases: ClientAliases,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error> {
-    let incoming = futures_util::stream::unfold(listener, |mut listener| async {
-        let (connection, _) = listener.accept().await;
-        Some((Ok(connection), listener))
-    });
-    run(incoming, broker, aliases, shutdown).await
+    // A server has one window for all its connections, so there is one for each size.
+    let shutdown = shutdown.shared();
+    let start = |window| {
+        let (connections, incoming) = mpsc::channel(1);
+        let incoming = ReceiverStream::new(incoming).map(Ok);
+        (
+            connections,
+            run(
+                incoming,
+                broker.clone(),
+                aliases.clone(),
+                window,
+                shutdown.clone(),
+            ),
+        )
+    };
+    let ((first, serve_first), (later, serve_later)) = (start(STREAM_WINDOW), start(SMALL_STREAM_WINDOW));
+    let accept = async move {
+        loop {
+            let (connection, _) = listener.accept().await;
+            let server = if listener.open() <= LARGE_WINDOW_CONNECTIONS {
+                &first
+            } else {
+                &later
+            };
+            if server.send(connection).await.is_err() {
+                return;
+            }
+        }
+    };
+    let accept = async {
+        tokio::select! {
+            () = accept => {}
+            () = shutdown.clone() => {}
+        }
+        Ok(())
+    };
+    tokio::try_join!(accept, serve_first, serve_later).map(drop)
 }
 
 /// Serves clients over the connections that come, whatever they are made of,
@@ -118,13 +157,14 @@ pub async fn serve_with_incoming<IO>(
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    run(incoming, broker, ClientAliases::new(), shutdown).await
+    run(incoming, broker, ClientAliases::new(), STREAM_WINDOW, shutdown).await
 }
 
 async fn run<IO>(
     incoming: impl Stream<Item = io::Result<IO>>,
     broker: Broker,
     aliases: ClientAliases,
+    stream_window: u32,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error>
 where
@@ -141,7 +181,7 @@ where
     let result = Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
-        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_stream_window_size(stream_window)
         .initial_connection_window_size(quorate_http2::CONNECTION_WINDOW)
         .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
         .max_concurrent_streams(1_000)

@@ -54,6 +54,12 @@ impl Listener {
         self.tcp.local_addr()
     }
 
+    /// How many of its connections are open.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        self.connections_max.min(Semaphore::MAX_PERMITS) - self.free.available_permits()
+    }
+
     /// The next connection within the limit, and where it comes from. Cancel-safe.
     pub async fn accept(&mut self) -> (Accepted, SocketAddr) {
         loop {
