@@ -114,11 +114,16 @@ fn frees_something(shared: &Shared) -> bool {
         || shared.broker.read().content_bytes() < before - before / 8
 }
 
-/// About how many bytes the next snapshot writes before it gives any back.
+/// About how many bytes the next snapshot and the purge behind it write before they give any back.
 pub(crate) fn next_snapshot_bytes(shared: &Shared) -> u64 {
     let index = shared.snapshot_index.load(Ordering::Acquire);
     let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
-    image + shared.store.log.log_bytes(index + 1)
+    // A purge makes sled write the pages that stay once more.
+    let rewritten = match shared.store.log_engine() {
+        LogEngine::Sled => shared.store.log.log_bytes(0),
+        LogEngine::Segments => 0,
+    };
+    image + shared.store.log.log_bytes(index + 1) + rewritten
 }
 
 fn is_due(shared: &Shared, config: &Config) -> bool {
