@@ -27,7 +27,7 @@ const FAILOVER_MS: u64 = 1_000;
 pub fn judge(run: &Run) -> Results {
     let resolved = resolve(&run.history, &run.audit, run.facts.barrier);
     let mut findings = of_the_layer(run);
-    findings.extend(of_the_log(run));
+    findings.extend(of_the_log(run, &resolved.history));
     findings.extend(of_the_clients(run, &resolved.history));
     let mut seen = seen(run);
     seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
@@ -94,7 +94,7 @@ fn restarts_at_once(run: &Run) -> bool {
 }
 
 /// What the replicas wrote down, by itself and against what clients were told.
-fn of_the_log(run: &Run) -> Vec<Finding> {
+fn of_the_log(run: &Run, resolved: &History) -> Vec<Finding> {
     let Run { history, audit, .. } = run;
     let entries = audit.entries().count() as u64;
     if entries == 0 {
@@ -150,7 +150,7 @@ fn of_the_log(run: &Run) -> Vec<Finding> {
             "I2",
             "what was delivered is in the log",
             history.deliveries.len() as u64,
-            check::what_is_delivered_is_in_the_log(history, audit),
+            check::what_is_delivered_is_in_the_log(resolved, audit),
         ));
         let events = audit.events();
         let count = events.len() as u64;
