@@ -60,6 +60,10 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
         // An alarm may begin, or a follower catch up, while nothing is applied.
         let _ = tokio::time::timeout(LOOK_WHEN_IDLE, shared.grown.notified()).await;
         tokio::time::sleep(LOOK_EVERY).await;
+        // A snapshot without this node would hide its removal from the next start.
+        if *shared.removed().borrow() {
+            return;
+        }
         let is_disk_low = shared.alarm.lock().as_ref().is_some_and(|alarm| alarm.disk);
         let is_urgent = is_disk_low && written_at.elapsed() >= WRITE_WHEN_LOW && frees_something(&shared);
         if is_urgent || is_due(&shared, &config) {
