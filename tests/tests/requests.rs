@@ -132,13 +132,7 @@ async fn answers_travel_with_snapshots() -> Result<()> {
         (status.applied_index > missed && status.snapshot_index >= missed).then_some(())
     });
     caught_up.await?;
-    let id = cluster.status(away).await?.node_id;
-    client.cluster().transfer_leader(Some(id)).await?;
-    cluster
-        .wait_until("the node to lead", async || {
-            (cluster.leader_now().await? == away).then_some(())
-        })
-        .await?;
+    harm::lead(&cluster, &client, away).await?;
     client.delete_queue("filler").send().await?;
     book.is_kept_by(&cluster, &state)
         .await

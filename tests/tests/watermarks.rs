@@ -41,6 +41,8 @@ async fn past_the_memory_watermark_consumers_pipelines_and_repeats_go_on() -> Re
         .await?
         .into_inner();
 
+    // So that the node has its message when it first measures.
+    client.cluster().snapshot(&cluster.endpoint(0)).await?;
     cluster.set_setting(0, "memory-max", "1MiB");
     harm::restart_all(&mut cluster).await?;
     assert!(

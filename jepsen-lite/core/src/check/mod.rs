@@ -356,7 +356,8 @@ fn is_a_late_copy(first: &Delivery, copy: &Delivery, of_lease: &[&Settle]) -> bo
 
 /// Attempts begin at one and grow by one with each lease that ended in failure:
 /// by a nack, because its time was up, or because its consumer's connection broke. An attempt that nobody here has seen
-/// must have had the time to run out, unless the run shows that connections were lost.
+/// must have had the time to run out, unless the queue has consumers: it may have gone to a connection that broke. The
+/// replay of the log counts those exactly.
 #[must_use]
 pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Violation> {
     let mut finding = Finding::new("attempts count failed leases");
@@ -373,11 +374,7 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
         deliveries_max
     };
     let pushed = history.deliveries.iter().filter(|delivery| delivery.stream != 0);
-    let streams: BTreeSet<_> = pushed.clone().map(|delivery| delivery.stream).collect();
-    let consumers: BTreeSet<_> = pushed
-        .map(|delivery| (delivery.process, &delivery.queue))
-        .collect();
-    let lost_connections = !history.kills.is_empty() || streams.len() > consumers.len();
+    let consumed: BTreeSet<&str> = pushed.map(|delivery| delivery.queue.as_str()).collect();
     let mut check = |token: &str, attempt: u32, least: u32, most: u64| {
         if attempt < least || u64::from(attempt) > most || attempt > limit {
             finding.add(format!(
@@ -400,7 +397,7 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
             let ran_out = passed.checked_div(lease_min).unwrap_or(u64::MAX);
             let is_settled = |settle: &&Settle| settle.wish.is_final() && settle.outcome.done().is_some();
             let may_have_broken = lease.stream != 0 && !of_lease.iter().any(is_settled);
-            let unseen = if lost_connections {
+            let unseen = if consumed.contains(lease.queue.as_str()) {
                 next.fence.saturating_sub(lease.fence + 1)
             } else {
                 0
