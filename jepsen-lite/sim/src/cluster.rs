@@ -50,6 +50,8 @@ pub struct SimCluster {
     put_off: BTreeSet<usize>,
     /// Nodes that are to be members no longer, once there are enough to agree to it.
     leaving: BTreeSet<usize>,
+    /// Nodes that were added by a fault and removed again. A deposed leader may still name them as members.
+    removed: BTreeSet<usize>,
 }
 
 /// A fault that lasts.
@@ -76,6 +78,7 @@ impl SimCluster {
             open: Vec::new(),
             put_off: BTreeSet::new(),
             leaving: BTreeSet::new(),
+            removed: BTreeSet::new(),
         }
     }
 
@@ -511,6 +514,7 @@ impl SimCluster {
                     match timeout(2 * MEMBERS_PATIENCE, removed).await {
                         Ok(Ok(true)) => {
                             self.see_off(node, &mut counted).await;
+                            self.removed.insert(node);
                             count(&mut counted, "removed", 1);
                         }
                         // It has never become one.
@@ -797,7 +801,7 @@ impl Cluster for SimCluster {
         let hosts = self.hosts().await;
         let running = self.running();
         let down: Vec<usize> = (0..hosts.len())
-            .filter(|node| !running.contains(node))
+            .filter(|node| !running.contains(node) && !self.removed.contains(node))
             .filter(|&node| {
                 let address = hosts[node].address(Plane::Peers).to_string();
                 addresses

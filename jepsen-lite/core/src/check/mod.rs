@@ -373,7 +373,10 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
     } else {
         deliveries_max
     };
-    let pushed = history.deliveries.iter().filter(|delivery| delivery.stream != 0);
+    let pushed = history
+        .deliveries
+        .iter()
+        .filter(|delivery| !delivery.ends_by_time);
     let consumed: BTreeSet<&str> = pushed.map(|delivery| delivery.queue.as_str()).collect();
     let mut check = |token: &str, attempt: u32, least: u32, most: u64| {
         if attempt < least || u64::from(attempt) > most || attempt > limit {
@@ -396,7 +399,7 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
             let passed = next.granted_at_ms().saturating_sub(lease.granted_at_ms());
             let ran_out = passed.checked_div(lease_min).unwrap_or(u64::MAX);
             let is_settled = |settle: &&Settle| settle.wish.is_final() && settle.outcome.done().is_some();
-            let may_have_broken = lease.stream != 0 && !of_lease.iter().any(is_settled);
+            let may_have_broken = !lease.ends_by_time && !of_lease.iter().any(is_settled);
             let unseen = if consumed.contains(lease.queue.as_str()) {
                 next.fence.saturating_sub(lease.fence + 1)
             } else {
