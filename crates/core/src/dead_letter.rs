@@ -87,7 +87,6 @@ impl Broker {
             record.state = State::Dead { reason, at, backlog };
             record.forget_redrive();
         });
-        self.held_mut(queue).isolated.remove(&position);
         let record = self.record(queue, position);
         let error = record.last_error().to_owned();
         self.tell(queue, record.id, Change::Died { reason, error });

@@ -189,11 +189,14 @@ impl Broker {
             }) => {
                 self.hold(session, consumer, id, position);
             }
-            State::Dead { backlog: true, .. } => {
-                queue.backlog.insert(position);
-                self.follow_backlog(id);
+            State::Dead { backlog, .. } => {
+                queue.isolated.remove(&position);
+                if backlog {
+                    queue.backlog.insert(position);
+                    self.follow_backlog(id);
+                }
             }
-            State::Leased(_) | State::Delayed { .. } | State::Dead { .. } => {}
+            State::Leased(_) | State::Delayed { .. } => {}
         }
     }
 

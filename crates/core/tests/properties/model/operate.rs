@@ -195,6 +195,7 @@ impl Model {
             first_error: found.first_error,
             deaths: found.deaths,
             redrive: None,
+            isolated: false,
             ..message
         };
         match &found.from {
