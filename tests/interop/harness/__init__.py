@@ -1,0 +1,1 @@
+"""Runs AMQP client suites against Quorate, or against RabbitMQ for comparison."""

@@ -1,0 +1,90 @@
+"""Fetches the suites, enters a network namespace, and runs each suite against a new broker."""
+
+import os
+import signal
+import sys
+import time
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+from . import docs, fetch, namespace, report
+from .broker import Broker
+from .options import Options, parse
+from .paths import CACHE
+from .process import HarnessError
+from .quorate import running_quorate
+from .rabbitmq import running_rabbitmq
+from .results import Run
+from .suites import PROJECT
+from .suites.suite import Context, Suite
+
+
+def main() -> int:
+    options = parse()
+    if options.write_docs:
+        docs.split_page()
+    fetch.require("ip", "iproute2")
+    sources = {suite.name: suite.prepare() for suite in options.suites}
+    namespace.enter()
+
+    logs = _new_log_directory()
+    runs = [
+        _run(suite, sources[suite.name], target, options, logs / f"{suite.name}-{target}")
+        for suite in options.suites
+        for target in (["cluster"] if suite in PROJECT else options.targets)
+    ]
+    print(f"\nlogs: {logs}")
+    report.print_total(runs)
+    if not any(run.results or run.errors for run in runs):
+        raise HarnessError("no test matches the filter")
+    if options.write_docs:
+        if any(run.errors for run in runs):
+            raise HarnessError("the table is not written, because a suite did not complete")
+        docs.write(runs)
+    return 1 if any(report.unexpected_count(run) for run in runs) else 0
+
+
+def _run(suite: Suite, source: Path, target: str, options: Options, logs: Path) -> Run:
+    print(f"\n=== {suite.name} on {target}")
+    logs.mkdir()
+    run = Run(suite.name, target)
+    began = time.monotonic()
+    try:
+        with _running_broker(target, options, logs) as broker:
+            deadline = time.monotonic() + (options.timeout_s or suite.timeout_s)
+            # One by one, so that the results before a timeout are kept.
+            for result in suite.run(Context(source, logs, options.test_filter, deadline, broker)):
+                run.results.append(result)
+    except HarnessError as error:
+        run.errors.append(str(error))
+    if not options.test_filter and not run.errors and len(run.results) != suite.test_count:
+        run.errors.append(f"{len(run.results)} tests have a result, but the suite has {suite.test_count}")
+    report.print_run(run, time.monotonic() - began)
+    return run
+
+
+def _running_broker(target: str, options: Options, logs: Path) -> AbstractContextManager[Broker | None]:
+    if options.rabbitmq:
+        return running_rabbitmq(options.rabbitmq, logs)
+    return nullcontext() if target == "cluster" else running_quorate(target, logs)
+
+
+def _new_log_directory() -> Path:
+    logs = CACHE / "logs" / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    logs.mkdir(parents=True)
+    link = logs / "latest"
+    link.symlink_to(logs.name)
+    link.replace(logs.parent / "latest")
+    return logs
+
+
+if __name__ == "__main__":
+    # Each raises KeyboardInterrupt, so that the `with` blocks stop their processes.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        sys.exit(main())
+    except HarnessError as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit(130)

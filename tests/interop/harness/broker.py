@@ -1,0 +1,27 @@
+"""What a third-party suite needs from the broker under test."""
+
+import socket
+from typing import Protocol
+
+HOST = "127.0.0.1"
+# The Java suite has this port built in, so all suites use it.
+PORT = 5672
+
+
+class Broker(Protocol):
+    """A running broker that accepts guest/guest at HOST and PORT."""
+
+    def restart(self) -> None:
+        """Stops the node at PORT cleanly and starts it again with its data."""
+
+    def rabbitmqctl(self, arguments: list[str]) -> None:
+        """Applies a `rabbitmqctl` command that a test asks for."""
+
+
+def amqp_url(port: int = PORT) -> str:
+    return f"amqp://guest:guest@{HOST}:{port}"
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0

@@ -1,0 +1,142 @@
+"""Three `quorate serve` processes on loopback. The ports are fixed: use it inside the namespace."""
+
+import json
+import os
+import re
+import signal
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from .broker import HOST, PORT, amqp_url, is_listening
+from .paths import CACHE, ROOT
+from .process import HarnessError, Process, call, wait_for
+
+
+def binary() -> Path:
+    return Path(os.environ.get("QUORATE_BIN", ROOT / "target" / "release" / "quorate")).resolve()
+
+
+class Node:
+    def __init__(self, index: int, data: Path, logs: Path) -> None:
+        self.name = f"node-{index}"
+        self.client_port = 7400 + 10 * index
+        self.address = f"{HOST}:{self.client_port}"
+        self.peer_port = self.client_port + 1
+        # Not 5673: the Java suite would take that for a second RabbitMQ node.
+        self.amqp_port = PORT + 10 * index
+        self.url = amqp_url(self.amqp_port)
+        self.data = data / self.name
+        self.log = logs / f"{self.name}.log"
+        self.process: Process | None = None
+
+    def start(self, peers: str) -> None:
+        flags = {
+            "name": self.name,
+            "data": self.data,
+            "peers": peers,
+            "client-port": self.client_port,
+            "peer-port": self.peer_port,
+            "http-port": self.client_port + 80,
+            "amqp-port": self.amqp_port,
+        }
+        command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
+        self.process = Process(command, self.log)
+
+    def stop(self, how: signal.Signals) -> None:
+        if self.process:
+            self.process.stop(how)
+            self.process = None
+
+    def check(self) -> None:
+        """Raises if the node exited without being stopped."""
+        if self.process and (status := self.process.status()) is not None:
+            tail = "\n".join(self.process.output().splitlines()[-15:])
+            raise HarnessError(f"{self.name} exited with {status}:\n{tail}")
+
+    def resident_bytes(self) -> int:
+        assert self.process, "the node runs"
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.findall(r"VmRSS:\s+(\d+) kB", status)[0]) * 1024
+
+
+class Cluster:
+    def __init__(self, data: Path, logs: Path) -> None:
+        self.nodes = [Node(index, data, logs) for index in range(3)]
+
+    def start(self, *nodes: Node) -> None:
+        """Starts the nodes, and waits until all running nodes are ready."""
+        peers = ",".join(f"{HOST}:{node.peer_port}" for node in self.nodes)
+        for node in nodes:
+            node.start(peers)
+        self.leader()
+        wait_for("the AMQP ports", lambda: all(is_listening(node.amqp_port) for node in nodes))
+
+    def leader(self) -> Node:
+        """Waits until all running nodes are ready and name the same running leader."""
+        return wait_for("a leader that all running nodes follow", self._agreed_leader)
+
+    def make_leader(self, node: Node) -> None:
+        def has_moved() -> bool:
+            if self.leader() is not node:
+                # A transfer can lose against an election; the next poll repeats it.
+                with suppress(HarnessError):
+                    self.cli("cluster", "transfer-leader", node.name)
+            return self.leader() is node
+
+        wait_for(f"{node.name} to lead", has_moved)
+
+    def make_follower(self, node: Node) -> Node:
+        """Transfers leadership away from `node` if it leads. Returns the leader."""
+        while (leader := self.leader()) is node:
+            self.make_leader(next(other for other in self._running() if other is not node))
+        return leader
+
+    def kill_leader(self, spare: Node) -> Node:
+        """Sends SIGKILL to the leader, which is never `spare`, and returns it."""
+        leader = self.make_follower(spare)
+        leader.stop(signal.SIGKILL)
+        return leader
+
+    def cli(self, *arguments: str) -> str:
+        endpoints = ",".join(node.address for node in self._running())
+        return call([binary(), *arguments], env={"QUORATE_ENDPOINT": endpoints})
+
+    def check(self) -> None:
+        for node in self.nodes:
+            node.check()
+
+    def _running(self) -> list[Node]:
+        return [node for node in self.nodes if node.process]
+
+    def _agreed_leader(self) -> Node | None:
+        self.check()
+        try:
+            status = json.loads(self.cli("cluster", "status", "--json", "--timeout=2s"))
+        except HarnessError:
+            return None
+        leaders = {
+            view["address"]: view["leader"]["client_address"]
+            for view in status["nodes"]
+            if view.get("leader") and not view.get("not_ready")
+        }
+        running = self._running()
+        for candidate in running:
+            if all(leaders.get(node.address) == candidate.address for node in running):
+                return candidate
+        return None
+
+
+@contextmanager
+def running_cluster(logs: Path) -> Iterator[Cluster]:
+    """A new cluster. On exit it is killed and its data removed; a node that crashed is an error."""
+    with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
+        cluster = Cluster(Path(data), logs)
+        try:
+            cluster.start(*cluster.nodes)
+            yield cluster
+            cluster.check()
+        finally:
+            for node in cluster.nodes:
+                node.stop(signal.SIGKILL)

@@ -1,0 +1,57 @@
+"""Writes the table of results into docs/amqp.md."""
+
+from . import known_failures
+from .paths import ROOT
+from .process import HarnessError
+from .results import Outcome, Run
+from .suites import THIRD_PARTY
+
+PAGE = ROOT / "docs" / "amqp.md"
+BEGIN = "<!-- interop:begin -->\n"
+END = "<!-- interop:end -->"
+
+
+def split_page() -> tuple[str, str]:
+    """The text before and after the table, with the markers."""
+    before, _, rest = (PAGE.read_text() if PAGE.exists() else "").partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not end:
+        raise HarnessError(f"{PAGE} needs the lines {BEGIN.strip()} and {END}")
+    return before + BEGIN, END + after
+
+
+def write(runs: list[Run]) -> None:
+    before, after = split_page()
+    PAGE.write_text(f"{before}\n{_tables(runs)}\n\n{after}")
+
+
+def _tables(runs: list[Run]) -> str:
+    by_key = {(run.suite, run.target): run for run in runs}
+    totals = [
+        "| Suite | Tests | Passed on the leader | Passed on a follower | Skipped by the suite |",
+        "|---|--:|--:|--:|--:|",
+    ]
+    failures = []
+    for suite in THIRD_PARTY:
+        leader, follower = by_key[suite.name, "leader"], by_key[suite.name, "follower"]
+        passed = " | ".join(str(run.counts()[Outcome.PASSED]) for run in (leader, follower))
+        skipped = leader.counts()[Outcome.SKIPPED]
+        totals.append(f"| {suite.title} | {suite.test_count} | {passed} | {skipped} |")
+        failures += _failure_rows(suite.title, [leader, follower])
+    if failures:
+        totals += ["", "| Suite | Failed test | Node | Reason |", "|---|---|---|---|", *failures]
+    return "\n".join(totals)
+
+
+def _failure_rows(title: str, runs: list[Run]) -> list[str]:
+    targets: dict[str, list[str]] = {}
+    reasons: dict[str, str] = {}
+    for run in runs:
+        for result in run.failures():
+            targets.setdefault(result.test, []).append(run.target)
+            first_line = result.message.strip().partition("\n")[0][:200]
+            reason = known_failures.reason(run, result.test) or f"Unexplained: {first_line}"
+            reasons[result.test] = reason.replace("|", "\\|")
+    return [
+        f"| {title} | `{test}` | {', '.join(targets[test])} | {reasons[test]} |" for test in sorted(targets)
+    ]

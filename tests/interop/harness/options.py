@@ -1,0 +1,64 @@
+"""The command line."""
+
+import argparse
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from .cluster import binary
+from .suites import PROJECT, THIRD_PARTY
+from .suites.suite import Suite
+
+
+@dataclass(frozen=True)
+class Options:
+    suites: list[Suite]
+    # Where third-party suites run: "leader", "follower" or "rabbitmq".
+    targets: list[str]
+    test_filter: str
+    timeout_s: float | None
+    write_docs: bool
+    rabbitmq: Path | None
+
+
+def parse() -> Options:
+    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *PROJECT)}
+    parser = argparse.ArgumentParser(
+        prog="tests/interop/run",
+        description="Run AMQP client suites against three nodes of $QUORATE_BIN "
+        "(default: target/release/quorate).",
+    )
+    parser.add_argument("--suite", metavar="A,B", help=f"of {', '.join(by_name)} (default: all)")
+    parser.add_argument(
+        "--node",
+        choices=["leader", "follower", "both"],
+        default="both",
+        help="the node that third-party suites connect to (default: both, one after the other)",
+    )
+    parser.add_argument("--filter", metavar="TEXT", default="", help="only tests whose name contains this")
+    parser.add_argument("--timeout", metavar="SECONDS", type=float, help="replaces each suite's own limit")
+    parser.add_argument("--write-docs", action="store_true", help="rewrite the table in docs/amqp.md")
+    parser.add_argument("--rabbitmq", metavar="DIR", type=Path, help="test the RabbitMQ installed in DIR")
+    given = parser.parse_args()
+
+    default = THIRD_PARTY if given.rabbitmq or given.write_docs else (*THIRD_PARTY, *PROJECT)
+    names = given.suite.split(",") if given.suite else [suite.name for suite in default]
+    if unknown := [name for name in names if name not in by_name]:
+        parser.error(f"no suite is called {unknown[0]!r}; choose from {', '.join(by_name)}")
+    suites = [by_name[name] for name in names]
+    targets = ["leader", "follower"] if given.node == "both" else [given.node]
+
+    if given.rabbitmq:
+        targets = ["rabbitmq"]
+        if any(suite in PROJECT for suite in suites):
+            parser.error("--rabbitmq runs third-party suites only")
+        if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
+            parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
+    elif not os.access(binary(), os.X_OK):
+        parser.error(f"cannot execute {binary()}: run `cargo build --release`, or set QUORATE_BIN")
+    is_complete = len(targets) == 2 and not given.filter and all(suite in suites for suite in THIRD_PARTY)
+    if given.write_docs and not is_complete:
+        parser.error("--write-docs needs all third-party suites on both nodes of Quorate, without a filter")
+
+    rabbitmq = given.rabbitmq.resolve() if given.rabbitmq else None
+    return Options(suites, targets, given.filter, given.timeout, given.write_docs, rabbitmq)

@@ -1,0 +1,97 @@
+"""Child processes that are stopped with their descendants, and waiting for conditions."""
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Self, TypeVar
+
+T = TypeVar("T")
+Command = Sequence[str | Path]
+
+
+class HarnessError(Exception):
+    """A step outside the tests failed: a download, a build, the start of a broker."""
+
+
+class Process:
+    """A child in a process group of its own. Its output is appended to `log`."""
+
+    def __init__(
+        self, command: Command, log: Path, env: Mapping[str, str] | None = None, cwd: Path | None = None
+    ) -> None:
+        self.log = log
+        with log.open("ab") as output:
+            self._child = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                env={**os.environ, **(env or {})},
+                cwd=cwd,
+                start_new_session=True,
+            )
+        self.pid = self._child.pid
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
+
+    def status(self) -> int | None:
+        """The exit status, or None while the process runs."""
+        return self._child.poll()
+
+    def wait(self, timeout_s: float) -> int | None:
+        """The exit status, or None if the process still runs after the timeout."""
+        with suppress(subprocess.TimeoutExpired):
+            return self._child.wait(timeout_s)
+        return None
+
+    def stop(self, first: signal.Signals, grace_s: float = 20) -> None:
+        """Sends `first`, and kills what is left after the grace period."""
+        self._child.send_signal(first)
+        self.wait(grace_s)
+        self.kill()
+
+    def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
+        self._child.wait()
+
+    def output(self) -> str:
+        return self.log.read_text(errors="replace")
+
+
+def call(command: Command, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> str:
+    """Runs a command that must succeed, and returns its standard output."""
+    line = " ".join(map(str, command))
+    try:
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            env={**os.environ, **(env or {})},
+            cwd=cwd,
+            timeout=600,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise HarnessError(f"`{line}` failed: {error}") from error
+    if done.returncode != 0:
+        raise HarnessError(f"`{line}` exited with {done.returncode}:\n{done.stdout}{done.stderr}")
+    return done.stdout
+
+
+def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = 120) -> T:
+    """Polls until `condition` returns a true value. The timeout only ends a hang."""
+    deadline = time.monotonic() + timeout_s
+    while not (value := condition()):
+        if time.monotonic() > deadline:
+            raise HarnessError(f"timed out after {timeout_s:.0f} s waiting for {what}")
+        time.sleep(0.05)
+    return value

@@ -1,0 +1,42 @@
+"""A Quorate cluster as the broker of a suite: the node at port 5672 is the leader or a follower."""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from .cluster import Cluster, running_cluster
+
+
+class Quorate:
+    def __init__(self, cluster: Cluster, role: str) -> None:
+        self._cluster = cluster
+        self._node = cluster.nodes[0]
+        self._role = role
+
+    def assign_role(self) -> None:
+        if self._role == "leader":
+            self._cluster.make_leader(self._node)
+        else:
+            self._cluster.make_follower(self._node)
+
+    def has_role(self) -> bool:
+        return (self._cluster.leader() is self._node) == (self._role == "leader")
+
+    def restart(self) -> None:
+        self._node.stop(signal.SIGTERM)
+        self._cluster.start(self._node)
+        self.assign_role()
+
+    def rabbitmqctl(self, arguments: list[str]) -> None:
+        """Does nothing. A test that depends on the command's effect fails on its own assertion."""
+
+
+@contextmanager
+def running_quorate(role: str, logs: Path) -> Iterator[Quorate]:
+    with running_cluster(logs) as cluster:
+        broker = Quorate(cluster, role)
+        broker.assign_role()
+        yield broker
+        if not broker.has_role():
+            print(f"  note: an election took place, and the node under test is no longer a {role}")

@@ -1,0 +1,9 @@
+"""All suites, in the order in which they run."""
+
+from .go import AMQP091_GO
+from .java import JAVA_FUNCTIONAL, JAVA_SERVER
+from .project import EXAMPLES, FAILOVER
+from .python import CELERY_INSPECT, CELERY_TASKS, KOMBU, PY_AMQP
+
+THIRD_PARTY = (PY_AMQP, KOMBU, AMQP091_GO, JAVA_FUNCTIONAL, JAVA_SERVER, CELERY_INSPECT, CELERY_TASKS)
+PROJECT = (EXAMPLES, FAILOVER)

@@ -1,0 +1,32 @@
+"""Fixtures of the project's own tests. Run them with `tests/interop/run`, which sets up their namespace."""
+
+import os
+import resource
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from harness.cluster import Cluster, running_cluster
+
+
+@pytest.fixture(scope="session", autouse=True)
+def open_files_limit() -> None:
+    """A thousand connections exceed the usual soft limit, here and in the nodes, which inherit it."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
+@pytest.fixture
+def logs(request: pytest.FixtureRequest) -> Path:
+    directory = Path(os.environ["INTEROP_LOGS"], request.node.name)
+    directory.mkdir()
+    return directory
+
+
+@pytest.fixture
+def cluster(logs: Path) -> Iterator[Cluster]:
+    """Three nodes, of which the first is a follower."""
+    with running_cluster(logs) as cluster:
+        cluster.make_follower(cluster.nodes[0])
+        yield cluster
