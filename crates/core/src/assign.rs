@@ -111,11 +111,34 @@ impl Broker {
         if waits && pull.request.is_none() {
             return Err(invalid("request_id", "a lease that waits needs one".to_owned()));
         }
+        self.note_use(queue);
         let leased = self.lease_ready(queue, pull);
         match pull.request {
             Some(request) if waits && leased.is_empty() => self.wait(queue, request, pull),
             _ => Ok(Reply::Leased(leased)),
         }
+    }
+
+    pub(crate) fn get(&mut self, session: SessionId, consumer: ConsumerId, name: &QueueName) -> Outcome {
+        let node = self.sessions.get(session)?.head.node;
+        let queue = self.queue_id(name)?;
+        if self.held(queue).head.settings.single_active_consumer {
+            return Err(Rejection::SingleActiveConsumer(name.clone()));
+        }
+        self.note_use(queue);
+        let position = if self.held(queue).head.paused {
+            None
+        } else {
+            self.first_ready(queue)
+        };
+        let holder = LeasedBy::Consumer {
+            session,
+            consumer,
+            node,
+        };
+        let leased =
+            position.map(|position| self.grant(queue, position, holder, Some(limits::SESSION_LEASE)));
+        Ok(Reply::Leased(leased.into_iter().collect()))
     }
 
     fn wait(&mut self, queue: QueueId, request: RequestId, pull: &Pull<'_>) -> Outcome {
@@ -197,6 +220,7 @@ impl Broker {
             let leased = shares.remove(&(client, sequence)).unwrap_or_default().leased;
             self.answer(client, sequence, leased);
         }
+        self.trim(id);
     }
 
     /// Whose turn it is, if anybody can take a message.

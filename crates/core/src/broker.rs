@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_mutants::{elsewhere_ms, mutant, shuffle};
 use serde::{Deserialize, Serialize};
 
+use crate::access::Access;
 use crate::assign::{Pull, Waiters};
 use crate::command::{Command, Request};
 use crate::contents::SharedContents;
@@ -16,11 +17,11 @@ use crate::graves::Graves;
 use crate::hash::RollingHash;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
 use crate::leadership::LeadershipStart;
-use crate::limits::{DUE_PER_ENTRY_MAX, REQUESTS_PER_ENTRY_MAX};
+use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
-use crate::queue::{Queue, State};
+use crate::queue::{Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
-use crate::session::{Asked, Sessions};
+use crate::session::{Asked, Sessions, check_credit};
 use crate::table::Table;
 use crate::touched::Touched;
 use crate::version::MachineVersion;
@@ -89,6 +90,7 @@ pub struct Broker {
     pub(crate) waiters: Waiters,
     pub(crate) requests: Requests,
     pub(crate) graves: Graves,
+    pub(crate) access: Access,
     /// The latest ones, oldest first.
     pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
@@ -111,6 +113,8 @@ pub struct Broker {
     pub(crate) ended_early: usize,
     /// Queues in which something may be assigned; empty between commands.
     pub(crate) touched: Touched,
+    /// Those of them that are assigned before the others, in this order.
+    pub(crate) served_first: VecDeque<QueueId>,
 }
 
 impl Broker {
@@ -313,9 +317,51 @@ impl Broker {
                     lease: *lease,
                     name,
                     priority: *priority,
+                    exclusive: false,
                 };
+                check_credit(*credit)?;
+                check_lease("lease_ms", *lease)?;
                 self.consume(*session, *consumer, queue, &asked)
             }
+            Command::Subscribe {
+                session,
+                consumer,
+                queue,
+                credit,
+                lease,
+                name,
+                priority,
+                exclusive,
+            } => {
+                let lease = lease.unwrap_or(SESSION_LEASE).clamp(LEASE_MIN, SESSION_LEASE);
+                let asked = Asked {
+                    credit: *credit,
+                    lease: Some(lease),
+                    name,
+                    priority: *priority,
+                    exclusive: *exclusive,
+                };
+                check_credit(*credit)?;
+                self.consume(*session, *consumer, queue, &asked)
+            }
+            Command::Get {
+                session,
+                consumer,
+                queue,
+            } => self.get(*session, *consumer, queue),
+            Command::SetSharedCredit {
+                session,
+                group,
+                credit,
+            } => self.set_shared_credit(*session, *group, *credit),
+            Command::DeclareVhost { name } => self.declare_vhost(name),
+            Command::DeleteVhost { name, if_empty } => self.delete_vhost(name, *if_empty),
+            Command::PutUser {
+                name,
+                password_hash,
+                exists,
+            } => self.put_user(name, password_hash, *exists),
+            Command::DeleteUser { name } => self.delete_user(name),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
             Command::SetCredit {
                 session,
@@ -365,13 +411,15 @@ impl Broker {
         self.now.max(stamp)
     }
 
+    /// Ends a command, or what was due: what follows from it is done before the next.
     fn assign_touched(&mut self) {
+        self.delete_unused_exchanges();
         if mutant!("map-order") {
             let mut queues: Vec<QueueId> = std::iter::from_fn(|| self.touched.pop_first()).collect();
             shuffle(&mut queues);
             queues.into_iter().for_each(|queue| self.assign(queue));
         }
-        while let Some(queue) = self.touched.pop_first() {
+        while let Some(queue) = self.served_first.pop_front().or_else(|| self.touched.pop_first()) {
             self.assign(queue);
         }
     }
@@ -383,6 +431,9 @@ impl Broker {
                 Some(Due::Message { queue, position }) => self.message_due(queue, position),
                 Some(Due::Waiter { client, sequence }) => self.answer(client, sequence, Vec::new()),
                 Some(Due::Orphan { session }) => self.end_session(session),
+                Some(Due::Queue { queue }) => {
+                    self.remove_queue(queue);
+                }
                 Some(Due::Backlog { queue }) => self.retry_backlog(queue),
                 Some(Due::QueueWindow { queue }) => {
                     self.change_queue_window(queue, |queue| queue.dedup.forget_some());

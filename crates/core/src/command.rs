@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
-    Timestamp, Token,
+    Timestamp, Token, UserName, VhostName,
 };
 pub use crate::settings::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::version::MachineVersion;
@@ -233,6 +233,69 @@ pub enum Command {
     /// The first command of a leadership, and the first of its entry: the time since the
     /// previous entry is added to running leases.
     BeginLeadership,
+    /// As `Consume`, for a consumer that holds messages for as long as its session lasts, or that wants the queue alone.
+    Subscribe {
+        /// The session.
+        session: SessionId,
+        /// Within the session.
+        consumer: ConsumerId,
+        /// The queue.
+        queue: QueueName,
+        /// Most unsettled deliveries: 0 (paused) to 65,535.
+        credit: u32,
+        /// None = until the session ends.
+        lease: Option<Millis>,
+        /// For listings; up to 255 bytes.
+        name: String,
+        /// A consumer is given nothing while one of a higher priority can take it.
+        priority: i32,
+        /// Refuse if the queue has a consumer, and refuse others while this one stays.
+        exclusive: bool,
+    },
+    /// Leases the next message, if one is ready, until it is settled or the session ends.
+    Get {
+        /// The session.
+        session: SessionId,
+        /// What the lease is counted under. No consumer of this id need exist.
+        consumer: ConsumerId,
+        /// The queue.
+        queue: QueueName,
+    },
+    /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.
+    SetSharedCredit {
+        /// The session.
+        session: SessionId,
+        /// Within the session.
+        group: u16,
+        /// 0 to 65,535; None = no limit.
+        credit: Option<u32>,
+    },
+    /// Ensures a vhost.
+    DeclareVhost {
+        /// Its name.
+        name: VhostName,
+    },
+    /// Deletes a vhost with its queues and exchanges.
+    DeleteVhost {
+        /// Its name.
+        name: VhostName,
+        /// Refuse if one of its queues holds a message.
+        if_empty: bool,
+    },
+    /// Adds a user, or changes a password.
+    PutUser {
+        /// The user.
+        name: UserName,
+        /// A PHC string.
+        password_hash: String,
+        /// True: the user must exist. False: it must not.
+        exists: bool,
+    },
+    /// Deletes a user.
+    DeleteUser {
+        /// The user.
+        name: UserName,
+    },
 }
 
 impl Command {
@@ -270,6 +333,31 @@ pub enum Target {
         /// named in the reply, and dropped.
         mandatory: bool,
     },
+    /// As `Exchange` without `mandatory`, by each message's own key and by further ones. A queue gets one copy.
+    ExchangeWithKeys {
+        /// Its name.
+        name: ExchangeName,
+        /// Up to 64.
+        extra_keys: Vec<String>,
+    },
+}
+
+impl Target {
+    /// The exchange, if it is one.
+    #[must_use]
+    pub fn exchange(&self) -> Option<&ExchangeName> {
+        match self {
+            Self::Queue(_) => None,
+            Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => Some(name),
+        }
+    }
+
+    pub(crate) fn extra_keys(&self) -> Option<&[String]> {
+        match self {
+            Self::ExchangeWithKeys { extra_keys, .. } => Some(extra_keys),
+            Self::Queue(_) | Self::Exchange { .. } => None,
+        }
+    }
 }
 
 /// What a publish says of one message. Its content (properties and body) stands
@@ -284,7 +372,7 @@ pub struct NewMessage {
     /// Zero = the queue's. If both are set the shorter counts. Its time starts
     /// when the delay has passed.
     pub ttl: Millis,
-    /// 0 to 9: higher ones are leased first.
+    /// Higher ones are leased first, up to the queue's `priority_max`.
     pub priority: u8,
     /// What few messages have, so that the others do not pay for it.
     pub labels: Option<Box<Labels>>,

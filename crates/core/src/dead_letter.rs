@@ -11,6 +11,9 @@
 //! [`BACKLOG_RETRY`], in the order of their positions, until one
 //! finds no room. One that nothing routes, or that no empty target could take,
 //! holds up nobody. So nothing is lost, and no limit is passed.
+//!
+//! Two settings change this. With `discard_dead_letters` a letter that has no target is dropped. With
+//! `dead_letter_history` a rejected letter may go back to queues that it has left, as in a retry through a queue with a TTL.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +21,11 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
-use crate::exchange::{ExchangeId, Flow, Headers, NO_HEADERS, Routed};
+use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::Exit;
@@ -52,8 +56,11 @@ struct Way {
 enum Stays {
     /// Until there is room, and so do those after it.
     ForRoom,
-    /// Nothing routes it, or it would not fit into an empty target either: others
-    /// may go.
+    /// Its target does not exist, or nothing routes it. `for_all`: the same holds for those after it.
+    NoTarget {
+        for_all: bool,
+    },
+    /// It would not fit into an empty target either: others may go.
     Alone,
     ForGood,
 }
@@ -68,14 +75,23 @@ impl Broker {
         reason: DeadReason,
         displacing: &mut Displacing,
     ) {
-        match self.way_of_letter(queue, position, displacing) {
+        let discards =
+            self.held(queue).head.settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
+        match self.way_of_letter(queue, position, reason, displacing) {
             Ok(way) => self.send_letter(queue, position, reason, &way, displacing),
             // Taken out before it is known to get in.
-            Err(Stays::ForRoom) if mutant!("dead-letter-in-two-steps") => {
+            Err(Stays::ForRoom | Stays::NoTarget { for_all: true })
+                if mutant!("dead-letter-in-two-steps") =>
+            {
                 let (targets, flows) = (Vec::new(), BTreeMap::new());
                 self.send_letter(queue, position, reason, &Way { targets, flows }, displacing);
             }
-            Err(Stays::ForRoom | Stays::Alone) => self.die(queue, position, reason, true),
+            Err(Stays::NoTarget { .. } | Stays::ForGood) if discards => {
+                self.remove(queue, position, Exit::Dropped);
+            }
+            Err(Stays::ForRoom | Stays::Alone | Stays::NoTarget { .. }) => {
+                self.die(queue, position, reason, true);
+            }
             Err(Stays::ForGood) => self.die(queue, position, reason, false),
         }
     }
@@ -96,6 +112,7 @@ impl Broker {
         &mut self,
         queue: QueueId,
         position: u64,
+        reason: DeadReason,
         displacing: &Displacing,
     ) -> Result<Way, Stays> {
         let mut routed = Routed::default();
@@ -108,10 +125,13 @@ impl Broker {
             mut queues, flows, ..
         } = routed;
         let letter = self.record(queue, position);
-        let circular =
-            |target| target == queue || letter.died_in(target) || displacing.queues.contains(&target);
+        let may_cycle = self.held(queue).head.settings.allows_cycle(reason);
+        let circular = |target| {
+            !may_cycle && (target == queue || letter.died_in(target)) || displacing.queues.contains(&target)
+        };
         queues.retain(|target| !circular(*target));
-        let weary = letter.deaths() >= DEATHS_MAX || displacing.queues.len() >= DISPLACEMENTS_MAX;
+        let weary =
+            !may_cycle && letter.deaths() >= DEATHS_MAX || displacing.queues.len() >= DISPLACEMENTS_MAX;
         if queues.is_empty() || weary {
             return Err(Stays::ForGood);
         }
@@ -138,21 +158,25 @@ impl Broker {
     fn route_letter(&self, queue: QueueId, letter: &Record, routed: &mut Routed) -> Result<(), Stays> {
         let queue = self.held(queue);
         if let Some(name) = &queue.head.settings.dead_letter_queue {
-            let target = self.names.get(name).ok_or(Stays::ForRoom)?;
+            let target = self.names.get(name).ok_or(Stays::NoTarget { for_all: true })?;
             routed.queues.insert(*target);
         } else if let Some(name) = &queue.head.settings.dead_letter_exchange {
             if self.copies >= COPIES_PER_ENTRY {
                 return Err(Stays::ForRoom);
             }
-            let exchange = self.exchanges.names.get(name).ok_or(Stays::ForRoom)?;
-            let key = queue.letter_key(letter);
+            let exchange = self
+                .exchanges
+                .names
+                .get(name)
+                .ok_or(Stays::NoTarget { for_all: true })?;
+
             let headers = Headers {
                 values: letter.address().map_or(&NO_HEADERS, |address| &address.headers),
                 shortened: self.version > MachineVersion::V1,
             };
-            self.route(*exchange, key, headers, routed);
+            self.route(*exchange, queue.letter_keys(letter), headers, routed);
             if routed.queues.is_empty() {
-                return Err(Stays::Alone);
+                return Err(Stays::NoTarget { for_all: false });
             }
         }
         Ok(())
@@ -179,6 +203,13 @@ impl Broker {
         let mut letter = self.leave(queue, position, Exit::DeadLettered, left);
         let from = self.held(queue).head.name.clone();
         letter.seal(queue, from.clone(), reason, self.index, self.now);
+        let settings = &self.held(queue).head.settings;
+        if settings.dead_letter_history {
+            letter.history_mut().add_death(&from, settings, reason, self.now);
+        }
+        if settings.allows_cycle(reason) {
+            letter.extra_mut().deaths.clear();
+        }
         self.share(&mut letter, targets.len());
         let tally = Tally::of(&letter);
         for target in targets {
@@ -223,7 +254,7 @@ impl Broker {
         };
         let mut displacing = Displacing::default();
         let Retry { passed_over, .. } = retry;
-        match self.way_of_letter(queue, position, &displacing) {
+        match self.way_of_letter(queue, position, reason, &displacing) {
             Ok(way) => {
                 self.send_letter(queue, position, reason, &way, &mut displacing);
                 self.retry_now(queue, position + 1, passed_over);
@@ -235,11 +266,11 @@ impl Broker {
                 });
                 self.retry_now(queue, position + 1, passed_over);
             }
-            Err(Stays::ForRoom) => self.retry_later(queue, 0),
-            Err(Stays::Alone) if passed_over < PASSED_OVER_MAX => {
+            Err(Stays::ForRoom | Stays::NoTarget { for_all: true }) => self.retry_later(queue, 0),
+            Err(Stays::Alone | Stays::NoTarget { .. }) if passed_over < PASSED_OVER_MAX => {
                 self.retry_now(queue, position + 1, passed_over + 1);
             }
-            Err(Stays::Alone) => self.retry_later(queue, position),
+            Err(Stays::Alone | Stays::NoTarget { .. }) => self.retry_later(queue, position),
         }
     }
 
@@ -303,11 +334,27 @@ pub(crate) struct Address {
 }
 
 impl Queue {
-    /// The key under which a dead letter of this queue is routed.
-    fn letter_key<'a>(&'a self, letter: &'a Record) -> &'a str {
+    /// The keys under which a dead letter of this queue is routed.
+    fn letter_keys<'a>(&'a self, letter: &'a Record) -> Keys<'a> {
         let set = self.head.settings.dead_letter_routing_key.as_deref();
-        let own = || letter.address()?.routing_key.as_deref();
-        set.or_else(own).unwrap_or(self.head.name.as_str())
+        let history = letter.history();
+        if let Some(own) = set.or_else(|| history?.route.routing_key.as_deref()) {
+            return Keys { own, extra: &[] };
+        }
+        let published = letter
+            .address()
+            .and_then(|address| address.routing_key.as_deref());
+        Keys {
+            own: published.unwrap_or(self.head.name.as_str()),
+            extra: history.map_or(&[], |history| &history.extra_keys),
+        }
+    }
+}
+
+impl Settings {
+    /// A consumer's rejection breaks a cycle of queues, which therefore cannot run by itself.
+    fn allows_cycle(&self, reason: DeadReason) -> bool {
+        self.dead_letter_history && reason == DeadReason::Rejected
     }
 }
 

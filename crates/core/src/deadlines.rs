@@ -22,6 +22,8 @@ pub(crate) enum Due {
     QueueWindow { queue: QueueId },
     /// No dedup id of an exchange is known any more.
     ExchangeWindow { exchange: ExchangeId },
+    /// The [lifetime](crate::lifetime) of a queue is over.
+    Queue { queue: QueueId },
 }
 
 /// An index: rebuilt on restore, equal to what was there before.

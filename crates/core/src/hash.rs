@@ -100,6 +100,11 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::WrongState { .. } => 16,
         Rejection::SingleActiveConsumer(_) => 17,
         Rejection::TransactionRefused { .. } => 18,
+        Rejection::VhostNotFound(_) => 19,
+        Rejection::UserNotFound(_) => 20,
+        Rejection::UserExists(_) => 21,
+        Rejection::QueueLocked(_) => 22,
+        Rejection::ExclusiveConsumer(_) => 23,
     }
 }
 

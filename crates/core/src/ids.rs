@@ -1,11 +1,11 @@
 //! Names, ids and times: every one a type of its own, parsed once at the door.
 
-use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
+
+pub use crate::names::{ExchangeName, NAME_BYTES_MAX, QueueName, UserName, VhostName};
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and
 /// kept monotone by the state machine.
@@ -15,61 +15,6 @@ pub struct Timestamp(pub u64);
 /// A span of cluster time in milliseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Millis(pub u64);
-
-/// Decoded without a copy where the format allows it: every publish names its queue.
-#[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
-
-/// A name of one kind of thing. Checked also where it is decoded.
-macro_rules! name {
-    ($(#[$doc:meta])* $name:ident, $what:literal) => {
-        $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-        pub struct $name(Arc<str>);
-
-        impl $name {
-            /// Checks and takes a name.
-            ///
-            /// # Errors
-            ///
-            /// If it is too long, empty, or not printable.
-            pub fn new(name: &str) -> Result<Self, ParseError> {
-                check_name($what, name)?;
-                Ok(Self(name.into()))
-            }
-
-            /// The name as text.
-            #[must_use]
-            pub fn as_str(&self) -> &str {
-                &self.0
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                Self::new(&Text::deserialize(from)?.0).map_err(serde::de::Error::custom)
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&self.0)
-            }
-        }
-    };
-}
-
-name! {
-    /// Name of a queue: 1 to 255 bytes, printable (no control characters, no
-    /// leading or trailing white space).
-    QueueName, "a queue name"
-}
-
-name! {
-    /// Name of an exchange; the same rules as for queues, and a space of names
-    /// of its own.
-    ExchangeName, "an exchange name"
-}
 
 /// One queue, among all that ever had its name: the log index of its declare
 /// in the upper 48 bits, and the place of that command in the entry in the
@@ -159,17 +104,18 @@ pub enum ParseError {
     },
 }
 
-/// The longest name in bytes.
-pub const NAME_BYTES_MAX: usize = 255;
+impl ConsumerId {
+    /// The consumers of a session whose ids have the same upper 16 bits can share a credit.
+    #[must_use]
+    pub fn in_group(group: u16, number: u16) -> Self {
+        Self(u32::from(group) << 16 | u32::from(number))
+    }
 
-fn check_name(what: &'static str, name: &str) -> Result<(), ParseError> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX {
-        return Err(ParseError::NameLength(what, name.len()));
+    /// See [`in_group`](Self::in_group).
+    #[must_use]
+    pub fn group(self) -> u16 {
+        (self.0 >> 16) as u16
     }
-    if name.chars().any(char::is_control) || name.trim() != name {
-        return Err(ParseError::NameCharacter(what, name.to_owned()));
-    }
-    Ok(())
 }
 
 impl Timestamp {

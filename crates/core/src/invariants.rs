@@ -113,6 +113,13 @@ impl Checker<'_> {
     /// Invariants 1, 2, 5 and 8.
     fn check_queue(&mut self, id: QueueId, queue: &Queue) {
         let name = &queue.head.name;
+        if let Some(at) = queue.head.expires_at {
+            self.deadlines.push((at, Due::Queue { queue: id }));
+        }
+        self.ensure(
+            !queue.head.has_exclusive_consumer || queue.consumers.len() == 1,
+            || format!("queue {name}: its exclusive consumer is not its only one"),
+        );
         let mut tallies = Tallies::default();
         let mut lookup = Lookup::default();
         let mut entered = 0;
@@ -368,7 +375,7 @@ impl Checker<'_> {
                 wanting
                     .attached
                     .insert((consumer.turn(), (*session_id, *consumer_id)));
-                if consumer.has_free_credit() {
+                if session.has_free_credit(*consumer_id, consumer) {
                     wanting
                         .takers
                         .insert(consumer.turn(), Taker::Consumer(*session_id, *consumer_id));
@@ -403,6 +410,11 @@ impl Checker<'_> {
                     format!("session {}, consumer {}: its queue is gone", id.0, consumer_id.0)
                 });
             }
+            for (group, shared) in &session.shared_credits {
+                self.ensure(shared.in_flight == session.leases_of_group(*group), || {
+                    format!("session {}: the leases of group {group} are miscounted", id.0)
+                });
+            }
             if let Some(at) = session.head.orphaned_until {
                 self.deadlines.push((at, Due::Orphan { session: *id }));
             }
@@ -415,6 +427,17 @@ impl Checker<'_> {
                 format!("session {}: its node's life is over, and it is no orphan", id.0)
             });
         }
+        let owned = sessions
+            .by_id
+            .iter()
+            .flat_map(|(id, session)| session.owned.iter().map(move |queue| (*id, *queue)));
+        let queues = self.broker.queues.iter();
+        let owners: BTreeSet<_> = queues
+            .filter_map(|(id, queue)| Some((queue.head.settings.owner?, *id)))
+            .collect();
+        self.ensure(owners == owned.collect(), || {
+            "the owners of queues are not the sessions that own them".into()
+        });
         let unowned: Vec<u64> = self.held.keys().map(|id| id.0).collect();
         self.ensure(unowned.is_empty(), || {
             format!("leases hang on sessions that are gone: {unowned:?}")

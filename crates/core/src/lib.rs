@@ -14,8 +14,8 @@
 //! or with its queue. Each of these is counted, and told of as an
 //! [event]. A message whose attempts are used up, or
 //! that a holder rejects, moves to the queue's dead-letter queue or to where its
-//! dead-letter exchange routes it, or stays in its dead set; it is never dropped
-//! for that.
+//! dead-letter exchange routes it, or stays in its dead set; it is dropped
+//! for that only by a queue that is set to `discard_dead_letters`.
 //!
 //! A publish goes to a queue, or to all queues to which an exchange routes it,
 //! or is refused whole. Each queue then has a message of its own; the content is
@@ -100,10 +100,11 @@
 //! Contents: a message knows the length of its content and the place of it in
 //! the log; storage keeps the bytes, until
 //! [`Effect::ContentDropped`](effect::Effect::ContentDropped). Waiting for room,
-//! retrying, connections and their protocols, users: all that is the node's.
+//! retrying, connections and their protocols, logins: all that is the node's.
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod assign;
 pub mod batch;
 mod broker;
@@ -120,11 +121,14 @@ mod exchange;
 mod explain;
 mod graves;
 mod hash;
+pub mod history;
 pub mod ids;
 pub mod invariants;
 mod leadership;
 mod lifecycle;
+mod lifetime;
 pub mod limits;
+mod names;
 mod operate;
 pub mod outcome;
 mod poison;
@@ -138,6 +142,7 @@ mod room;
 mod session;
 mod settings;
 mod settle;
+mod shared_credit;
 mod single_active;
 pub mod snapshot;
 mod table;

@@ -11,12 +11,14 @@ pub const LEASE_MIN: Millis = Millis(100);
 pub const LEASE_MAX: Millis = Millis(12 * 60 * 60 * 1_000);
 /// Longest delay, life or backoff: ten years.
 pub const SPAN_MAX: Millis = Millis(3_653 * 24 * 60 * 60 * 1_000);
+/// A lease that lasts until its session ends. It has an end in cluster time like any other, which is never reached.
+pub const SESSION_LEASE: Millis = SPAN_MAX;
 /// Longest wait of a lease that finds nothing.
 pub const WAIT_MAX: Millis = Millis(60_000);
 
 /// Most failed leases that a queue's settings can ask for.
 pub const DELIVERIES_MAX: u32 = 1_000;
-/// Highest priority of a message.
+/// Highest priority that a queue tells apart by default, and the highest of a message under machine version 1.
 pub const PRIORITY_MAX: u8 = 9;
 /// Most messages of one group that are leased at one time.
 pub const GROUP_CONCURRENCY_MAX: u32 = 1_000;
@@ -71,6 +73,16 @@ pub const BINDING_HEADERS_MAX: usize = 64;
 /// Most bytes of the headers of one message or one binding, names and values
 /// together: 64 KiB.
 pub const HEADER_BYTES_MAX: usize = 64 * 1024;
+/// Most keys of a message beside its routing key.
+pub const EXTRA_KEYS_MAX: usize = 64;
+/// Most bytes of the arguments that a queue was declared with, names and values together.
+pub const ARGUMENT_BYTES_MAX: usize = 4 * 1024;
+/// Most vhosts.
+pub const VHOSTS_MAX: usize = 1_000;
+/// Most users.
+pub const USERS_MAX: usize = 10_000;
+/// Most bytes of a password hash.
+pub const PASSWORD_HASH_BYTES_MAX: usize = 255;
 /// Most sessions.
 pub const SESSIONS_MAX: usize = 100_000;
 /// Most consumers in one session.

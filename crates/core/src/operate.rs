@@ -211,8 +211,7 @@ impl Broker {
             if let Some(letter) = extra.dead_letter.take() {
                 extra.first_error = letter.first_error;
             }
-            extra.deaths.clear();
-            extra.redrive = Some(Box::new(found));
+            extra.start_again(found);
         })?;
         Ok(target)
     }
@@ -227,9 +226,7 @@ impl Broker {
             record.state = State::Ready;
             record.expires_at = expires_at;
             record.failures = 0;
-            let extra = record.extra_mut();
-            extra.deaths.clear();
-            extra.redrive = Some(Box::new(found));
+            record.extra_mut().start_again(found);
         });
         self.tell(queue, id, Change::Redriven);
         Ok(())
@@ -322,6 +319,16 @@ impl Arrival {
     fn ready(target: QueueId) -> Self {
         let state = State::Ready;
         Self { target, state }
+    }
+}
+
+impl Extra {
+    fn start_again(&mut self, found: Redrive) {
+        self.deaths.clear();
+        if let Some(history) = &mut self.history {
+            history.forget_deaths();
+        }
+        self.redrive = Some(Box::new(found));
     }
 }
 

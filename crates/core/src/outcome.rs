@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Selector;
 use crate::effect::Leased;
-use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp};
+use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp, UserName, VhostName};
 
 /// The answer to one command.
 pub type Outcome = Result<Reply, Rejection>;
@@ -26,7 +26,7 @@ pub enum Reply {
         /// Messages removed.
         count: u64,
     },
-    /// Of DeleteQueue.
+    /// Of DeleteQueue and DeleteVhost.
     Deleted {
         /// Messages removed.
         count: u64,
@@ -48,7 +48,7 @@ pub enum Reply {
         /// The session existed. Its leases come again as effects.
         resumed: bool,
     },
-    /// Of DeclareExchange and Bind: false = it was there.
+    /// Of DeclareExchange, DeclareVhost and Bind: false = it was there.
     Created(bool),
     /// Of Transact: what each publish answers. The settlements are done; see
     /// [`Settled`] for those that extend.
@@ -248,6 +248,21 @@ pub enum Rejection {
         /// Why.
         cause: Box<Rejection>,
     },
+    /// There is no vhost of that name.
+    #[error("there is no vhost {0}")]
+    VhostNotFound(VhostName),
+    /// There is no user of that name.
+    #[error("there is no user {0}")]
+    UserNotFound(UserName),
+    /// There is a user of that name.
+    #[error("user {0} exists")]
+    UserExists(UserName),
+    /// The queue is owned by another session than was asked for.
+    #[error("queue {0} is exclusive to another connection, or was declared with another exclusive flag")]
+    QueueLocked(QueueName),
+    /// The queue has an exclusive consumer, or one was asked for and it has others.
+    #[error("queue {0} is in exclusive use")]
+    ExclusiveConsumer(QueueName),
 }
 
 impl MessageState {

@@ -28,6 +28,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) messages: &'a [NewMessage],
     /// The exchange it is published to.
     pub(crate) exchange: Option<&'a ExchangeName>,
+    /// Of each message, beside its own.
+    extra_keys: &'a [String],
     /// Lengths in bytes, one for each message.
     contents: &'a [u32],
     /// Number of the first content in the entry.
@@ -85,6 +87,7 @@ impl Broker {
         let mut plan = Plan {
             messages: &publish.messages,
             exchange: None,
+            extra_keys: publish.target.extra_keys().unwrap_or_default(),
             contents,
             first,
             routes: Routes::Many(Vec::new()),
@@ -96,6 +99,10 @@ impl Broker {
         match &publish.target {
             Target::Queue(name) => plan.routes = Routes::One(self.queue_id(name)?),
             Target::Exchange { name, mandatory } => self.route_all(&mut plan, name, *mandatory)?,
+            Target::ExchangeWithKeys { name, extra_keys } => {
+                check_extra_keys(extra_keys)?;
+                self.route_all(&mut plan, name, false)?;
+            }
         }
         // What is a duplicate needs no room.
         self.deduplicate(&mut plan, &mut account.drafts);
@@ -116,7 +123,7 @@ impl Broker {
         let mut routed = Routed::default();
         let mut routes = Vec::new();
         for (place, message) in (0..).zip(plan.messages) {
-            self.route_new(exchange, message, &mut routed);
+            self.route_new(exchange, message, plan.extra_keys, &mut routed);
             if routed.queues.is_empty() {
                 if mandatory {
                     let key = message.labels.as_deref().map_or("", |labels| &labels.routing_key);
@@ -181,6 +188,9 @@ impl Broker {
             if addressed && let Some(address) = copies.address(self, plan, place) {
                 record.extra_mut().address = Some(address);
             }
+            if addressed && !plan.extra_keys.is_empty() {
+                record.history_mut().extra_keys = plan.extra_keys.to_vec();
+            }
             if copies.is_shared(place) {
                 record.shared = true;
                 self.shared.count(&record);
@@ -235,7 +245,7 @@ impl Broker {
             return Err(invalid("messages", problem));
         }
         for message in messages {
-            if message.priority > limits::PRIORITY_MAX {
+            if message.priority > limits::PRIORITY_MAX && self.version == MachineVersion::V1 {
                 let problem = format!("0 to {}, not {}", limits::PRIORITY_MAX, message.priority);
                 return Err(invalid("priority", problem));
             }
@@ -252,6 +262,18 @@ impl Broker {
         }
         Ok(())
     }
+}
+
+fn check_extra_keys(keys: &[String]) -> Result<(), Rejection> {
+    if keys.len() > limits::EXTRA_KEYS_MAX {
+        let (max, is) = (limits::EXTRA_KEYS_MAX, keys.len());
+        return Err(invalid(
+            "routing_key",
+            format!("at most {max} further keys, not {is}"),
+        ));
+    }
+    keys.iter()
+        .try_for_each(|key| check_routing_key("routing_key", key))
 }
 
 fn check_labels(labels: &Labels) -> Result<(), Rejection> {

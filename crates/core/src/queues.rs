@@ -21,8 +21,12 @@ impl Broker {
     ) -> Outcome {
         if let Ok(existing) = self.queue_id(name) {
             let is = &self.held(existing).head.settings;
-            let differing = is.differing(&is.patched(patch));
+            if patch.owner.is_some_and(|owner| owner != is.owner) {
+                return Err(Rejection::QueueLocked(name.clone()));
+            }
+            let differing = is.conflicts(patch);
             if differing.is_empty() {
+                self.note_use(existing);
                 return Ok(Reply::Declared { created: false });
             }
             return Err(Rejection::QueueConflict {
@@ -32,10 +36,14 @@ impl Broker {
         }
         let settings = Settings::default().patched(patch);
         settings.check()?;
+        self.check_scope(name.vhost(), &settings.target_vhosts())?;
         if self.queues.len() >= limits::QUEUES_MAX {
             return Err(Rejection::LimitExceeded(format!("{} queues", limits::QUEUES_MAX)));
         }
         let id = QueueId(self.index << 16 | ordinal as u64);
+        if let Some(owner) = settings.owner {
+            self.sessions.get_mut(owner)?.owned.insert(id);
+        }
         let head = Head {
             name: name.clone(),
             id,
@@ -48,9 +56,12 @@ impl Broker {
             virtual_time: 0,
             ungrouped_pass: 0,
             retry: None,
+            expires_at: None,
+            has_exclusive_consumer: false,
         };
         self.names.insert(name.clone(), id);
         self.queues.insert(id, Queue::new(head));
+        self.note_use(id);
         Ok(Reply::Declared { created: true })
     }
 
@@ -59,6 +70,10 @@ impl Broker {
         let before = &self.held(id).head.settings;
         let settings = before.patched(patch);
         settings.check()?;
+        self.check_scope(name.vhost(), &settings.target_vhosts())?;
+        if settings.owner != before.owner {
+            return Err(Rejection::QueueLocked(name.clone()));
+        }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
         self.change_queue_window(id, |queue| {
             if settings.dedup_window == Millis(0) {
@@ -71,6 +86,7 @@ impl Broker {
         }
         self.touched.insert(id);
         self.hurry_backlog(id);
+        self.note_use(id);
         Ok(Reply::Done)
     }
 
@@ -104,21 +120,38 @@ impl Broker {
 
     pub(crate) fn delete_queue(&mut self, name: &QueueName, if_empty: bool, if_unused: bool) -> Outcome {
         let id = self.queue_id(name)?;
-        let queue = self.held(id);
-        let count = queue.tallies.all().count;
-        if if_empty && count > 0 {
-            return Err(Rejection::QueueNotEmpty {
-                queue: name.clone(),
-                count,
-            });
+        if if_empty {
+            self.check_empty(name)?;
         }
-        let consumers = queue.consumers.len() as u64;
+        let consumers = self.held(id).consumers.len() as u64;
         if if_unused && consumers > 0 {
             return Err(Rejection::QueueInUse {
                 queue: name.clone(),
                 consumers,
             });
         }
+        let count = self.remove_queue(id);
+        Ok(Reply::Deleted { count })
+    }
+
+    pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
+        match self.held(self.queue_id(name)?).tallies.all().count {
+            0 => Ok(()),
+            count => Err(Rejection::QueueNotEmpty {
+                queue: name.clone(),
+                count,
+            }),
+        }
+    }
+
+    /// Removes a queue with its messages, consumers and bindings. Returns how many messages it held.
+    pub(crate) fn remove_queue(&mut self, id: QueueId) -> u64 {
+        let queue = self.held(id);
+        let (name, owner, count) = (
+            queue.head.name.clone(),
+            queue.head.settings.owner,
+            queue.tallies.all().count,
+        );
         let consumers: Vec<(SessionId, ConsumerId)> = queue.consumers.iter().copied().collect();
         let takers: Vec<Taker> = queue.takers.values().copied().collect();
         for (session, consumer) in consumers {
@@ -141,9 +174,13 @@ impl Broker {
         self.bury(id, count, |_| true);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.exchanges.unbind_all_to(Node::Queue(id));
+        self.set_expiry(id, None);
+        if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
+            owner.owned.remove(&id);
+        }
         self.queues.remove(&id);
-        self.names.remove(name);
-        Ok(Reply::Deleted { count })
+        self.names.remove(&name);
+        count
     }
 
     pub(crate) fn queue_id(&self, name: &QueueName) -> Result<QueueId, Rejection> {

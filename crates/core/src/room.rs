@@ -85,12 +85,28 @@ impl Broker {
                 break;
             };
             dropped = dropped.plus(Tally::of(self.record(queue, position)));
-            if self.held(queue).head.settings.sends_dead_letters() {
-                self.dead_letter(queue, position, DeadReason::DroppedByLimit, displacing);
-            } else {
-                self.remove(queue, position, Exit::Dropped);
-            }
+            self.drop_for_limit(queue, position, displacing);
         }
         displacing.queues.pop();
+    }
+
+    /// Drops messages from the head while more are ready than the queue allows. It runs after assignment, so what a
+    /// consumer takes at once does not count.
+    pub(crate) fn trim(&mut self, id: QueueId) {
+        while let Some(queue) = self.queues.get(&id)
+            && queue.head.settings.overflow == Overflow::DropHead
+            && queue.ready_limit_passed_by(Tally::default()).is_some()
+            && let Some(position) = queue.first_droppable()
+        {
+            self.drop_for_limit(id, position, &mut Displacing::default());
+        }
+    }
+
+    fn drop_for_limit(&mut self, queue: QueueId, position: u64, displacing: &mut Displacing) {
+        if self.held(queue).head.settings.sends_dead_letters() {
+            self.dead_letter(queue, position, DeadReason::DroppedByLimit, displacing);
+        } else {
+            self.remove(queue, position, Exit::Dropped);
+        }
     }
 }

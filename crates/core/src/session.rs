@@ -15,7 +15,8 @@ use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::positions::Positions;
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Record, State, Taker, Turn, check_lease, invalid};
+use crate::queue::{Holder, Lease, Record, State, Taker, Turn, invalid};
+use crate::shared_credit::SharedCredit;
 use crate::table::Table;
 
 /// All sessions.
@@ -33,6 +34,10 @@ pub(crate) struct Session {
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
     /// Index: the leases that hang on it, also those of consumers that are gone.
     pub(crate) leases: Positions<(ConsumerId, QueueId)>,
+    /// By group.
+    pub(crate) shared_credits: BTreeMap<u16, SharedCredit>,
+    /// Index: the queues that end with it.
+    pub(crate) owned: BTreeSet<QueueId>,
 }
 
 /// What is persisted of a session besides its consumers.
@@ -51,6 +56,7 @@ pub(crate) struct Asked<'a> {
     pub(crate) lease: Option<Millis>,
     pub(crate) name: &'a str,
     pub(crate) priority: i32,
+    pub(crate) exclusive: bool,
 }
 
 /// One consumer. Persisted in snapshots.
@@ -79,6 +85,8 @@ impl Session {
             head,
             consumers: BTreeMap::new(),
             leases: Positions::default(),
+            shared_credits: BTreeMap::new(),
+            owned: BTreeSet::new(),
         }
     }
 
@@ -89,10 +97,6 @@ impl Session {
 }
 
 impl Consumer {
-    pub(crate) fn has_free_credit(&self) -> bool {
-        self.in_flight < self.credit
-    }
-
     pub(crate) fn turn(&self) -> Turn {
         Turn {
             priority: Reverse(self.priority),
@@ -126,11 +130,11 @@ impl Sessions {
         self.by_id.insert(id, session);
     }
 
-    fn get(&self, id: SessionId) -> Result<&Session, Rejection> {
+    pub(crate) fn get(&self, id: SessionId) -> Result<&Session, Rejection> {
         self.by_id.get(&id).ok_or(Rejection::SessionNotFound)
     }
 
-    fn get_mut(&mut self, id: SessionId) -> Result<&mut Session, Rejection> {
+    pub(crate) fn get_mut(&mut self, id: SessionId) -> Result<&mut Session, Rejection> {
         self.by_id.get_mut(&id).ok_or(Rejection::SessionNotFound)
     }
 }
@@ -243,7 +247,7 @@ impl Broker {
         }
     }
 
-    /// Its consumers go and its leases are released.
+    /// Its consumers and the queues that it owns go, and its leases are released.
     pub(crate) fn end_session(&mut self, id: SessionId) {
         self.remove_session(id, |broker, queue, position, _| {
             broker.put_back(queue, position, Returned::SessionEnded, Millis(0));
@@ -269,6 +273,9 @@ impl Broker {
             for ((_, queue), position) in of_consumer {
                 end_lease(self, *queue, *position, of_consumer.len() == 1);
             }
+        }
+        while let Some(queue) = self.sessions.by_id[&id].owned.first().copied() {
+            self.remove_queue(queue);
         }
         if let Some(at) = orphaned_until {
             self.deadlines.remove(at, Due::Orphan { session: id });
@@ -332,9 +339,8 @@ impl Broker {
             lease,
             name,
             priority,
+            exclusive,
         } = *asked;
-        check_credit(credit)?;
-        check_lease("lease_ms", lease)?;
         if name.len() > limits::CONSUMER_NAME_BYTES_MAX {
             let (max, is) = (limits::CONSUMER_NAME_BYTES_MAX, name.len());
             return Err(invalid("name", format!("at most {max} bytes, not {is}")));
@@ -359,6 +365,10 @@ impl Broker {
             let max = limits::CONSUMERS_PER_QUEUE_MAX;
             return Err(Rejection::LimitExceeded(format!("{max} consumers on one queue")));
         }
+        if target.head.has_exclusive_consumer || (exclusive && !target.consumers.is_empty()) {
+            return Err(Rejection::ExclusiveConsumer(queue.clone()));
+        }
+        target.head.has_exclusive_consumer = exclusive;
         target.consumers.insert((session, id));
         let turn = target.next_turn();
         let held = self.sessions.get_mut(session)?;
@@ -375,6 +385,7 @@ impl Broker {
             quantum: Quantum::default(),
         };
         held.consumers.insert(id, consumer);
+        self.note_use(queue_id);
         self.refresh_taker(session, id);
         Ok(Reply::Done)
     }
@@ -410,6 +421,9 @@ impl Broker {
             .expect("a queue outlives its consumers");
         queue.consumers.remove(&(session, id));
         queue.takers.remove(&consumer.turn());
+        if queue.consumers.is_empty() {
+            self.last_consumer_left(consumer.queue);
+        }
     }
 
     /// Whether a consumer stands among the takers of its queue: if its session
@@ -425,7 +439,7 @@ impl Broker {
             .queues
             .get_mut(&consumer.queue)
             .expect("a queue outlives its consumers");
-        if consumer.has_free_credit() && held.is_attached() {
+        if held.has_free_credit(id, consumer) && held.is_attached() {
             queue.takers.insert(consumer.turn(), Taker::Consumer(session, id));
             self.touched.insert(consumer.queue);
         } else {
@@ -473,6 +487,9 @@ impl Broker {
         if let Some(consumer) = held.consumers.get_mut(&consumer).filter(|c| c.queue == queue) {
             consumer.in_flight += 1;
         }
+        if !held.shared_credits.is_empty() {
+            self.count_in_group(session, consumer, 1);
+        }
         self.refresh_taker(session, consumer);
     }
 
@@ -486,6 +503,9 @@ impl Broker {
         held.leases.remove((consumer, queue), position);
         if let Some(consumer) = held.consumers.get_mut(&consumer).filter(|c| c.queue == queue) {
             consumer.in_flight -= 1;
+        }
+        if !held.shared_credits.is_empty() {
+            self.count_in_group(session, consumer, -1);
         }
         self.refresh_taker(session, consumer);
     }
@@ -516,7 +536,7 @@ impl Broker {
     }
 }
 
-fn check_credit(credit: u32) -> Result<(), Rejection> {
+pub(crate) fn check_credit(credit: u32) -> Result<(), Rejection> {
     if credit > limits::CREDIT_MAX {
         return Err(invalid(
             "credit",

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use crate::codec::tagged::tagged;
 use crate::command::Overflow;
-use crate::ids::{ExchangeName, Millis, QueueName};
+use crate::ids::{ExchangeName, Millis, QueueName, SessionId};
+use crate::limits::PRIORITY_MAX;
 
 macro_rules! settings {
     (
@@ -103,6 +104,27 @@ settings! {
         16 dedup_window "dedup_window_ms": Millis = Millis(5 * 60 * 1_000),
         /// At most so many dedup ids are remembered.
         17 dedup_count_max "dedup_max_ids": u32 = 100_000,
+        /// Most ready messages. Unlike `length_max`, it leaves out leased and delayed ones, and zero is a limit.
+        18 ready_max "max_ready": Option<u64> = None,
+        /// Most bytes of ready messages.
+        19 ready_bytes_max "max_ready_bytes": Option<u64> = None,
+        /// Higher priorities count as this one; zero = first in, first out.
+        20 priority_max "max_priority": u8 = PRIORITY_MAX,
+        /// A dead letter that has no target is dropped, unless its attempts are used up.
+        21 discard_dead_letters "discard_dead_letters": bool = false,
+        /// Its dead letters carry their [history](crate::history), and one that is rejected may go back to queues that it has left.
+        22 dead_letter_history "dead_letter_history": bool = false,
+        /// Its client declared it as not durable. It is replicated all the same.
+        23 transient "transient": bool = false,
+        /// It is deleted when its last consumer leaves.
+        24 auto_delete "auto_delete": bool = false,
+        /// It is deleted when this session ends. Only a declare sets it.
+        25 owner "owner": Option<SessionId> = None,
+        /// It is deleted when it was not used for this long; zero = never.
+        26 idle_ttl "idle_ttl_ms": Millis = Millis(0),
+        /// What its client declared it with. A declare that sets this is compared by it, `transient` and `auto_delete` alone,
+        /// so that it still succeeds after an operator has changed other settings.
+        27 arguments "arguments": BTreeMap<String, String> = BTreeMap::new(),
     }
 }
 
@@ -115,6 +137,14 @@ settings! {
         2 dedup_window "dedup_window_ms": Millis = Millis(0),
         /// At most so many dedup ids are remembered.
         3 dedup_count_max "dedup_max_ids": u32 = 100_000,
+        /// Its client declared it as not durable. It is replicated all the same.
+        4 transient "transient": bool = false,
+        /// It is deleted when the last binding from it is removed.
+        5 auto_delete "auto_delete": bool = false,
+        /// Only other exchanges route to it; gateways refuse their clients' publishes.
+        6 internal "internal": bool = false,
+        /// It also routes to the queue whose name is the routing key.
+        7 by_queue_name "by_queue_name": bool = false,
     }
 }
 
@@ -133,7 +163,7 @@ macro_rules! displayed {
     )*};
 }
 
-displayed!(u32, u64, bool, String, QueueName, ExchangeName);
+displayed!(u8, u32, u64, bool, String, QueueName, ExchangeName);
 
 impl Value for Millis {
     fn text(&self) -> String {
@@ -147,17 +177,23 @@ impl<T: Value> Value for Option<T> {
     }
 }
 
+impl Value for SessionId {
+    fn text(&self) -> String {
+        self.0.to_string()
+    }
+}
+
 impl Value for Overflow {
     fn text(&self) -> String {
         self.name().to_owned()
     }
 }
 
-impl Value for BTreeMap<String, u32> {
+impl<T: Value> Value for BTreeMap<String, T> {
     fn text(&self) -> String {
         let entries: Vec<_> = self
             .iter()
-            .map(|(name, number)| format!("{name}={number}"))
+            .map(|(name, value)| format!("{name}={}", value.text()))
             .collect();
         entries.join(" ")
     }

@@ -15,8 +15,8 @@ impl Broker {
     /// The active consumer, if it can take a message now.
     pub(crate) fn active_taker(&self, queue: QueueId) -> Option<Taker> {
         let (session, id) = self.held(queue).head.active?;
-        let consumer = &self.sessions.by_id[&session].consumers[&id];
-        let can = consumer.has_free_credit() && self.foreign_leases(queue) == 0;
+        let held = &self.sessions.by_id[&session];
+        let can = held.has_free_credit(id, &held.consumers[&id]) && self.foreign_leases(queue) == 0;
         can.then_some(Taker::Consumer(session, id))
     }
 

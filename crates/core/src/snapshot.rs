@@ -19,6 +19,7 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::access::Access;
 use crate::assign::{Waiter, Waiters};
 use crate::broker::Broker;
 use crate::codec::v1;
@@ -29,6 +30,7 @@ use crate::dedup::{Remembered, Window};
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead};
 use crate::graves::{Grave, GraveHead, Graves};
 use crate::hash::{RollingHash, encode_into};
+use crate::history::History;
 use crate::ids::{ClientId, ConsumerId, Incarnation, MessageId, NodeId, QueueId, SessionId, Timestamp};
 use crate::invariants;
 use crate::leadership::LeadershipStart;
@@ -37,6 +39,7 @@ use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
+use crate::shared_credit::SharedCredit;
 use crate::touched::Touched;
 use crate::version::{MachineVersion, UnsupportedVersion};
 
@@ -58,6 +61,7 @@ pub struct Snapshot {
     waiters: Vec<Waiter>,
     clients: BTreeMap<ClientId, Arc<Client>>,
     leaderships: VecDeque<LeadershipStart>,
+    access: Access,
     bytes: u64,
 }
 
@@ -91,6 +95,7 @@ struct SavedSession {
     id: SessionId,
     head: SessionHead,
     consumers: Vec<(ConsumerId, Consumer)>,
+    shared_credits: BTreeMap<u16, SharedCredit>,
 }
 
 /// Why a snapshot cannot be restored.
@@ -168,6 +173,12 @@ enum Frame<'a> {
     Isolated(u64),
     /// Oldest first.
     Leadership(LeadershipStart),
+    /// Unless they are those of a new cluster.
+    Access(Cow<'a, Access>),
+    /// Of the message at a position of the queue before it.
+    History(u64, Cow<'a, History>),
+    /// Behind its session: a group and its credit.
+    SharedCredit(SessionId, u16, u32),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -204,6 +215,7 @@ impl Broker {
                 id: *id,
                 head: session.head,
                 consumers: consumers.collect(),
+                shared_credits: session.shared_credits.clone(),
             }
         });
         Snapshot {
@@ -235,6 +247,7 @@ impl Broker {
             waiters: self.waiters.by_request.values().cloned().collect(),
             clients: self.requests.clients().clone(),
             leaderships: self.leaderships.clone(),
+            access: self.access.clone(),
             bytes: self.approximate_bytes(),
         }
     }
@@ -333,6 +346,13 @@ impl Snapshot {
             if !mutant!("snapshot-without-dedup") {
                 writer.window(dedup)?;
             }
+            if self.version > MachineVersion::V1 {
+                for (position, record) in records.iter() {
+                    if let Some(history) = record.history() {
+                        writer.frame(&Frame::History(position, Cow::Borrowed(history)))?;
+                    }
+                }
+            }
             for position in isolated {
                 writer.frame(&Frame::Isolated(*position))?;
             }
@@ -355,12 +375,21 @@ impl Snapshot {
         {
             writer.frame(&Frame::Binding(Cow::Borrowed(binding)))?;
         }
-        for SavedSession { id, head, consumers } in &self.sessions {
+        for SavedSession {
+            id,
+            head,
+            consumers,
+            shared_credits,
+        } in &self.sessions
+        {
             writer.frame(&Frame::Session {
                 id: *id,
                 head: *head,
                 consumers: Cow::Borrowed(consumers),
             })?;
+            for (group, shared) in shared_credits {
+                writer.frame(&Frame::SharedCredit(*id, *group, shared.credit))?;
+            }
             for (consumer, Consumer { quantum, .. }) in consumers {
                 if *quantum != Quantum::default() {
                     writer.frame(&Frame::Quantum(*id, *consumer, *quantum))?;
@@ -382,6 +411,9 @@ impl Snapshot {
                     executed,
                 })?;
             }
+        }
+        if self.access != Access::default() {
+            writer.frame(&Frame::Access(Cow::Borrowed(&self.access)))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;
@@ -656,6 +688,23 @@ impl Restoring {
                 Owner::Queue(id) => self.broker.held_mut(id).isolated.insert(position),
                 Owner::Grave | Owner::Exchange(_) | Owner::None => false,
             },
+            Frame::Access(access) => {
+                self.broker.access = access.into_owned();
+                true
+            }
+            Frame::History(position, history) => {
+                let record = match self.owner {
+                    Owner::Queue(id) => self.broker.held_mut(id).records.get_mut(position),
+                    Owner::Grave | Owner::Exchange(_) | Owner::None => None,
+                };
+                let history = Box::new(history.into_owned());
+                record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
+            }
+            Frame::SharedCredit(session, group, credit) => {
+                let session = self.broker.sessions.by_id.get_mut(&session);
+                let shared = SharedCredit { credit, in_flight: 0 };
+                session.is_some_and(|session| session.shared_credits.insert(group, shared).is_none())
+            }
             Frame::Leadership(start) => {
                 self.broker.leaderships.push_back(start);
                 true
@@ -816,6 +865,17 @@ fn build_indexes(broker: &mut Broker) {
         if let Some(retry) = broker.held(id).head.retry {
             broker.deadlines.insert(retry.at, Due::Backlog { queue: id });
         }
+        let head = &broker.queues[&id].head;
+        broker
+            .deadlines
+            .change(Due::Queue { queue: id }, None, head.expires_at);
+        if let Some(owner) = head
+            .settings
+            .owner
+            .and_then(|owner| broker.sessions.by_id.get_mut(&owner))
+        {
+            owner.owned.insert(id);
+        }
         if let Some(at) = broker.held(id).window_end() {
             broker.deadlines.insert(at, Due::QueueWindow { queue: id });
         }
@@ -841,6 +901,7 @@ fn build_indexes(broker: &mut Broker) {
     }
     // What could be assigned was assigned before the snapshot was taken.
     broker.touched = Touched::default();
+    broker.served_first.clear();
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 //! | 2 | the answer to a lease is limited in bytes | `assign` |
 //! | 2 | a message keeps a limited part of its headers for its dead-letter exchange | `publish`, `dead_letter` |
 //! | 2 | routing counts against the dead letters that one entry sends | `dead_letter` |
+//! | 2 | a message may have any priority up to 255 | `publish` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
@@ -18,6 +19,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::v1;
 use crate::command::Command;
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
@@ -68,15 +70,33 @@ pub struct UnsupportedVersion(pub MachineVersion);
 
 impl Command {
     /// The first version that has this command. A node that supports only older ones cannot decode it.
+    ///
+    /// Names are not looked at: one in another vhost than `/` is proposed only if that vhost exists, which takes version 2.
     #[must_use]
     pub fn machine_version(&self) -> MachineVersion {
+        let v1_if = |fits: bool| {
+            if fits {
+                MachineVersion::V1
+            } else {
+                MachineVersion::V2
+            }
+        };
         // No wildcard: a new command must name its version.
         match self {
-            Self::DeclareQueue { .. }
-            | Self::UpdateQueue { .. }
-            | Self::PurgeQueue { .. }
+            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
+                v1_if(v1::has_settings(settings))
+            }
+            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. } => {
+                v1_if(v1::has_exchange_settings(settings))
+            }
+            Self::Publish(publish) => v1_if(publish.target.extra_keys().is_none()),
+            Self::Transact { publishes, .. } => v1_if(
+                publishes
+                    .iter()
+                    .all(|publish| publish.target.extra_keys().is_none()),
+            ),
+            Self::PurgeQueue { .. }
             | Self::DeleteQueue { .. }
-            | Self::Publish(_)
             | Self::Lease { .. }
             | Self::Settle { .. }
             | Self::AttachSession { .. }
@@ -87,17 +107,22 @@ impl Command {
             | Self::NodeUp { .. }
             | Self::NodeDown { .. }
             | Self::Tick
-            | Self::DeclareExchange { .. }
-            | Self::UpdateExchange { .. }
             | Self::DeleteExchange { .. }
             | Self::Bind(_)
             | Self::Unbind(_)
             | Self::PauseQueue { .. }
-            | Self::Transact { .. }
             | Self::DetachSession { .. }
             | Self::NodeSilent { .. }
             | Self::Operate { .. } => MachineVersion::V1,
-            Self::AbortSession { .. } | Self::BeginLeadership => MachineVersion::V2,
+            Self::AbortSession { .. }
+            | Self::BeginLeadership
+            | Self::Subscribe { .. }
+            | Self::Get { .. }
+            | Self::SetSharedCredit { .. }
+            | Self::DeclareVhost { .. }
+            | Self::DeleteVhost { .. }
+            | Self::PutUser { .. }
+            | Self::DeleteUser { .. } => MachineVersion::V2,
             Self::Upgrade { to } => MachineVersion::V2.max(*to),
         }
     }

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
 use crate::browse::ExchangeView;
-use crate::command::Settings;
+use crate::command::{ExchangeKind, ExchangeSettings, Settings};
 use crate::exchange::Exchange;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, QueueName, SessionId, Timestamp,
+    VhostName,
 };
 use crate::queue::{Queue, Taker};
+use crate::session::Consumer;
 
 /// A queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -188,7 +190,79 @@ impl Broker {
         })
     }
 
-    /// Up to `limit` queues by name, those after the given one.
+    /// The names of the queues of a vhost, those after the given one.
+    pub fn queue_names_in<'a>(
+        &'a self,
+        vhost: &'a VhostName,
+        after: Option<&QueueName>,
+    ) -> impl Iterator<Item = &'a QueueName> + use<'a> {
+        let start = after.cloned().unwrap_or_else(|| QueueName::before_all_in(vhost));
+        let names = self.names.range((Bound::Excluded(start), Bound::Unbounded));
+        names
+            .map(|(name, _)| name)
+            .take_while(|name| name.vhost() == vhost.as_str())
+    }
+
+    /// The names of the exchanges of a vhost, those after the given one.
+    pub fn exchange_names_in<'a>(
+        &'a self,
+        vhost: &'a VhostName,
+        after: Option<&ExchangeName>,
+    ) -> impl Iterator<Item = &'a ExchangeName> + use<'a> {
+        let start = after
+            .cloned()
+            .unwrap_or_else(|| ExchangeName::before_all_in(vhost));
+        let names = self
+            .exchanges
+            .names
+            .range((Bound::Excluded(start), Bound::Unbounded));
+        names
+            .map(|(name, _)| name)
+            .take_while(|name| name.vhost() == vhost.as_str())
+    }
+
+    /// The kind and the settings of one exchange.
+    #[must_use]
+    pub fn exchange_settings(&self, name: &ExchangeName) -> Option<(ExchangeKind, &ExchangeSettings)> {
+        let head = &self.exchanges.held(*self.exchanges.names.get(name)?).head;
+        Some((head.kind, &head.settings))
+    }
+
+    /// What one queue holds.
+    #[must_use]
+    pub fn counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        self.names.get(name).map(|id| self.held(*id).counts())
+    }
+
+    /// The consumers of one queue, each with its session and the node of that.
+    #[must_use]
+    pub fn consumers(&self, name: &QueueName) -> Option<Vec<(SessionId, NodeId, ConsumerView)>> {
+        let consumers = self
+            .held(*self.names.get(name)?)
+            .consumers
+            .iter()
+            .map(|(session, id)| {
+                let held = &self.sessions.by_id[session];
+                (
+                    *session,
+                    held.head.node,
+                    self.consumer_view(*id, &held.consumers[id]),
+                )
+            });
+        Some(consumers.collect())
+    }
+
+    fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> ConsumerView {
+        ConsumerView {
+            id,
+            queue: self.queues[&consumer.queue].head.name.clone(),
+            credit: consumer.credit,
+            in_flight: consumer.in_flight,
+            name: consumer.name.clone(),
+        }
+    }
+
+    /// Up to `limit` queues of all vhosts by name, those after the given one.
     #[must_use]
     pub fn queues(&self, after: Option<&QueueName>, limit: usize) -> Vec<QueueView> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -298,13 +372,10 @@ impl Broker {
     #[must_use]
     pub fn session(&self, id: SessionId) -> Option<SessionView> {
         let session = self.sessions.by_id.get(&id)?;
-        let consumers = session.consumers.iter().map(|(id, consumer)| ConsumerView {
-            id: *id,
-            queue: self.queues[&consumer.queue].head.name.clone(),
-            credit: consumer.credit,
-            in_flight: consumer.in_flight,
-            name: consumer.name.clone(),
-        });
+        let consumers = session
+            .consumers
+            .iter()
+            .map(|(id, consumer)| self.consumer_view(*id, consumer));
         Some(SessionView {
             id,
             node: session.head.node,
@@ -314,6 +385,13 @@ impl Broker {
             consumers: consumers.collect(),
             leases: session.leases.count() as u64,
         })
+    }
+
+    /// The epoch of a session that has no connection for the moment.
+    #[must_use]
+    pub fn detached_epoch(&self, id: SessionId) -> Option<u64> {
+        let session = self.sessions.by_id.get(&id)?;
+        (!session.is_attached()).then_some(session.head.epoch)
     }
 
     /// The sessions whose connection a node holds, or held last.

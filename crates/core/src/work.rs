@@ -3,7 +3,7 @@
 //! A leader uses this to keep entries short. It changes no outcome. The unit is a *step*, about one lookup in a small map.
 
 use crate::broker::Broker;
-use crate::command::{Command, Publish, Target};
+use crate::command::{Command, Publish};
 use crate::exchange::Routed;
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
 
@@ -31,13 +31,16 @@ impl Broker {
             }
             | Command::Consume {
                 queue, credit: count, ..
+            }
+            | Command::Subscribe {
+                queue, credit: count, ..
             } => leases(*count, self.names.get(queue).copied().map_or(0, ready)),
             _ => 0,
         }
     }
 
     fn publish_work(&self, publish: &Publish, steps_max: usize) -> usize {
-        let Target::Exchange { name, .. } = &publish.target else {
+        let Some(name) = publish.target.exchange() else {
             return 0;
         };
         let Some(exchange) = self.exchanges.names.get(name) else {
@@ -48,7 +51,12 @@ impl Broker {
             if routed.steps + copies * STEPS_PER_COPY >= steps_max {
                 return routed.steps + copies * STEPS_PER_COPY + 1;
             }
-            self.route_new(*exchange, message, &mut routed);
+            self.route_new(
+                *exchange,
+                message,
+                publish.target.extra_keys().unwrap_or_default(),
+                &mut routed,
+            );
             copies += routed.queues.len();
             if copies > ROUTES_PER_PUBLISH_MAX {
                 // It is refused before any copy is made.

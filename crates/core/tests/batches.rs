@@ -72,6 +72,7 @@ fn requests() -> Vec<Request> {
         alternate: Some(Some(exchange("rest"))),
         dedup_window: Some(Millis(60_000)),
         dedup_count_max: Some(1_000),
+        ..Default::default()
     };
     let reason = || "disk full".to_owned();
     let verdicts = [

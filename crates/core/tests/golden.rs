@@ -1038,6 +1038,7 @@ fn exchange_settings(args: &mut ArgumentConsumer<'_>) -> Result<ExchangeSettings
         },
         dedup_window: span(args, "dedup_window")?,
         dedup_count_max: args.take_key("dedup_max_ids").map(str::parse).transpose()?,
+        ..Default::default()
     })
 }
 
@@ -1281,5 +1282,6 @@ fn settings(args: &mut ArgumentConsumer<'_>) -> Result<SettingsPatch> {
         single_active_consumer: args.take_key("single_active").map(str::parse).transpose()?,
         dedup_window: span(args, "dedup_window")?,
         dedup_count_max: int(args, "dedup_max_ids")?.map(u32::try_from).transpose()?,
+        ..Default::default()
     })
 }

@@ -14,9 +14,9 @@ use crate::hash::encode_into;
 use crate::ids::{ConsumerId, ExchangeName, Millis, QueueId, QueueName, SessionId};
 use crate::queue::{self, Totals};
 
-/// Declares a released shape, and its conversions from and to the live type.
+/// Declares a released shape, and its conversions from and to the live type. The block after it fills in later fields.
 macro_rules! frozen {
-    ($name:ident = $live:ty { $($field:ident: $type:ty,)* }) => {
+    ($name:ident = $live:ty { $($field:ident: $type:ty,)* } { $($later:tt)* }) => {
         #[derive(Serialize, Deserialize)]
         pub(crate) struct $name {
             $($field: $type,)*
@@ -30,13 +30,13 @@ macro_rules! frozen {
 
         impl From<$name> for $live {
             fn from(frozen: $name) -> Self {
-                Self { $($field: frozen.$field.into(),)* }
+                Self { $($field: frozen.$field.into(),)* $($later)* }
             }
         }
     };
     ($settings:ident, $patch:ident { $($field:ident: $type:ty,)* }) => {
-        frozen!($settings = command::$settings { $($field: $type,)* });
-        frozen!($patch = command::$patch { $($field: Option<$type>,)* });
+        frozen!($settings = command::$settings { $($field: $type,)* } { ..Self::default() });
+        frozen!($patch = command::$patch { $($field: Option<$type>,)* } { ..Self::default() });
     };
 }
 
@@ -78,7 +78,7 @@ frozen!(QueueHead = queue::Head {
     virtual_time: u64,
     ungrouped_pass: u64,
     retry: Option<Retry>,
-});
+} { expires_at: None, has_exclusive_consumer: false });
 
 frozen!(
     ExchangeHead = exchange::Head {
@@ -89,7 +89,7 @@ frozen!(
         received: u64,
         unroutable: u64,
         duplicates: u64,
-    }
+    } {}
 );
 
 impl From<Arc<command::Settings>> for Settings {
@@ -102,6 +102,16 @@ impl From<Settings> for Arc<command::Settings> {
     fn from(frozen: Settings) -> Self {
         Self::new(frozen.into())
     }
+}
+
+/// Version 1 can encode all that a patch sets.
+pub(crate) fn has_settings(patch: &command::SettingsPatch) -> bool {
+    *patch == SettingsPatch::from(patch.clone()).into()
+}
+
+/// The same for an exchange.
+pub(crate) fn has_exchange_settings(patch: &command::ExchangeSettingsPatch) -> bool {
+    *patch == ExchangeSettingsPatch::from(patch.clone()).into()
 }
 
 // The variant numbers of the commands that carry settings.

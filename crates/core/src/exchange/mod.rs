@@ -15,7 +15,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use headers::Headers;
-pub(crate) use route::{Flow, NO_HEADERS, Routed};
+pub(crate) use route::{Flow, Keys, NO_HEADERS, Routed};
 pub(crate) use router::{Node, Router};
 pub(crate) use settings::{check_header_bytes, check_routing_key};
 
@@ -43,6 +43,8 @@ pub(crate) struct Exchanges {
     pub(crate) bindings: usize,
     /// Index: how many bindings ask for a header of each name.
     pub(crate) header_names: BTreeMap<String, usize>,
+    /// The `auto_delete` exchanges that the command under way has left without a binding.
+    pub(crate) unused: Vec<ExchangeId>,
 }
 
 /// An exchange. `head`, `bindings` and `dedup` are its state.
@@ -138,6 +140,9 @@ impl Exchanges {
         }
         Arc::make_mut(&mut exchange.bindings).remove(binding);
         exchange.router.remove(&(node, binding.clone()));
+        if exchange.head.settings.auto_delete && exchange.bindings.is_empty() {
+            self.unused.push(source);
+        }
         if let Some(sources) = self.sources.get_mut(&node) {
             sources.remove(&(source, binding.clone()));
             if sources.is_empty() {
@@ -184,6 +189,10 @@ impl Broker {
         }
         let settings = ExchangeSettings::default().patched(patch);
         settings.check()?;
+        self.check_scope(
+            name.vhost(),
+            &[settings.alternate.as_ref().map(ExchangeName::vhost)],
+        )?;
         if self.exchanges.by_id.len() >= limits::EXCHANGES_MAX {
             return Err(Rejection::LimitExceeded(format!(
                 "{} exchanges",
@@ -206,6 +215,10 @@ impl Broker {
         let id = self.exchanges.id(name)?;
         let settings = self.exchanges.held(id).head.settings.patched(patch);
         settings.check()?;
+        self.check_scope(
+            name.vhost(),
+            &[settings.alternate.as_ref().map(ExchangeName::vhost)],
+        )?;
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();
@@ -217,7 +230,7 @@ impl Broker {
 
     pub(crate) fn delete_exchange(&mut self, name: &ExchangeName, if_unused: bool) -> Outcome {
         let id = self.exchanges.id(name)?;
-        let from = self.exchanges.held(id).bindings.clone();
+        let from = &self.exchanges.held(id).bindings;
         let to = self
             .exchanges
             .sources
@@ -229,6 +242,14 @@ impl Broker {
                 bindings: (from.len() + to) as u64,
             });
         }
+        self.remove_exchange(id);
+        Ok(Reply::Done)
+    }
+
+    /// Removes an exchange with the bindings from and to it.
+    pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
+        let exchange = self.exchanges.held(id);
+        let (name, from) = (exchange.head.name.clone(), exchange.bindings.clone());
         for binding in from.iter() {
             let node = self
                 .node(&binding.destination)
@@ -238,12 +259,16 @@ impl Broker {
         self.exchanges.unbind_all_to(Node::Exchange(id));
         self.change_exchange_window(id, |exchange| exchange.dedup.clear());
         self.exchanges.by_id.remove(&id);
-        self.exchanges.names.remove(name);
-        Ok(Reply::Done)
+        self.exchanges.names.remove(&name);
     }
 
     pub(crate) fn bind(&mut self, binding: &Binding) -> Outcome {
         binding.check()?;
+        let vhost = match &binding.destination {
+            Destination::Queue(name) => name.vhost(),
+            Destination::Exchange(name) => name.vhost(),
+        };
+        self.check_scope(binding.source.vhost(), &[Some(vhost)])?;
         let source = self.exchanges.id(&binding.source)?;
         let node = self.node(&binding.destination)?;
         if self.exchanges.held(source).bindings.contains(binding) {

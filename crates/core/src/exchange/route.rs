@@ -5,11 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ExchangeId, Headers, Node};
 use crate::broker::Broker;
 use crate::command::NewMessage;
-use crate::ids::QueueId;
+use crate::ids::{QueueId, QueueName};
 use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.
 pub(crate) static NO_HEADERS: BTreeMap<String, String> = BTreeMap::new();
+
+/// The routing keys of a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Keys<'a> {
+    pub(crate) own: &'a str,
+    pub(crate) extra: &'a [String],
+}
 
 /// Messages that came through one exchange.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,14 +42,20 @@ impl Broker {
     /// through as many exchanges as it takes. An exchange of which no binding
     /// fits passes it to its alternate exchange. Each exchange sees the message
     /// once, so it does not run in circles.
-    pub(crate) fn route(&self, exchange: ExchangeId, key: &str, headers: Headers<'_>, routed: &mut Routed) {
+    pub(crate) fn route(
+        &self,
+        exchange: ExchangeId,
+        keys: Keys<'_>,
+        headers: Headers<'_>,
+        routed: &mut Routed,
+    ) {
         routed.queues.clear();
         let mut seen = BTreeSet::from([exchange]);
         let mut ahead = vec![exchange];
         while let Some(id) = ahead.pop() {
             let exchange = self.exchanges.held(id);
             let mut fitted = false;
-            let searched = exchange.router.visit(key, headers, |node| {
+            let mut follow = |node| {
                 fitted = true;
                 routed.steps += STEPS_PER_BINDING;
                 match node {
@@ -52,7 +65,17 @@ impl Broker {
                     Node::Exchange(next) if seen.insert(next) => ahead.push(next),
                     Node::Exchange(_) => {}
                 }
-            });
+            };
+            let mut searched = 0;
+            for key in std::iter::once(keys.own).chain(keys.extra.iter().map(String::as_str)) {
+                searched += exchange.router.visit(key, headers, &mut follow);
+                if exchange.head.settings.by_queue_name
+                    && let Ok(name) = QueueName::join(exchange.head.name.vhost(), key)
+                    && let Some(queue) = self.names.get(&name)
+                {
+                    follow(Node::Queue(*queue));
+                }
+            }
             routed.steps += searched + STEPS_PER_BINDING;
             let flow = routed.flows.entry(id).or_default();
             flow.received += 1;
@@ -66,11 +89,22 @@ impl Broker {
     }
 
     /// [`route`](Self::route) for a message that is being published.
-    pub(crate) fn route_new(&self, exchange: ExchangeId, message: &NewMessage, routed: &mut Routed) {
+    pub(crate) fn route_new(
+        &self,
+        exchange: ExchangeId,
+        message: &NewMessage,
+        extra: &[String],
+        routed: &mut Routed,
+    ) {
         let labels = message.labels.as_deref();
-        let (key, values) = labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
+        let (own, values) = labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
         let shortened = false;
-        self.route(exchange, key, Headers { values, shortened }, routed);
+        self.route(
+            exchange,
+            Keys { own, extra },
+            Headers { values, shortened },
+            routed,
+        );
     }
 
     /// Messages came through exchanges.

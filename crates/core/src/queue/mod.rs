@@ -81,6 +81,10 @@ pub(crate) struct Head {
     pub(crate) ungrouped_pass: u64,
     /// When its backlog of dead letters is tried again, if it has one.
     pub(crate) retry: Option<Retry>,
+    /// When it is deleted, unless it is [used](crate::lifetime) before.
+    pub(crate) expires_at: Option<Timestamp>,
+    /// Its only consumer admits no other.
+    pub(crate) has_exclusive_consumer: bool,
 }
 
 /// What entered and left since the queue was declared.
@@ -194,7 +198,22 @@ impl Queue {
                 "max_bytes is {bytes_max}, it holds {held} and {more} would come"
             ));
         }
-        None
+        match self.head.settings.overflow {
+            Overflow::Reject => self
+                .ready_limit_passed_by(more)
+                .map(|(name, max)| format!("{name} is {max}")),
+            Overflow::DropHead => None,
+        }
+    }
+
+    /// The name and value of a limit on ready messages that `more` of them would pass.
+    pub(crate) fn ready_limit_passed_by(&self, more: Tally) -> Option<(&'static str, u64)> {
+        let (settings, ready) = (&self.head.settings, self.tallies.ready.plus(more));
+        match (settings.ready_max, settings.ready_bytes_max) {
+            (Some(max), _) if ready.count > max => Some(("max_ready", max)),
+            (_, Some(max)) if ready.bytes > max => Some(("max_ready_bytes", max)),
+            _ => None,
+        }
     }
 
     /// A record does not even fit if it is the only one.

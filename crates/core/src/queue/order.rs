@@ -19,7 +19,7 @@ use quorate_mutants::mutant;
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
 use crate::ids::{Millis, Timestamp};
-use crate::limits::PRIORITY_MAX;
+
 use crate::positions::Positions;
 
 /// The messages of a queue by state and order. An index.
@@ -43,7 +43,7 @@ pub(crate) struct Place {
 
 impl Place {
     pub(crate) fn of(record: &Record, position: u64, settings: &Settings) -> Self {
-        let below = u64::from(PRIORITY_MAX.saturating_sub(record.priority));
+        let below = u64::from(settings.priority_max.saturating_sub(record.priority));
         let rank = match settings.priority_ageing {
             Millis(0) => below,
             Millis(ageing) => record.published_at.0.saturating_add(below.saturating_mul(ageing)),
@@ -134,15 +134,15 @@ impl Queue {
     pub(crate) fn set_settings(&mut self, settings: Settings) {
         let before = std::mem::replace(&mut self.head.settings, settings.into());
         let settings = &self.head.settings;
-        if settings.priority_ageing != before.priority_ageing {
+        let is_reranked = (settings.priority_ageing, settings.priority_max)
+            != (before.priority_ageing, before.priority_max);
+        if is_reranked {
             for (_, position) in std::mem::take(&mut self.order.ready).iter() {
                 let record = self.records.get(position).expect("ready messages are there");
                 self.order.enlist(position, record, &self.head);
             }
         }
-        if (settings.priority_ageing, settings.group_concurrency)
-            != (before.priority_ageing, before.group_concurrency)
-        {
+        if is_reranked || settings.group_concurrency != before.group_concurrency {
             self.groups.reorder(&self.records, settings);
         }
     }

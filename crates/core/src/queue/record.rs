@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::dead_letter::Address;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
+use crate::history::History;
 use crate::ids::{ConsumerId, ExchangeName, MessageId, QueueId, SessionId, Timestamp};
 use crate::operate::Redrive;
 
@@ -19,7 +20,7 @@ pub(crate) struct Record {
     pub(crate) group: u32,
     /// Leases in this queue that ended in failure, as far as that can count.
     pub(crate) failures: u16,
-    /// 0 to 9.
+    /// As it was published.
     pub(crate) priority: u8,
     /// Other records refer to its content too, or did.
     pub(crate) shared: bool,
@@ -99,10 +100,13 @@ pub(crate) struct Extra {
     pub(crate) last_error: String,
     /// How it came into this queue, if as a dead letter.
     pub(crate) dead_letter: Option<DeadLetter>,
-    /// Every queue that it left as a dead letter, oldest first.
+    /// Every queue that it left as a dead letter, oldest first. A rejection in a queue with `dead_letter_history` clears it.
     pub(crate) deaths: Vec<QueueId>,
     /// Since the redrive that set it free; none after it dies again.
     pub(crate) redrive: Option<Box<Redrive>>,
+    /// Persisted by itself, since machine version 1 has the shape without it.
+    #[serde(skip)]
+    pub(crate) history: Option<Box<History>>,
 }
 
 impl Lease {

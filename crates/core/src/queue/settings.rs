@@ -3,12 +3,12 @@
 //! Fields are called here as in the public API, since their names end up in
 //! rejections that people read.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::command::Settings;
+use crate::command::{Settings, SettingsPatch};
 use crate::dedup::Span;
 use crate::exchange::check_routing_key;
-use crate::ids::Millis;
+use crate::ids::{ExchangeName, Millis, QueueName};
 use crate::limits;
 use crate::outcome::Rejection;
 
@@ -41,7 +41,52 @@ impl Settings {
             return Err(invalid("group_concurrency", format!("1 to {max}, not {is}")));
         }
         check_weights(&self.group_weights)?;
+        check_span("idle_ttl_ms", self.idle_ttl)?;
+        let bytes: usize = self
+            .arguments
+            .iter()
+            .map(|(name, value)| name.len() + value.len())
+            .sum();
+        if bytes > limits::ARGUMENT_BYTES_MAX {
+            let max = limits::ARGUMENT_BYTES_MAX;
+            return Err(invalid("arguments", format!("at most {max} bytes, not {bytes}")));
+        }
         self.dedup().check()
+    }
+
+    /// `name: is X, asked Y` for each difference to what a declare asks for.
+    pub(crate) fn conflicts(&self, patch: &SettingsPatch) -> Vec<String> {
+        let Some(asked) = &patch.arguments else {
+            return self.differing(&self.patched(patch));
+        };
+        let flags = SettingsPatch {
+            transient: patch.transient,
+            auto_delete: patch.auto_delete,
+            ..SettingsPatch::default()
+        };
+        let names: BTreeSet<&String> = self.arguments.keys().chain(asked.keys()).collect();
+        let arguments = names.into_iter().filter_map(|name| {
+            let [is, asked] = [&self.arguments, asked].map(|of| of.get(name).map(String::as_str));
+            (is != asked).then(|| {
+                format!(
+                    "{name}: is {}, asked {}",
+                    is.unwrap_or("none"),
+                    asked.unwrap_or("none")
+                )
+            })
+        });
+        self.differing(&self.patched(&flags))
+            .into_iter()
+            .chain(arguments)
+            .collect()
+    }
+
+    /// The vhosts of its dead-letter targets.
+    pub(crate) fn target_vhosts(&self) -> [Option<&str>; 2] {
+        [
+            self.dead_letter_queue.as_ref().map(QueueName::vhost),
+            self.dead_letter_exchange.as_ref().map(ExchangeName::vhost),
+        ]
     }
 
     /// How long dedup ids are known.

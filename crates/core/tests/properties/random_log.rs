@@ -307,6 +307,7 @@ fn exchange_patch() -> impl Strategy<Value = ExchangeSettingsPatch> {
             alternate,
             dedup_window,
             dedup_count_max,
+            ..Default::default()
         }
     })
 }

@@ -539,6 +539,13 @@ impl Model {
                 Ok(Reply::Done)
             }
             Command::Tick | Command::Upgrade { .. } | Command::BeginLeadership => Ok(Reply::Done),
+            Command::Subscribe { .. }
+            | Command::Get { .. }
+            | Command::SetSharedCredit { .. }
+            | Command::DeclareVhost { .. }
+            | Command::DeleteVhost { .. }
+            | Command::PutUser { .. }
+            | Command::DeleteUser { .. } => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
                 self.queues[q].paused = *paused;

@@ -105,6 +105,7 @@ impl Model {
                 (None, vec![vec![queue]; messages.len()])
             }
             Target::Exchange { name, .. } => (Some(name), self.route_all(name, messages, false)?),
+            Target::ExchangeWithKeys { .. } => unreachable!("random logs have none"),
         };
         let places = 0..messages.len();
         let unroutable: Vec<u32> = places

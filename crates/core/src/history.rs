@@ -1,0 +1,128 @@
+//! Where a message was dead-lettered, and how it was routed since. Kept by queues with `dead_letter_history`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::Broker;
+use crate::command::Settings;
+use crate::effect::DeadReason;
+use crate::ids::{ExchangeName, QueueName, Timestamp, Token};
+use crate::limits::DEATHS_MAX;
+use crate::queue::Record;
+
+/// Persisted in snapshots, apart from its record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// The keys that it was published with beside its routing key.
+    pub extra_keys: Vec<String>,
+    /// One for each queue and reason, in the order in which each first happened; at most [`DEATHS_MAX`].
+    pub deaths: Vec<Death>,
+    /// How it came into its queue.
+    pub route: Route,
+}
+
+/// What dead-lettering has changed of a message's exchange and routing key. None = as it was published.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Route {
+    /// The last dead-letter exchange.
+    pub exchange: Option<ExchangeName>,
+    /// The last dead-letter routing key. It replaces the extra keys too.
+    pub routing_key: Option<String>,
+}
+
+/// A message left a queue as a dead letter, once or more for the same reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Death {
+    /// That queue.
+    pub queue: QueueName,
+    /// Why.
+    pub reason: DeadReason,
+    /// How often.
+    pub count: u64,
+    /// The first time.
+    pub at: Timestamp,
+    /// How it had come into that queue the first time.
+    pub route: Route,
+    /// Higher for one that happened more recently.
+    pub recency: u64,
+}
+
+/// What is known of a leased message beside its [`Leased`](crate::effect::Leased).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LeaseDetails {
+    /// Its leases in this queue, the current one included.
+    pub deliveries: u32,
+    /// Its queue is neither transient nor owned by a session.
+    pub is_durable: bool,
+    /// None if no queue has kept one.
+    pub history: Option<History>,
+}
+
+impl Broker {
+    /// None if the lease is not current.
+    #[must_use]
+    pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
+        let (queue, position) = self.current(token).ok()?;
+        let (record, settings) = (self.record(queue, position), &self.held(queue).head.settings);
+        Some(LeaseDetails {
+            deliveries: record.grants,
+            is_durable: !settings.transient && settings.owner.is_none(),
+            history: record.history().cloned(),
+        })
+    }
+}
+
+impl Record {
+    pub(crate) fn history(&self) -> Option<&History> {
+        self.extra.as_ref()?.history.as_deref()
+    }
+
+    pub(crate) fn history_mut(&mut self) -> &mut History {
+        self.extra_mut().history.get_or_insert_default()
+    }
+}
+
+impl History {
+    /// The message leaves a queue with these settings.
+    pub(crate) fn add_death(
+        &mut self,
+        queue: &QueueName,
+        settings: &Settings,
+        reason: DeadReason,
+        at: Timestamp,
+    ) {
+        let recency = self
+            .deaths
+            .iter()
+            .map(|death| death.recency + 1)
+            .max()
+            .unwrap_or(0);
+        let is_same = |death: &Death| death.queue == *queue && death.reason == reason;
+        if let Some(same) = self.deaths.iter().position(is_same) {
+            self.deaths[same].count += 1;
+            self.deaths[same].recency = recency;
+        } else if self.deaths.len() < DEATHS_MAX {
+            self.deaths.push(Death {
+                queue: queue.clone(),
+                reason,
+                count: 1,
+                at,
+                route: self.route.clone(),
+                recency,
+            });
+        }
+        if settings.dead_letter_exchange.is_some() {
+            self.route.exchange.clone_from(&settings.dead_letter_exchange);
+            if settings.dead_letter_routing_key.is_some() {
+                self.route
+                    .routing_key
+                    .clone_from(&settings.dead_letter_routing_key);
+            }
+        }
+    }
+
+    /// A redrive starts the message's life again.
+    pub(crate) fn forget_deaths(&mut self) {
+        self.deaths.clear();
+        self.route = Route::default();
+    }
+}

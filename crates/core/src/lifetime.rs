@@ -1,0 +1,44 @@
+//! Queues and exchanges that are deleted without a command.
+//!
+//! - A queue with an `owner` ends with that session.
+//! - An `auto_delete` queue ends with the entry after the one in which its last consumer left.
+//! - A queue with an `idle_ttl` ends when it has had no consumer, declare, update or lease for that long.
+//! - An `auto_delete` exchange ends when the last binding from it is removed.
+
+use crate::broker::Broker;
+use crate::deadlines::Due;
+use crate::ids::{Millis, QueueId, Timestamp};
+
+impl Broker {
+    /// A client has used a queue, so its idle time starts again.
+    pub(crate) fn note_use(&mut self, id: QueueId) {
+        let queue = self.held(id);
+        let idle_ttl = queue.head.settings.idle_ttl;
+        let is_idle = idle_ttl != Millis(0) && queue.consumers.is_empty();
+        self.set_expiry(id, is_idle.then(|| self.now.after(idle_ttl)));
+    }
+
+    pub(crate) fn last_consumer_left(&mut self, id: QueueId) {
+        let head = &mut self.held_mut(id).head;
+        head.has_exclusive_consumer = false;
+        if head.settings.auto_delete {
+            self.set_expiry(id, Some(self.now));
+        } else {
+            self.note_use(id);
+        }
+    }
+
+    pub(crate) fn set_expiry(&mut self, queue: QueueId, at: Option<Timestamp>) {
+        let before = std::mem::replace(&mut self.held_mut(queue).head.expires_at, at);
+        self.deadlines.change(Due::Queue { queue }, before, at);
+    }
+
+    /// Deleting one removes the bindings to it, which may leave others unused.
+    pub(crate) fn delete_unused_exchanges(&mut self) {
+        while let Some(id) = self.exchanges.unused.pop() {
+            if self.exchanges.by_id.contains_key(&id) {
+                self.remove_exchange(id);
+            }
+        }
+    }
+}
