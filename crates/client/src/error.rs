@@ -169,6 +169,18 @@ pub enum Reason {
     UpgradePending,
     /// A node is short of disk space or memory: publishes are refused until consumers have made room.
     ResourcesLow,
+    /// There is no vhost of that name.
+    VhostNotFound,
+    /// There is no user of that name.
+    UserNotFound,
+    /// A user of that name exists.
+    UserExists,
+    /// The queue is exclusive to an AMQP connection.
+    QueueLocked,
+    /// The queue has an exclusive consumer.
+    ExclusiveConsumer,
+    /// The user name or the password is wrong.
+    LoginRefused,
 }
 
 /// What every call returns.
@@ -316,6 +328,13 @@ impl Reason {
             Reason::MessageNotFound => "MESSAGE_NOT_FOUND",
             Reason::WrongState => "WRONG_STATE",
             Reason::SingleActiveConsumer => "SINGLE_ACTIVE_CONSUMER",
+            Reason::VhostNotFound => "VHOST_NOT_FOUND",
+            Reason::UserNotFound => "USER_NOT_FOUND",
+            Reason::UserExists => "USER_EXISTS",
+            Reason::QueueLocked => "QUEUE_LOCKED",
+            Reason::ExclusiveConsumer => "EXCLUSIVE_CONSUMER",
+            Reason::LoginRefused => "LOGIN_REFUSED",
+
             Reason::TransactionRefused => "TRANSACTION_REFUSED",
             Reason::NotLeader => "NOT_LEADER",
             Reason::NoLeader => "NO_LEADER",

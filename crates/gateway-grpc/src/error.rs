@@ -127,13 +127,19 @@ fn code(reason: quorate_node::Reason) -> Code {
         | Why::Unroutable
         | Why::WrongState
         | Why::SingleActiveConsumer
+        | Why::QueueLocked
+        | Why::ExclusiveConsumer
         | Why::TransactionRefused => Code::FailedPrecondition,
-        Why::ConsumerCancelled | Why::QueueNotFound | Why::ExchangeNotFound | Why::MessageNotFound => {
-            Code::NotFound
-        }
+        Why::ConsumerCancelled
+        | Why::QueueNotFound
+        | Why::ExchangeNotFound
+        | Why::VhostNotFound
+        | Why::UserNotFound
+        | Why::MessageNotFound => Code::NotFound,
         Why::UnknownOutcome => Code::Unknown,
         Why::Internal => Code::Internal,
-        Why::QueueConflict | Why::ExchangeConflict => Code::AlreadyExists,
+        Why::LoginRefused => Code::Unauthenticated,
+        Why::UserExists | Why::QueueConflict | Why::ExchangeConflict => Code::AlreadyExists,
     }
 }
 

@@ -50,6 +50,7 @@ use crate::metrics::Counters;
 use crate::{leadership, upgrade, work};
 
 /// Requests of one caller that go into one entry, in order.
+#[derive(Clone, Default)]
 pub(crate) struct Proposal {
     pub(crate) requests: Vec<Request>,
     pub(crate) contents: Vec<Bytes>,
@@ -57,7 +58,7 @@ pub(crate) struct Proposal {
 
 impl Proposal {
     /// Its encoded size, if one entry can hold it.
-    fn checked_bytes(&self) -> Result<usize, BrokerError> {
+    pub(crate) fn checked_bytes(&self) -> Result<usize, BrokerError> {
         let (bytes, messages) = (
             batch::encoded_len(&self.requests, &self.contents),
             self.contents.len(),
@@ -293,12 +294,12 @@ impl Batcher {
         Ok(Submitted { answer, deadline })
     }
 
-    /// Proposes requests and waits until they are applied.
+    /// Proposes requests and waits until they are applied. Whoever made them has [checked](work::weight) each.
     pub(crate) async fn propose(&self, proposal: Proposal, deadline: Instant) -> Answer {
         let commands = proposal.requests.iter().map(|request| &request.command);
         let work = commands
-            .map(|command| work::weight(&self.consensus, command))
-            .sum::<Result<_, _>>()?;
+            .map(|command| work::estimate(&self.consensus, command))
+            .sum();
         self.submit(proposal, work, &Order::default(), deadline)
             .await?
             .answer()

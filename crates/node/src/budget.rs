@@ -47,6 +47,14 @@ impl Budget {
         Ok(Reservation { _permit })
     }
 
+    /// The same, however long it takes.
+    pub(crate) async fn wait_for(&self, bytes: usize) -> Reservation {
+        let permit = self.free.clone().acquire_many_owned(self.permits(bytes)).await;
+        Reservation {
+            _permit: permit.expect("the semaphore is never closed"),
+        }
+    }
+
     fn permits(&self, bytes: usize) -> u32 {
         u32::try_from(bytes.min(self.bytes)).unwrap_or(u32::MAX)
     }

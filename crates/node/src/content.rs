@@ -29,12 +29,14 @@ pub struct Content {
     pub exchange: String,
     /// As it was published; may be empty.
     pub routing_key: String,
-    /// 0 to 9.
+    /// Higher ones are leased first.
     pub priority: u8,
     /// Empty = none.
     pub group: String,
     /// Empty = none.
     pub dedup_id: String,
+    /// The basic properties as they were on the wire, if it was published over AMQP. `headers` has its headers as text.
+    pub amqp_properties: Bytes,
 }
 
 impl Content {
@@ -60,6 +62,7 @@ impl Content {
             priority: self.priority.into(),
             group: self.group,
             dedup_id: self.dedup_id,
+            amqp_properties: self.amqp_properties,
         };
         let length = properties.encoded_len();
         let mut laid_out = BytesMut::with_capacity(LENGTH_BYTES + length + self.body.len());
@@ -93,6 +96,7 @@ impl Content {
             priority: u8::try_from(properties.priority).map_err(|error| damaged(&error.to_string()))?,
             group: properties.group,
             dedup_id: properties.dedup_id,
+            amqp_properties: properties.amqp_properties,
         })
     }
 
@@ -132,6 +136,7 @@ mod tests {
     #[test]
     fn round_trip_of_every_property() {
         let content = Content {
+            amqp_properties: Bytes::from_static(&[0, 0]),
             headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
             exchange: "orders".to_owned(),

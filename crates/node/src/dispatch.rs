@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::{ClientId, NodeId, RequestId, SessionId, Timestamp, Token};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::broker::Position;
 use crate::session::{Event, Outbox};
@@ -26,6 +26,8 @@ pub(crate) struct Dispatch {
     unclaimed: mpsc::UnboundedSender<Vec<Token>>,
     /// Woken with every entry: a new deadline may have come up.
     pub(crate) applied: Notify,
+    /// The last entry whose effects were performed.
+    index: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +45,7 @@ impl Dispatch {
             waiters: Mutex::default(),
             unclaimed,
             applied: Notify::new(),
+            index: watch::Sender::new(0),
         };
         (Arc::new(dispatch), receiver)
     }
@@ -176,16 +179,24 @@ impl Dispatch {
             }
         }
         self.applied.notify_one();
+        self.index.send_replace(position.index);
     }
 
     /// The state was replaced by a snapshot.
-    pub(crate) fn restored(&self) {
+    pub(crate) fn restored(&self, index: u64) {
         // Deliveries that the image skips over cannot be told apart from those
         // that were passed on: sessions resume, and get theirs again.
         for outbox in self.sessions.lock().values() {
             outbox.lose();
         }
         self.applied.notify_one();
+        self.index.send_replace(index);
+    }
+
+    /// Waits until this node has applied an entry with commands, and performed its effects.
+    pub(crate) async fn wait_applied(&self, index: u64) {
+        // The sender is in `self`, so this cannot fail.
+        let _ = self.index.subscribe().wait_for(|applied| *applied >= index).await;
     }
 }
 

@@ -67,6 +67,9 @@ pub enum BrokerError {
     /// The consumer was cancelled, because its queue was deleted.
     #[error("the consumer was cancelled: its queue {0} was deleted")]
     ConsumerCancelled(QueueName),
+    /// There is no such user, or the password is wrong.
+    #[error("the user name or the password is wrong")]
+    LoginRefused,
     /// The command was handed to consensus and its fate is not known.
     #[error("the outcome is unknown: {0}; repeat the request with the same request id")]
     Unknown(String),
@@ -85,6 +88,7 @@ impl BrokerError {
             | Self::MessageTooLarge { .. }
             | Self::HeadersTooLarge { .. }
             | Self::SessionLost
+            | Self::LoginRefused
             | Self::ConsumerCancelled(_) => false,
             Self::NotLeader(_)
             | Self::NoLeader

@@ -1,8 +1,7 @@
 //! Requests of a node that does not lead, passed on to the one that does.
 //!
-//! Each call stands for itself: a caller to whom order matters waits for one
-//! answer before the next call. Native clients follow a redirect instead; this
-//! is for what a node itself has to say: a session ended, a node is up.
+//! Each call stands for itself: a caller to whom order matters waits for one answer before the next call, as the
+//! [pipeline](crate::pipeline) does. Native clients follow a redirect instead.
 
 use std::time::Duration;
 
@@ -14,11 +13,13 @@ use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_response::Result as Forwarded;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
-    ForwardCommitted, ForwardRefused, ForwardRepeated, ForwardRequest, ForwardResponse, ForwardUnknown,
+    Envelope, ForwardCommitted, ForwardRefused, ForwardRepeated, ForwardRequest, ForwardResponse,
+    ForwardUnknown, ReadIndexRequest, ReadIndexResponse,
 };
-use quorate_raft::Leadership;
+use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 use tonic::{Code, Request as GrpcRequest, Response, Status};
 
 use crate::batcher::{Committed, Proposal};
@@ -35,20 +36,11 @@ pub(crate) async fn propose(
     deadline: Instant,
 ) -> Result<Committed, BrokerError> {
     let consensus = broker.consensus();
-    let leader = consensus
-        .leadership()
-        .borrow()
-        .leader
-        .clone()
-        .ok_or(BrokerError::NoLeader)?;
-    let channel = consensus
-        .peer_channel(leader.node_id)
-        .ok_or(BrokerError::NoLeader)?;
-    let mut client = ForwardClient::new(channel).max_decoding_message_size(CALL_BYTES_MAX);
+    let (mut client, envelope) = to_leader(consensus)?;
     let version = consensus.with_state(quorate_core::Broker::machine_version);
     let batch = batch::encode(version, Timestamp(0), &proposal.requests, &proposal.contents);
     let request = ForwardRequest {
-        envelope: Some(consensus.envelope(leader.node_id)),
+        envelope: Some(envelope),
         batch,
     };
     let mut request = GrpcRequest::new(request);
@@ -76,6 +68,32 @@ pub(crate) async fn propose(
         Some(Forwarded::Unknown(unknown)) => Err(BrokerError::Unknown(unknown.why)),
         None => Err(BrokerError::Unknown("forwarding: an empty answer".to_owned())),
     }
+}
+
+/// Asks the leader what this node must have applied for a consistent read.
+pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError> {
+    let (mut client, envelope) = to_leader(consensus)?;
+    let answer = client
+        .read_index(ReadIndexRequest {
+            envelope: Some(envelope),
+        })
+        .await;
+    answer
+        .map(|answer| answer.into_inner().state_index)
+        .map_err(|_| BrokerError::NoLeader)
+}
+
+fn to_leader(consensus: &Consensus) -> Result<(ForwardClient<Channel>, Envelope), BrokerError> {
+    let leader = consensus
+        .leadership()
+        .borrow()
+        .leader
+        .as_ref()
+        .map(|leader| leader.node_id);
+    let leader = leader.ok_or(BrokerError::NoLeader)?;
+    let channel = consensus.peer_channel(leader).ok_or(BrokerError::NoLeader)?;
+    let client = ForwardClient::new(channel).max_decoding_message_size(CALL_BYTES_MAX);
+    Ok((client, consensus.envelope(leader)))
 }
 
 fn repeated_to_wire(repeated: &Repeated) -> ForwardRepeated {
@@ -113,6 +131,16 @@ fn not_sent(status: &Status) -> bool {
 pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
 
 impl Service {
+    /// The broker, for a request of another member.
+    fn admit(&self, envelope: Option<&Envelope>) -> Result<&Broker, Status> {
+        let broker = self
+            .0
+            .get()
+            .ok_or_else(|| Status::unavailable("the node is starting"))?;
+        broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
+        Ok(broker)
+    }
+
     pub(crate) fn into_server(self) -> ForwardServer<Self> {
         ForwardServer::new(self)
             .max_decoding_message_size(CALL_BYTES_MAX)
@@ -126,15 +154,8 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<ForwardRequest>,
     ) -> Result<Response<ForwardResponse>, Status> {
-        let broker = self
-            .0
-            .get()
-            .ok_or_else(|| Status::unavailable("the node is starting"))?;
         let ForwardRequest { envelope, batch } = request.into_inner();
-        broker
-            .consensus()
-            .admit(envelope.as_ref())
-            .map_err(|refusal| *refusal)?;
+        let broker = self.admit(envelope.as_ref())?;
         let batch = batch::Batch::decode(batch)
             .map_err(|error| Status::invalid_argument(format!("the batch is malformed: {error}")))?;
         let deadline = Instant::now() + broker.limits().request_timeout;
@@ -158,6 +179,18 @@ impl Forward for Service {
         };
         Ok(Response::new(ForwardResponse { result: Some(result) }))
     }
+
+    async fn read_index(
+        &self,
+        request: GrpcRequest<ReadIndexRequest>,
+    ) -> Result<Response<ReadIndexResponse>, Status> {
+        let broker = self.admit(request.get_ref().envelope.as_ref())?;
+        let state_index = broker
+            .read_index_here()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(ReadIndexResponse { state_index }))
+    }
 }
 
 /// A request that a node makes by itself: safe to repeat, so it is, until it is
@@ -173,7 +206,7 @@ pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration)
             requests: vec![request.clone()],
             contents: Vec::<Bytes>::new(),
         };
-        match broker.propose_anywhere(proposal, deadline).await {
+        match broker.propose_anywhere(&proposal, deadline).await {
             Ok(_) | Err(BrokerError::ShuttingDown) => return,
             Err(error) if Instant::now() >= until => {
                 tracing::warn!(%error, command = ?request.command, "given up");
@@ -191,7 +224,7 @@ pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration)
 
 /// Waits for a while; a new leader is worth another try at once. False: this node
 /// has stopped, and will know of none.
-async fn may_try_again(leadership: &mut watch::Receiver<Leadership>, pause: Duration) -> bool {
+pub(crate) async fn may_try_again(leadership: &mut watch::Receiver<Leadership>, pause: Duration) -> bool {
     match tokio::time::timeout(pause, leadership.changed()).await {
         Ok(changed) => changed.is_ok(),
         Err(_) => true,

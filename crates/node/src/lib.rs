@@ -8,6 +8,9 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | [`broker`] | the handle: one method per intent of a client |
+//! | [`connection`] | the handle of one client of a protocol that every node serves |
+//! | `pipeline` | takes the commands of those clients to the leader, in order and once |
+//! | `logins` | hashes and verifies passwords |
 //! | `batcher` | merges the requests of all clients into entries, several in flight |
 //! | `work`, `budget` | what a command counts for, and how many bytes may wait |
 //! | `watermarks` | raises an alarm when disk or memory run short |
@@ -43,6 +46,7 @@
 pub mod audit;
 pub mod broker;
 pub mod config;
+pub mod connection;
 pub mod content;
 pub mod error;
 pub mod journal;
@@ -59,9 +63,11 @@ mod forward;
 mod guess;
 mod leadership;
 mod lease_ids;
+mod logins;
 mod node;
 mod nodes;
 mod observers;
+mod pipeline;
 mod reason;
 mod stalls;
 mod ticker;
@@ -91,17 +97,18 @@ pub mod environment {
 pub mod types {
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch, Operation,
-        Overflow, PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict,
+        Binding, Command, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch,
+        Operation, Overflow, PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
+    pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
-        SessionId, Timestamp, Token,
+        SessionId, Timestamp, Token, UserName, VhostName,
     };
-    pub use quorate_core::limits::{CREDIT_MAX, PRIORITY_MAX};
+    pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, SPAN_MAX};
     pub use quorate_core::outcome::{Duplicate, Exit, MessageState, Rejection, Reply, Settled};
-    pub use quorate_core::{MachineVersion, QueueCounts, QueueView};
+    pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

@@ -45,6 +45,17 @@ impl Listener {
         }
     }
 
+    /// A listener on another port whose connections count against the same limit.
+    #[must_use]
+    pub fn sharing_limit(&self, tcp: TcpListener) -> Self {
+        Self {
+            tcp,
+            connections_max: self.connections_max,
+            free: Arc::clone(&self.free),
+            warned_at: None,
+        }
+    }
+
     /// Where it is bound.
     ///
     /// # Errors
@@ -54,7 +65,7 @@ impl Listener {
         self.tcp.local_addr()
     }
 
-    /// How many of its connections are open.
+    /// How many connections count against its limit.
     #[must_use]
     pub fn open(&self) -> usize {
         self.connections_max.min(Semaphore::MAX_PERMITS) - self.free.available_permits()

@@ -12,8 +12,9 @@ use crate::broker::Broker;
 use crate::config::Config;
 use crate::dispatch::Dispatch;
 use crate::observers::Observers;
+use crate::pipeline::Pipeline;
 use crate::watermarks::Watermarks;
-use crate::{forward, nodes, ticker, upgrade};
+use crate::{connection, forward, nodes, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -72,12 +73,15 @@ impl Node {
         let observers = Arc::new(Observers::new(dispatch, config.audit));
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());
-        let broker = Broker::new(consensus, observers, config.limits);
+        let (pipeline, commands) = Pipeline::new();
+        let broker = Broker::new(consensus, observers, pipeline, config.limits);
         let _ = forwarded.set(broker.clone());
 
         let (give_back, watched) = (broker.clone(), broker.clone());
         let mut tasks = vec![
             tokio::spawn(ticker::run(broker.clone())),
+            tokio::spawn(commands.run(broker.clone())),
+            tokio::spawn(connection::supervise(broker.clone(), config.node_down_after)),
             tokio::spawn(async move { watched.stalls().watch().await }),
             tokio::spawn(upgrade::run(broker.clone())),
             tokio::spawn(nodes::announce(broker.clone())),

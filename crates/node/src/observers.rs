@@ -62,7 +62,7 @@ impl Observer for Observers {
 
     fn restored(&self, index: u64, term: u64, state: &State) {
         self.audit.restored(index, term, state);
-        self.dispatch.restored();
+        self.dispatch.restored(index);
         self.journal.restored(index);
     }
 

@@ -62,6 +62,12 @@ reasons! {
     WrongState "WRONG_STATE",
     SingleActiveConsumer "SINGLE_ACTIVE_CONSUMER",
     TransactionRefused "TRANSACTION_REFUSED",
+    VhostNotFound "VHOST_NOT_FOUND",
+    UserNotFound "USER_NOT_FOUND",
+    UserExists "USER_EXISTS",
+    QueueLocked "QUEUE_LOCKED",
+    ExclusiveConsumer "EXCLUSIVE_CONSUMER",
+    LoginRefused "LOGIN_REFUSED",
 }
 
 impl Reason {
@@ -85,6 +91,11 @@ impl Reason {
             Rejection::WrongState { .. } => Self::WrongState,
             Rejection::SingleActiveConsumer(_) => Self::SingleActiveConsumer,
             Rejection::TransactionRefused { .. } => Self::TransactionRefused,
+            Rejection::VhostNotFound(_) => Self::VhostNotFound,
+            Rejection::UserNotFound(_) => Self::UserNotFound,
+            Rejection::UserExists(_) => Self::UserExists,
+            Rejection::QueueLocked(_) => Self::QueueLocked,
+            Rejection::ExclusiveConsumer(_) => Self::ExclusiveConsumer,
         }
     }
 }
@@ -108,6 +119,7 @@ impl BrokerError {
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,
             Self::Unknown(_) => Reason::UnknownOutcome,
             Self::Internal(_) => Reason::Internal,
+            Self::LoginRefused => Reason::LoginRefused,
         }
     }
 
@@ -129,7 +141,12 @@ impl BrokerError {
 
 fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
     let pairs = match rejection {
-        Rejection::QueueNotFound(queue) | Rejection::SingleActiveConsumer(queue) => {
+        Rejection::VhostNotFound(vhost) => vec![pair("vhost", vhost)],
+        Rejection::UserNotFound(user) | Rejection::UserExists(user) => vec![pair("user", user)],
+        Rejection::QueueLocked(queue)
+        | Rejection::ExclusiveConsumer(queue)
+        | Rejection::QueueNotFound(queue)
+        | Rejection::SingleActiveConsumer(queue) => {
             vec![pair("queue", queue)]
         }
         Rejection::QueueConflict { queue, differing } => {

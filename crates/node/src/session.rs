@@ -72,13 +72,24 @@ impl Outbox {
         self.ready.notify_one();
     }
 
-    fn has_lost(&self, epoch: u64) -> bool {
+    /// Waits until there is an event, or the attach of that epoch is over.
+    pub(crate) async fn wait(&self, epoch: u64) {
+        loop {
+            let ready = self.ready.notified();
+            if self.has_lost(epoch) || !self.events.lock().is_empty() {
+                return;
+            }
+            ready.await;
+        }
+    }
+
+    pub(crate) fn has_lost(&self, epoch: u64) -> bool {
         self.lost.load(Ordering::Acquire) >= epoch
     }
 
     /// Takes up to `count_max` events of this epoch; drops older ones and
     /// leases that ended before `now`.
-    fn take(&self, epoch: u64, count_max: usize, now: Timestamp) -> Vec<Event> {
+    pub(crate) fn take(&self, epoch: u64, count_max: usize, now: Timestamp) -> Vec<Event> {
         let mut events = self.events.lock();
         let mut taken = Vec::new();
         while taken.len() < count_max {

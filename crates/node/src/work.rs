@@ -11,19 +11,23 @@ const BYTES_PER_STEP: usize = 4;
 
 /// What a command counts for beside its size. Refuses one that would hold up all others for too long.
 pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, BrokerError> {
-    // The commonest commands need not wait for the state's lock.
-    match command {
-        Command::Publish(publish) if matches!(publish.target, Target::Queue(_)) => return Ok(0),
-        Command::Settle { .. } => return Ok(0),
-        _ => {}
-    }
-    let steps = consensus.with_state(|state| state.work(command, REQUEST_STEPS_MAX));
-    if steps > REQUEST_STEPS_MAX {
+    let weight = estimate(consensus, command);
+    if weight > REQUEST_STEPS_MAX * BYTES_PER_STEP {
         return Err(BrokerError::Invalid {
             field: "messages",
             problem: "routing them through so many bindings takes too long for one request; publish fewer at a time"
                 .to_owned(),
         });
     }
-    Ok(steps * BYTES_PER_STEP)
+    Ok(weight)
+}
+
+/// The same for a command that was accepted already.
+pub(crate) fn estimate(consensus: &Consensus, command: &Command) -> usize {
+    // The commonest commands need not wait for the state's lock.
+    match command {
+        Command::Publish(publish) if matches!(publish.target, Target::Queue(_)) => 0,
+        Command::Settle { .. } => 0,
+        _ => consensus.with_state(|state| state.work(command, REQUEST_STEPS_MAX)) * BYTES_PER_STEP,
+    }
 }

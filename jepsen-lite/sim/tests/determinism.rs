@@ -139,6 +139,13 @@ struct Echo;
 
 #[tonic::async_trait]
 impl Forward for Echo {
+    async fn read_index(
+        &self,
+        _: tonic::Request<quorate_proto::internal::ReadIndexRequest>,
+    ) -> Result<tonic::Response<quorate_proto::internal::ReadIndexResponse>, tonic::Status> {
+        Err(tonic::Status::unimplemented("this test only proposes"))
+    }
+
     async fn propose(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
         let bytes = request.into_inner().batch;
         let pause = rand::random_range(0..5);

@@ -34,6 +34,7 @@ pub(crate) fn exchange_settings_patch(
         alternate: cleared_if_empty(settings.alternate_exchange, alternate)?,
         dedup_window: settings.dedup_window_ms.map(Millis),
         dedup_count_max: settings.dedup_max_ids,
+        ..Default::default()
     })
 }
 

@@ -41,7 +41,9 @@ fn publication(message: v1::OutgoingMessage) -> Result<Publication, BrokerError>
             invalid("priority", problem)
         })?;
     Ok(Publication {
+        typed_headers: Default::default(),
         content: Content {
+            amqp_properties: bytes::Bytes::new(),
             headers: message.headers,
             body: message.body,
             exchange: String::new(),

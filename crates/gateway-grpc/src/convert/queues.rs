@@ -36,6 +36,7 @@ pub(crate) fn settings_patch(settings: Option<v1::QueueSettings>) -> Result<Sett
         single_active_consumer: settings.single_active_consumer,
         dedup_window: settings.dedup_window_ms.map(Millis),
         dedup_count_max: settings.dedup_max_ids,
+        ..Default::default()
     })
 }
 
@@ -220,6 +221,7 @@ mod tests {
             single_active_consumer: patch.single_active_consumer.unwrap(),
             dedup_window: patch.dedup_window.unwrap(),
             dedup_count_max: patch.dedup_count_max.unwrap(),
+            ..Settings::default()
         };
         assert_eq!(settings(&kept), asked);
     }

@@ -228,6 +228,30 @@ pub enum Command {
     Upgrade {
         machine_version: u8,
     },
+    SetSharedCredit {
+        session: String,
+        group: u16,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        credit: Option<u32>,
+    },
+    /// One message is leased for a session; the events say which.
+    Get {
+        session: String,
+        queue: String,
+    },
+    DeclareVhost {
+        vhost: String,
+    },
+    DeleteVhost {
+        vhost: String,
+    },
+    /// A user is added, or given another password.
+    PutUser {
+        user: String,
+    },
+    DeleteUser {
+        user: String,
+    },
 }
 
 /// Messages that go to one place.

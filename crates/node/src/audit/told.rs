@@ -214,6 +214,14 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             credit,
             lease,
             ..
+        }
+        | Command::Subscribe {
+            session,
+            consumer,
+            queue,
+            credit,
+            lease,
+            ..
         } => Told::Consume {
             session: session.0.to_string(),
             consumer: consumer.0,
@@ -247,6 +255,31 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             incarnation: incarnation.0,
         },
         Command::Tick => Told::Tick,
+        Command::SetSharedCredit {
+            session,
+            group,
+            credit,
+        } => Told::SetSharedCredit {
+            session: session.0.to_string(),
+            group: *group,
+            credit: *credit,
+        },
+        Command::Get { session, queue, .. } => Told::Get {
+            session: session.0.to_string(),
+            queue: queue.to_string(),
+        },
+        Command::DeclareVhost { name } => Told::DeclareVhost {
+            vhost: name.to_string(),
+        },
+        Command::DeleteVhost { name, .. } => Told::DeleteVhost {
+            vhost: name.to_string(),
+        },
+        Command::PutUser { name, .. } => Told::PutUser {
+            user: name.to_string(),
+        },
+        Command::DeleteUser { name } => Told::DeleteUser {
+            user: name.to_string(),
+        },
         Command::Upgrade { to } => Told::Upgrade {
             machine_version: to.0,
         },
@@ -256,7 +289,9 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
 fn publish(asked: &command::Publish, published: Option<&outcome::Published>) -> Publish {
     let (queue, exchange) = match &asked.target {
         Target::Queue(name) => (Some(name.to_string()), None),
-        Target::Exchange { name, .. } => (None, Some(name.to_string())),
+        Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
+            (None, Some(name.to_string()))
+        }
     };
     let mut messages: Vec<_> = asked.messages.iter().map(message).collect();
     if messages.iter().all(|message| *message == Asked::default()) {

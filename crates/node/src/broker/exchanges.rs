@@ -68,7 +68,7 @@ impl Broker {
         self.look(false, |state| state.exchanges(after, count_max)).await
     }
 
-    async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {
+    pub(super) async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {
         match self.one(id, command).await? {
             (position, Reply::Created(created)) => Ok((position, created)),
             (_, other) => Err(unexpected(&other)),

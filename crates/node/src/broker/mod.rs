@@ -11,8 +11,10 @@
 //! | `sessions` | sessions, their consumers and credit |
 //! | `browse` | messages and their contents, without touching them |
 //! | `operate` | what an operator does with single messages; redrive and its undo |
+//! | `access` | vhosts, users and logins |
 //! | `cluster` | status, membership, readiness, backup |
 
+mod access;
 mod browse;
 mod cluster;
 mod exchanges;
@@ -29,10 +31,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::Broker as State;
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::{Incarnation, RequestId, Timestamp};
 use quorate_core::outcome::Reply;
+use quorate_core::{Broker as State, MachineVersion};
 use quorate_raft::{Consensus, ReadError};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -41,6 +43,7 @@ pub use self::browse::{Browse, Page, Seen};
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
+pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
 pub use self::sessions::ConsumerOptions;
@@ -49,13 +52,16 @@ use crate::batcher::{Batcher, Committed, Proposal};
 use crate::budget::Budget;
 use crate::clock::ClusterClock;
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};
+use crate::connection::Registry;
 use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::forward;
 use crate::journal::Journal;
 use crate::lease_ids::LeaseIds;
+use crate::logins::Logins;
 use crate::metrics::{Counters, Flow};
 use crate::observers::Observers;
+use crate::pipeline::Pipeline;
 use crate::stalls::Stalls;
 
 /// A node's broker; a cheap clone.
@@ -76,6 +82,9 @@ struct Inner {
     announced: watch::Sender<bool>,
     lease_ids: LeaseIds,
     stalls: Stalls,
+    pipeline: Pipeline,
+    connections: Registry,
+    logins: Logins,
     /// See [`Limits::receive_bytes`].
     receiving: Budget,
     /// Held while a backup is read.
@@ -99,7 +108,12 @@ pub struct Position {
 pub type Answered<T> = Result<(Position, T), BrokerError>;
 
 impl Broker {
-    pub(crate) fn new(consensus: Consensus, observers: Arc<Observers>, limits: Limits) -> Self {
+    pub(crate) fn new(
+        consensus: Consensus,
+        observers: Arc<Observers>,
+        pipeline: Pipeline,
+        limits: Limits,
+    ) -> Self {
         let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
         let counters = Arc::new(Counters::default());
         let batcher = Batcher::start(consensus.clone(), clock.clone(), counters.clone(), limits.clone());
@@ -116,6 +130,9 @@ impl Broker {
             announced: watch::Sender::new(false),
             lease_ids: LeaseIds::new(),
             stalls: Stalls::new(),
+            pipeline,
+            connections: Registry::default(),
+            logins: Logins::default(),
             backup: Arc::default(),
         }))
     }
@@ -137,14 +154,14 @@ impl Broker {
     /// Proposes here or, if another node leads, there.
     pub(crate) async fn propose_anywhere(
         &self,
-        proposal: Proposal,
+        proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Committed, BrokerError> {
         let leading = self.0.consensus.leadership().borrow().leading;
         if leading {
-            self.0.batcher.propose(proposal, deadline).await
+            self.0.batcher.propose(proposal.clone(), deadline).await
         } else {
-            forward::propose(self, &proposal, deadline).await
+            forward::propose(self, proposal, deadline).await
         }
     }
 
@@ -187,6 +204,57 @@ impl Broker {
         Ok((index.max(applied), seen))
     }
 
+    /// On the leader: the index of a state that holds everything committed so far.
+    pub(crate) async fn read_index_here(&self) -> Result<u64, BrokerError> {
+        self.read_barrier().await?;
+        Ok(self.0.consensus.with_state(State::index))
+    }
+
+    /// The same on any node, within the time of a request.
+    pub(crate) async fn read_index(&self) -> Result<u64, BrokerError> {
+        if self.0.consensus.leadership().borrow().leading {
+            return self.read_index_here().await;
+        }
+        let asked = tokio::time::timeout_at(self.deadline(), forward::read_index(&self.0.consensus));
+        asked.await.unwrap_or(Err(BrokerError::NoLeader))
+    }
+
+    /// Waits until this node has applied everything committed so far, through a leader change if need be.
+    pub(crate) async fn catch_up(&self) -> Result<(), BrokerError> {
+        let mut leadership = self.0.consensus.leadership();
+        let caught_up = async {
+            loop {
+                leadership.mark_unchanged();
+                if let Ok(index) = self.read_index().await {
+                    self.dispatch().wait_applied(index).await;
+                    return Ok(());
+                }
+                // Or the leader is of a release that cannot be asked.
+                self.check_version()?;
+                if !forward::may_try_again(&mut leadership, Duration::from_millis(50)).await {
+                    return Err(BrokerError::ShuttingDown);
+                }
+            }
+        };
+        tokio::time::timeout_at(self.deadline(), caught_up)
+            .await
+            .unwrap_or(Err(BrokerError::NoLeader))
+    }
+
+    /// Refuses while the cluster is known to be at machine version 1.
+    pub(crate) fn check_version(&self) -> Result<(), BrokerError> {
+        let (index, version) = self
+            .0
+            .consensus
+            .with_state(|state| (state.index(), state.machine_version()));
+        if index > 0 && version == MachineVersion::V1 {
+            return Err(BrokerError::UpgradePending(
+                "this protocol needs machine version 2".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
     async fn read_barrier(&self) -> Result<u64, BrokerError> {
         self.read_barrier_within(self.0.limits.request_timeout).await
     }
@@ -226,7 +294,7 @@ impl Broker {
         self.0.closing.send_replace(true);
     }
 
-    fn check_serving(&self) -> Result<(), BrokerError> {
+    pub(crate) fn check_serving(&self) -> Result<(), BrokerError> {
         if self.is_draining() {
             return Err(self.redirect_or(BrokerError::ShuttingDown));
         }
@@ -252,7 +320,7 @@ impl Broker {
         self.0.draining.load(Ordering::Acquire)
     }
 
-    fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.0.limits.request_timeout
     }
 
@@ -272,6 +340,14 @@ impl Broker {
 
     pub(crate) fn stalls(&self) -> &Stalls {
         &self.0.stalls
+    }
+
+    pub(crate) fn pipeline(&self) -> &Pipeline {
+        &self.0.pipeline
+    }
+
+    pub(crate) fn registry(&self) -> &Registry {
+        &self.0.connections
     }
 
     pub(crate) fn batcher(&self) -> &Batcher {
@@ -300,7 +376,7 @@ impl Broker {
 }
 
 /// At least one, and no more than one request may have.
-fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
+pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
     if (1..=MESSAGES_PER_REQUEST_MAX).contains(&count) {
         return Ok(());
     }
@@ -308,7 +384,7 @@ fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
     Err(BrokerError::Invalid { field, problem })
 }
 
-fn unexpected(reply: &Reply) -> BrokerError {
+pub(crate) fn unexpected(reply: &Reply) -> BrokerError {
     BrokerError::Internal(format!(
         "the state machine answered something else than asked: {reply:?}"
     ))

@@ -1,6 +1,6 @@
 //! Publishes, to a queue or through an exchange.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::command::{self, Command, Labels, NewMessage, Request, Target};
@@ -30,6 +30,8 @@ pub struct Publication {
     pub deliver_at: Timestamp,
     /// Zero = the queue's.
     pub ttl: Millis,
+    /// What a headers exchange compares in place of the text of a header that is not a string.
+    pub typed_headers: BTreeMap<String, String>,
 }
 
 /// A publish with its request id.
@@ -162,7 +164,7 @@ impl Broker {
     /// The queues that the publishes go to whose dead letters an exchange
     /// routes, now: it may look at the headers. Looks at the state only if there
     /// are headers.
-    pub(super) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
+    pub(crate) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
         let with_headers = publishes.iter().filter_map(|publish| match &publish.target {
             Target::Queue(name) if publish.messages.iter().any(Publication::has_headers) => Some(name),
             _ => None,
@@ -172,7 +174,8 @@ impl Broker {
             self.0.consensus.with_state(|state| {
                 queues.retain(|name| {
                     let settings = state.settings(name);
-                    settings.is_some_and(|settings| settings.dead_letter_exchange.is_some())
+                    // A follower may not have applied its declare yet.
+                    settings.is_none_or(|settings| settings.dead_letter_exchange.is_some())
                 });
             });
         }
@@ -235,15 +238,15 @@ impl From<outcome::Published> for Published {
 }
 
 /// Lays the messages of one command out for the log, and keeps it in bounds.
-pub(super) struct Encoder<'a> {
+pub(crate) struct Encoder<'a> {
     /// Queues whose messages bring their headers along.
     routed: &'a BTreeSet<QueueName>,
-    pub(super) contents: Vec<Bytes>,
+    pub(crate) contents: Vec<Bytes>,
     bytes: usize,
 }
 
 impl<'a> Encoder<'a> {
-    pub(super) fn new(routed: &'a BTreeSet<QueueName>) -> Self {
+    pub(crate) fn new(routed: &'a BTreeSet<QueueName>) -> Self {
         Self {
             routed,
             contents: Vec::new(),
@@ -252,14 +255,12 @@ impl<'a> Encoder<'a> {
     }
 
     /// One publish of the command; its contents follow those before.
-    pub(super) fn publish(&mut self, publish: Publish) -> Result<command::Publish, BrokerError> {
+    pub(crate) fn publish(&mut self, publish: Publish) -> Result<command::Publish, BrokerError> {
         let Publish { target, messages, .. } = publish;
         check_count("messages", messages.len())?;
         check_count("messages", self.contents.len() + messages.len())?;
-        let (exchange, with_headers) = match &target {
-            Target::Queue(name) => (String::new(), self.routed.contains(name)),
-            Target::Exchange { name, .. } => (name.to_string(), true),
-        };
+        let exchange = target.exchange().map(ToString::to_string).unwrap_or_default();
+        let with_headers = !matches!(&target, Target::Queue(name) if !self.routed.contains(name));
         self.contents.reserve(messages.len());
         let mut encoded = Vec::with_capacity(messages.len());
         for mut publication in messages {
@@ -273,7 +274,10 @@ impl<'a> Encoder<'a> {
     }
 
     fn message(&mut self, publication: Publication, with_headers: bool) -> Result<NewMessage, BrokerError> {
-        let labels = publication.content.labels(with_headers);
+        let mut labels = publication.content.labels(with_headers);
+        if with_headers && let Some(labels) = &mut labels {
+            labels.headers.extend(publication.typed_headers);
+        }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
         self.contents.push(publication.content.encode()?);

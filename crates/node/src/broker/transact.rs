@@ -8,6 +8,7 @@ use quorate_mutants::mutant;
 use super::publish::{Encoder, Publish, Published};
 use super::{Answered, Broker, check_count, unexpected};
 use crate::error::BrokerError;
+use crate::work;
 
 /// A transaction that was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,6 +64,7 @@ impl Broker {
             settlements,
             publishes,
         };
+        work::weight(&self.0.consensus, &command)?;
         let committed = self
             .propose_here(vec![Request { id, command }], encoder.contents, self.deadline())
             .await?;

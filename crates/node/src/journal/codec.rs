@@ -203,7 +203,7 @@ impl Writer {
         }
         self.number(0);
         self.number(event.queue.0);
-        self.text(event.queue_name.as_str());
+        self.text(event.queue_name.stored());
         let number = self.queues.len() as u64 + 1;
         self.queues.insert(event.queue, number);
         number
@@ -225,7 +225,7 @@ impl Writer {
                 }
                 self.bytes.push(parts);
                 if let Some(exchange) = exchange {
-                    self.name(exchange.as_str());
+                    self.name(exchange.stored());
                 }
                 if let Some(until) = delayed_until {
                     self.relative(*until);
@@ -236,7 +236,7 @@ impl Writer {
                 FLAG_A
             }
             Change::Arrived { from, exit } => {
-                self.name(from.as_str());
+                self.name(from.stored());
                 self.one_of(&EXITS, exit);
                 1
             }
@@ -297,7 +297,7 @@ impl Writer {
                 self.text(error);
                 self.number(to.len() as u64);
                 for queue in to {
-                    self.name(queue.as_str());
+                    self.name(queue.stored());
                 }
                 11 | held | FLAG_B
             }
@@ -513,7 +513,7 @@ impl<'a> Reader<'a> {
                 let has = |part: u8| parts & part != 0;
                 Change::Published {
                     exchange: optional(has(HAS_EXCHANGE), || {
-                        ExchangeName::new(self.name()?.as_str()).map_err(|_| Malformed("not a name"))
+                        ExchangeName::from_stored(self.name()?.stored()).map_err(|_| Malformed("not a name"))
                     })?,
                     delayed_until: optional(has(HAS_DELAY), || self.relative())?,
                     dedup_id: optional(has(HAS_DEDUP_ID), || self.text())?.unwrap_or_default(),
@@ -632,7 +632,7 @@ impl<'a> Reader<'a> {
     }
 
     fn queue_name(&mut self) -> Read<QueueName> {
-        QueueName::new(&self.text()?).map_err(|_| Malformed("not a name"))
+        QueueName::from_stored(&self.text()?).map_err(|_| Malformed("not a name"))
     }
 
     fn one_of<T: Copy>(&mut self, all: &[T]) -> Read<T> {

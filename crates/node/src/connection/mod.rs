@@ -1,0 +1,249 @@
+//! One client of a protocol that every node serves, logged in to one vhost.
+//!
+//! Its commands take effect in the order of the calls and once each, whichever node leads and however often that
+//! changes. Its deliveries come from this node's own apply. A gateway that uses a [`Connection`] has no leader, no
+//! request id and no retry to deal with.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `consumers` | its session: consumers, deliveries, and attaching again |
+//! | `registry` | the connections of this node, and when each is blocked or must close |
+
+mod consumers;
+mod registry;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_core::command::{Command, ExchangeKind, ExchangeSettings, Settings, Settlement};
+use quorate_core::effect::Leased;
+use quorate_core::history::LeaseDetails;
+use quorate_core::ids::{ExchangeName, QueueName, Token, UserName, VhostName};
+use quorate_core::outcome::Reply;
+use quorate_core::{Broker as State, QueueCounts};
+use tokio::sync::watch;
+
+pub use self::consumers::Subscription;
+pub use self::registry::{Availability, ConnectionInfo};
+pub(crate) use self::registry::{Registry, supervise};
+pub use crate::pipeline::Pending;
+
+use self::consumers::Attachment;
+use self::registry::Entry;
+use crate::broker::{Broker, Encoder, Publish};
+use crate::config::MESSAGES_PER_REQUEST_MAX;
+use crate::content::Content;
+use crate::error::BrokerError;
+use crate::session::Ending;
+
+/// Who connects.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// As listings show it, such as `amqp`.
+    pub protocol: &'static str,
+    /// Where from.
+    pub address: SocketAddr,
+    /// What it calls itself; may be empty.
+    pub name: String,
+    /// From [`Broker::login`].
+    pub user: UserName,
+    /// Where its queues and exchanges are.
+    pub vhost: VhostName,
+}
+
+/// See the [module](self). Dropping it counts as a broken connection.
+pub struct Connection {
+    broker: Broker,
+    entry: Arc<Entry>,
+    /// It gets a session with its first consumer, lease or exclusive queue.
+    session: Option<Attachment>,
+}
+
+impl Broker {
+    /// Opens a connection. It writes nothing to the log.
+    pub async fn connect(&self, client: Client) -> Result<Connection, BrokerError> {
+        self.check_serving().map_err(|error| match error {
+            BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
+            error => error,
+        })?;
+        let check = || {
+            self.check_version()?;
+            Ok(self
+                .consensus()
+                .with_state(|state| state.check_vhost(&client.vhost))?)
+        };
+        let checked: Result<(), BrokerError> = check();
+        if checked.is_err() {
+            self.catch_up().await?;
+            check()?;
+        }
+        let entry = self.registry().add(client, self);
+        Ok(Connection {
+            broker: self.clone(),
+            entry,
+            session: None,
+        })
+    }
+}
+
+impl Connection {
+    /// Who it is.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.entry.client
+    }
+
+    /// Whether it may publish, and whether it must close: now and at each change.
+    #[must_use]
+    pub fn availability(&self) -> watch::Receiver<Availability> {
+        self.entry.availability.subscribe()
+    }
+
+    /// Sets how many channels listings show.
+    pub fn set_channels(&self, count: usize) {
+        self.entry.set_channels(count);
+    }
+
+    /// A name in its vhost.
+    pub fn queue_name(&self, name: &str) -> Result<QueueName, BrokerError> {
+        QueueName::in_vhost(&self.client().vhost, name).map_err(|error| invalid("queue", &error))
+    }
+
+    /// A name in its vhost.
+    pub fn exchange_name(&self, name: &str) -> Result<ExchangeName, BrokerError> {
+        ExchangeName::in_vhost(&self.client().vhost, name).map_err(|error| invalid("exchange", &error))
+    }
+
+    /// Runs a command that publishes nothing, and waits until this node has applied it.
+    pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
+        self.wait_applied(Some(command)).await
+    }
+
+    /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
+    pub async fn catch_up(&self) -> Result<(), BrokerError> {
+        self.wait_applied(None).await.map(drop)
+    }
+
+    async fn wait_applied(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
+        let (index, reply) = self.broker.pipeline().submit(command).with_index().await?;
+        self.broker.dispatch().wait_applied(index).await;
+        Ok(reply)
+    }
+
+    /// Hands in a publish, waiting for buffer space. The gateway holds it back while the connection is
+    /// [blocked](Availability::Blocked).
+    pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
+        let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
+        let mut encoder = Encoder::new(&routed);
+        let command = Command::Publish(encoder.publish(publish)?);
+        self.broker
+            .pipeline()
+            .submit_with(&self.broker, command, encoder.contents)
+            .await
+    }
+
+    /// Settles leases without waiting. One that is no longer current needs no settlement.
+    pub fn settle(&self, settlements: &[Settlement]) {
+        for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
+            let settlements = part.to_vec();
+            drop(
+                self.broker
+                    .pipeline()
+                    .submit(Some(Command::Settle { settlements })),
+            );
+        }
+    }
+
+    /// Settles and publishes as one: all of it is done, or nothing. Leases that have ended are left out.
+    pub async fn transact(
+        &self,
+        mut settlements: Vec<Settlement>,
+        publishes: Vec<Publish>,
+    ) -> Result<Reply, BrokerError> {
+        if !settlements.is_empty() {
+            self.catch_up().await?;
+            self.look(|state| {
+                settlements.retain(|settlement| state.lease_details(settlement.token).is_some());
+            });
+        }
+        if settlements.is_empty() && publishes.is_empty() {
+            return Ok(Reply::Done);
+        }
+        let routed = self.broker.queues_that_route(&publishes);
+        let mut encoder = Encoder::new(&routed);
+        let publishes = publishes.into_iter().map(|publish| encoder.publish(publish));
+        let command = Command::Transact {
+            settlements,
+            publishes: publishes.collect::<Result<_, _>>()?,
+        };
+        self.broker
+            .pipeline()
+            .submit_with(&self.broker, command, encoder.contents)
+            .await?
+            .await
+    }
+
+    /// Something of the settings of a queue, as this node has them.
+    pub fn queue_settings<T>(&self, name: &QueueName, read: impl FnOnce(&Settings) -> T) -> Option<T> {
+        self.look(|state| state.settings(name).map(read))
+    }
+
+    /// What a queue holds, as this node has it.
+    #[must_use]
+    pub fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        self.look(|state| state.counts(name))
+    }
+
+    /// The kind and settings of an exchange, as this node has them.
+    #[must_use]
+    pub fn exchange(&self, name: &ExchangeName) -> Option<(ExchangeKind, ExchangeSettings)> {
+        self.look(|state| {
+            state
+                .exchange_settings(name)
+                .map(|(kind, settings)| (kind, settings.clone()))
+        })
+    }
+
+    /// None if the lease has ended.
+    #[must_use]
+    pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
+        self.look(|state| state.lease_details(token))
+    }
+
+    /// None if the message is gone.
+    pub async fn content(&self, leased: &Leased) -> Option<Content> {
+        self.broker.content(leased).await
+    }
+
+    /// An orderly close: when it returns, what the connection held is released and its exclusive queues are deleted.
+    pub async fn close(&mut self) {
+        if let Some(closed) = self.end_session(Ending::Close) {
+            // If it fails, this node ends the session later, as one that is abandoned.
+            let _ = closed.await;
+        }
+    }
+
+    fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        self.broker.consensus().with_state(look)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        // A node that has just stood still may have caused the break.
+        let ending = if self.broker.stalls().is_recent() {
+            Ending::Close
+        } else {
+            Ending::Abort
+        };
+        drop(self.end_session(ending));
+        self.broker.registry().remove(&self.entry);
+    }
+}
+
+fn invalid(field: &'static str, problem: &dyn ToString) -> BrokerError {
+    BrokerError::Invalid {
+        field,
+        problem: problem.to_string(),
+    }
+}

@@ -1,0 +1,290 @@
+//! Takes the commands of this node's [connections](crate::connection) to the leader: in order, and each once.
+//!
+//! One task sends one batch at a time, to the batcher if this node leads and to the leader otherwise. What comes
+//! meanwhile is the next batch. Each command has a request id, so a batch that was refused, or whose outcome is unknown,
+//! is sent again unchanged until it is applied. A leader change is therefore a pause. A late copy of an earlier batch
+//! changes nothing, because the state knows its ids.
+//!
+//! When full: a publisher waits for buffer space. Other commands do not wait, and their senders bound them: a
+//! connection has one at a time, beside the settlements of what it was delivered.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::{ClientId, RequestId};
+use quorate_core::limits::CLIENT_TTL;
+use quorate_core::outcome::{Outcome, Rejection, Reply};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::batcher::Proposal;
+use crate::broker::Broker;
+use crate::budget::{Budget, Reservation};
+use crate::error::BrokerError;
+use crate::{forward, work};
+
+/// Most bytes of publishes that wait. Acks wait behind them, so it is a few batches and no more.
+const BUFFER_BYTES: usize = 4 << 20;
+/// What a command counts for beside its contents.
+const COMMAND_BYTES: usize = 512;
+/// Most commands in one batch; the state remembers 4,096 outcomes for a client.
+const BATCH_COMMANDS_MAX: usize = 2048;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// A batch is repeated for this long. The state forgets a client after twice that, and would apply a repeat again.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
+/// After so long without a batch the pipeline takes a new client id, which the state cannot have forgotten.
+const RENEW_AFTER: Duration = Duration::from_secs(60);
+
+/// The way in.
+pub(crate) struct Pipeline {
+    queue: mpsc::UnboundedSender<Item>,
+    buffer: Budget,
+}
+
+/// The task's end.
+pub(crate) struct Commands(mpsc::UnboundedReceiver<Item>);
+
+/// The index of a state that holds a command, and its reply.
+type Answer = Result<(u64, Reply), BrokerError>;
+
+/// The answer to a command that is on its way. Dropping it does not take the command back.
+#[derive(Debug)]
+pub struct Pending(oneshot::Receiver<Answer>);
+
+struct Item {
+    /// None asks only for the index of a state that holds everything before it.
+    command: Option<Command>,
+    contents: Vec<Bytes>,
+    weight: usize,
+    reply: oneshot::Sender<Answer>,
+    _buffered: Option<Reservation>,
+}
+
+/// The client under whose id the commands go.
+struct Client {
+    id: ClientId,
+    next_sequence: u64,
+    used_at: Instant,
+}
+
+impl Pipeline {
+    pub(crate) fn new() -> (Self, Commands) {
+        let (queue, items) = mpsc::unbounded_channel();
+        let buffer = Budget::new(BUFFER_BYTES);
+        (Self { queue, buffer }, Commands(items))
+    }
+
+    /// Hands in a command without contents.
+    pub(crate) fn submit(&self, command: Option<Command>) -> Pending {
+        let settlements = match &command {
+            Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
+            _ => 0,
+        };
+        self.push(command, Vec::new(), COMMAND_BYTES + settlements, None)
+    }
+
+    /// Hands in a command that publishes, once there is buffer space.
+    pub(crate) async fn submit_with(
+        &self,
+        broker: &Broker,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Result<Pending, BrokerError> {
+        let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
+        let weight = bytes + work::weight(broker.consensus(), &command)?;
+        if weight > BUFFER_BYTES {
+            // It will be alone in its batch, which an entry must be able to hold.
+            let requests = vec![Request {
+                id: None,
+                command: command.clone(),
+            }];
+            Proposal {
+                requests,
+                contents: contents.clone(),
+            }
+            .checked_bytes()?;
+        }
+        let buffered = self.buffer.wait_for(weight).await;
+        Ok(self.push(Some(command), contents, weight, Some(buffered)))
+    }
+
+    fn push(
+        &self,
+        command: Option<Command>,
+        contents: Vec<Bytes>,
+        weight: usize,
+        buffered: Option<Reservation>,
+    ) -> Pending {
+        let (reply, answer) = oneshot::channel();
+        // If the task has ended, the answer says so.
+        let _ = self.queue.send(Item {
+            command,
+            contents,
+            weight,
+            reply,
+            _buffered: buffered,
+        });
+        Pending(answer)
+    }
+}
+
+impl Pending {
+    pub(crate) async fn with_index(self) -> Answer {
+        self.0.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    /// The answer, if it has come. It is given once.
+    pub fn try_take(&mut self) -> Option<Result<Reply, BrokerError>> {
+        match self.0.try_recv() {
+            Ok(answer) => Some(answer.map(|(_, reply)| reply)),
+            Err(oneshot::error::TryRecvError::Empty) => None,
+            Err(oneshot::error::TryRecvError::Closed) => Some(Err(stopped())),
+        }
+    }
+}
+
+impl Future for Pending {
+    type Output = Result<Reply, BrokerError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let answer = Pin::new(&mut self.0).poll(context);
+        answer.map(|answer| Ok(answer.map_err(|_| stopped())??.1))
+    }
+}
+
+fn stopped() -> BrokerError {
+    BrokerError::Unknown("the node stopped while it was in flight".to_owned())
+}
+
+impl Commands {
+    pub(crate) async fn run(mut self, broker: Broker) {
+        let mut client: Option<Client> = None;
+        let mut next = None;
+        loop {
+            if next.is_none() {
+                next = self.0.recv().await;
+                // Connections that were woken together share a batch.
+                tokio::task::yield_now().await;
+            }
+            let (mut batch, mut weight) = (Vec::new(), 0);
+            while let Some(item) = next.take_if(|item| {
+                batch.is_empty()
+                    || weight + item.weight <= broker.limits().entry_bytes && batch.len() < BATCH_COMMANDS_MAX
+            }) {
+                weight += item.weight;
+                batch.push(item);
+                next = self.0.try_recv().ok();
+            }
+            if batch.is_empty() {
+                return;
+            }
+            client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
+            send(&broker, client.get_or_insert_with(Client::new), batch).await;
+        }
+    }
+}
+
+/// Answers every item of a batch.
+async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
+    let mut proposal = Proposal::default();
+    let mut has_command = Vec::with_capacity(batch.len());
+    for item in &mut batch {
+        has_command.push(item.command.is_some());
+        let request = item.command.take().map(|command| Request { id: None, command });
+        proposal.requests.extend(request);
+        proposal.contents.append(&mut item.contents);
+    }
+    let mut result = commit(broker, client, proposal)
+        .await
+        .map(|(index, outcomes)| (index, outcomes.into_iter()));
+    for (item, has_command) in batch.into_iter().zip(has_command) {
+        let answer = match &mut result {
+            Ok((index, outcomes)) if has_command => {
+                let outcome = outcomes.next().expect("an outcome for each request");
+                outcome.map(|reply| (*index, reply)).map_err(BrokerError::from)
+            }
+            Ok((index, _)) => Ok((*index, Reply::Done)),
+            Err(error) => Err(error.clone()),
+        };
+        // An error means that nobody waits.
+        let _ = item.reply.send(answer);
+    }
+}
+
+/// Repeats a proposal until it is applied. Returns the index of a state that holds it, and its outcomes.
+async fn commit(
+    broker: &Broker,
+    client: &mut Client,
+    mut proposal: Proposal,
+) -> Result<(u64, Vec<Outcome>), BrokerError> {
+    let mut leadership = broker.consensus().leadership();
+    let give_up_at = Instant::now() + GIVE_UP_AFTER;
+    let mut may_have_applied = false;
+    client.number(&mut proposal.requests);
+    while Instant::now() < give_up_at {
+        leadership.mark_unchanged();
+        let result = tokio::select! {
+            biased;
+            result = attempt(broker, &proposal) => result,
+            // A leader that hangs would hold the batch until its deadline.
+            Ok(()) = leadership.changed() => {
+                may_have_applied = true;
+                continue;
+            }
+        };
+        match result {
+            Ok((_, outcomes)) if outcomes.first() == Some(&Err(Rejection::RequestForgotten)) => {
+                if may_have_applied {
+                    break;
+                }
+                *client = Client::new();
+                client.number(&mut proposal.requests);
+            }
+            Ok(applied) => return Ok(applied),
+            Err(error) => {
+                tracing::debug!(%error, "a batch of commands is sent again");
+                may_have_applied |= error.may_have_applied();
+                if !forward::may_try_again(&mut leadership, RETRY_PAUSE).await {
+                    break;
+                }
+            }
+        }
+    }
+    *client = Client::new();
+    Err(BrokerError::Unknown("no leader has answered".to_owned()))
+}
+
+async fn attempt(broker: &Broker, proposal: &Proposal) -> Result<(u64, Vec<Outcome>), BrokerError> {
+    if proposal.requests.is_empty() {
+        return Ok((broker.read_index().await?, Vec::new()));
+    }
+    let committed = broker.propose_anywhere(proposal, broker.deadline()).await?;
+    Ok((committed.index, committed.outcomes))
+}
+
+impl Client {
+    fn new() -> Self {
+        Self {
+            id: ClientId(rand::random::<u64>().max(1)),
+            next_sequence: 1,
+            used_at: Instant::now(),
+        }
+    }
+
+    /// Gives the requests of a batch their ids. Everything before them is answered.
+    fn number(&mut self, requests: &mut [Request]) {
+        let oldest_unanswered = self.next_sequence;
+        for request in requests {
+            request.id = Some(RequestId {
+                client: self.id,
+                sequence: self.next_sequence,
+                oldest_unanswered,
+            });
+            self.next_sequence += 1;
+            self.used_at = Instant::now();
+        }
+    }
+}
