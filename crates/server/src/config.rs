@@ -97,6 +97,12 @@ pub(crate) struct Settings {
     /// Port for health and metrics; 0 picks one [default: 7480]
     #[arg(long, env = "QUORATE_HTTP_PORT", hide_env_values = true, value_name = "PORT")]
     http_port: Option<u16>,
+    /// Port for AMQP 0-9-1, usually 5672; 0 picks one [default: none]
+    #[arg(long, env = "QUORATE_AMQP_PORT", hide_env_values = true, value_name = "PORT")]
+    amqp_port: Option<u16>,
+    /// A second port for AMQP, which `quorate dev` uses for 5672
+    #[arg(long, value_name = "PORT", hide = true)]
+    extra_amqp_port: Option<u16>,
 
     /// Host by which others reach this node [default: the bind address, or the
     /// host's name if that is 0.0.0.0 or ::]
@@ -390,6 +396,8 @@ impl Settings {
             client_port: self.client_port.or(other.client_port),
             peer_port: self.peer_port.or(other.peer_port),
             http_port: self.http_port.or(other.http_port),
+            amqp_port: self.amqp_port.or(other.amqp_port),
+            extra_amqp_port: self.extra_amqp_port.or(other.extra_amqp_port),
             advertise_host: self.advertise_host.or(other.advertise_host),
             advertise_client: self.advertise_client.or(other.advertise_client),
             client_alias: self.client_alias.or(other.client_alias),
@@ -430,6 +438,8 @@ impl Settings {
             client_port: Some(7400),
             peer_port: Some(7401),
             http_port: Some(7480),
+            amqp_port: None,
+            extra_amqp_port: None,
             advertise_host: None,
             advertise_client: None,
             client_alias: Some(Vec::new()),
@@ -467,6 +477,7 @@ pub(crate) struct Config {
     pub(crate) client_port: u16,
     pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
+    pub(crate) amqp_ports: Vec<u16>,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
@@ -590,6 +601,11 @@ impl Config {
             client_port: known(settings.client_port, "client-port")?,
             client_aliases: client_aliases(known(settings.client_alias.clone(), "client-alias")?)?,
             http_port: known(settings.http_port, "http-port")?,
+            amqp_ports: settings
+                .amqp_port
+                .into_iter()
+                .chain(settings.extra_amqp_port)
+                .collect(),
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),

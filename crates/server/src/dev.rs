@@ -3,6 +3,7 @@
 //! Each is a process of its own with ports of its own, so that killing one, or
 //! stopping it with a signal, is what it would be elsewhere. None is restarted.
 
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -14,6 +15,10 @@ use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 
 const NODES: u16 = 3;
+const FIRST_PORT: u16 = 7400;
+const AMQP_OFFSET: u16 = 3;
+/// Where `amqp://localhost` leads.
+const STANDARD_AMQP_PORT: u16 = 5672;
 
 /// Options of `quorate dev`.
 #[derive(Debug, Args)]
@@ -22,12 +27,13 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
     data: PathBuf,
     /// Client port of the first node; the others follow at +10 and +20, peer
-    /// ports at +1, HTTP ports at +80
+    /// ports at +1, AMQP ports at +3, HTTP ports at +80. With the default, AMQP is
+    /// also on 5672, 5673 and 5674 where those are free
     #[arg(
         long,
         env = "QUORATE_FIRST_PORT",
         hide_env_values = true,
-        default_value_t = 7400,
+        default_value_t = FIRST_PORT,
         value_name = "PORT"
     )]
     first_port: u16,
@@ -42,9 +48,19 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let ports = ports(args.first_port)
         .ok_or_else(|| Fatal::usage("--first-port: leave room for ports up to +100"))?;
-    let starting = args
-        .engine
-        .apply(Cluster::builder(NODES.into()))
+    let mut builder = args.engine.apply(Cluster::builder(NODES.into()));
+    let mut amqp_urls = Vec::new();
+    for (node, standard) in (STANDARD_AMQP_PORT..).take(NODES.into()).enumerate() {
+        let own = ports[node].client + AMQP_OFFSET;
+        builder = builder.setting_of(node, "amqp-port", own.to_string());
+        let mut urls = format!("amqp://127.0.0.1:{own}");
+        if args.first_port == FIRST_PORT && TcpListener::bind((Ipv4Addr::LOCALHOST, standard)).is_ok() {
+            builder = builder.setting_of(node, "extra-amqp-port", standard.to_string());
+            urls += &format!(" amqp://127.0.0.1:{standard}");
+        }
+        amqp_urls.push(urls);
+    }
+    let starting = builder
         .binary(this_program()?)
         .data_dir(&args.data)
         .ports(ports)
@@ -55,11 +71,11 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         at_once = signals.at_once() => return Err(at_once),
     };
     let leader = cluster.leader().await?;
-    for node in 0..cluster.node_count() {
+    for (node, amqp) in amqp_urls.iter().enumerate() {
         let Ports { peer, http, .. } = cluster.ports(node);
         let role = if node == leader { "leads" } else { "follows" };
         println!(
-            "node {node}  clients {}  peers 127.0.0.1:{peer}  http://127.0.0.1:{http}/metrics  pid {}  {role}",
+            "node {node}  clients {}  {amqp}  peers 127.0.0.1:{peer}  http://127.0.0.1:{http}/metrics  pid {}  {role}",
             cluster.endpoint(node),
             cluster.process_id(node).unwrap_or_default(),
         );

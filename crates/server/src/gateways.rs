@@ -18,6 +18,8 @@ pub(crate) struct Listeners {
     client: Listener,
     client_aliases: ClientAliases,
     http: Listener,
+    /// Their connections count against the limit of the client listener.
+    amqp: Vec<Listener>,
 }
 
 /// Everything that answers clients.
@@ -41,17 +43,27 @@ impl Listeners {
             http = limits.http,
             "most open connections"
         );
+        let client = Listener::new(client, limits.client);
+        let mut amqp = Vec::new();
+        for port in &config.amqp_ports {
+            amqp.push(client.sharing_limit(bind("amqp", SocketAddr::new(config.bind, *port)).await?));
+        }
         Ok(Self {
-            client: Listener::new(client, limits.client),
+            client,
+            amqp,
             client_aliases: config.client_aliases.clone(),
             http: Listener::new(http, limits.http),
         })
     }
 
-    /// Of clients, and of health and metrics.
-    pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr) {
+    /// Of native clients, of health and metrics, and of AMQP.
+    pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, Option<SocketAddr>) {
         let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
-        (address(&self.client), address(&self.http))
+        (
+            address(&self.client),
+            address(&self.http),
+            self.amqp.first().map(address),
+        )
     }
 
     pub(crate) fn serve(self, broker: &Broker) -> Gateways {
@@ -59,6 +71,13 @@ impl Listeners {
         let (stop_pages, pages_stopped) = watch::channel(false);
         let mut clients = JoinSet::new();
         let mut pages = JoinSet::new();
+        for listener in self.amqp {
+            let amqp = quorate_gateway_amqp::serve(listener, broker.clone(), told(clients_stopped.clone()));
+            clients.spawn(async {
+                amqp.await;
+                Ok(())
+            });
+        }
         let grpc = quorate_gateway_grpc::serve(
             self.client,
             broker.clone(),

@@ -14,6 +14,8 @@ pub(crate) struct Ready {
     pub(crate) client: SocketAddr,
     pub(crate) peer: SocketAddr,
     pub(crate) http: SocketAddr,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) amqp: Option<SocketAddr>,
 }
 
 impl Ready {
@@ -42,6 +44,7 @@ mod tests {
             client: address(1),
             peer: address(2),
             http: address(3),
+            amqp: None,
         };
         ready.write(&path).expect("a writable directory");
         let json: serde_json::Value =

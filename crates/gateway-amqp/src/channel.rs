@@ -1,0 +1,109 @@
+//! The state of one channel.
+
+use std::collections::BTreeMap;
+
+use amq_protocol::protocol::basic::{self, AMQPProperties};
+use amq_protocol::types::ShortString;
+use bytes::Bytes;
+use quorate_node::broker::Publish;
+use quorate_node::types::{ConsumerId, Settlement, Token};
+
+use crate::error::{Code, Result};
+use crate::publish::Returnable;
+
+#[derive(Default)]
+pub(crate) struct Channel {
+    /// `channel.close` was sent, and frames are dropped until it is answered.
+    pub(crate) is_closing: bool,
+    pub(crate) mode: Mode,
+    pub(crate) incoming: Option<Box<Incoming>>,
+    /// What an empty queue name stands for.
+    pub(crate) last_queue: Option<ShortString>,
+    /// For consumers that start from now on; 0 = unlimited.
+    pub(crate) prefetch: u16,
+    /// A global prefetch is in force.
+    pub(crate) has_shared_prefetch: bool,
+    pub(crate) consumers: BTreeMap<ShortString, ConsumerId>,
+    /// Its consumer of direct replies, and the queue behind that.
+    pub(crate) reply_to: Option<(ConsumerId, ShortString)>,
+    pub(crate) last_delivery_tag: u64,
+    pub(crate) unacked: BTreeMap<u64, Token>,
+}
+
+#[derive(Default)]
+pub(crate) enum Mode {
+    #[default]
+    Plain,
+    Confirm {
+        /// The number of the last publish.
+        published: u64,
+    },
+    Transaction(Transaction),
+}
+
+/// What waits for `tx.commit`.
+#[derive(Default)]
+pub(crate) struct Transaction {
+    pub(crate) publishes: Vec<(Publish, Option<Box<Returnable>>)>,
+    /// By delivery tag.
+    pub(crate) settlements: Vec<(u64, Settlement)>,
+    pub(crate) bytes: usize,
+}
+
+/// A publish whose content is still to come.
+pub(crate) struct Incoming {
+    pub(crate) method: basic::Publish,
+    pub(crate) header: Option<Header>,
+    pub(crate) body: Vec<u8>,
+}
+
+pub(crate) struct Header {
+    pub(crate) body_bytes: usize,
+    pub(crate) properties: AMQPProperties,
+    pub(crate) encoded: Bytes,
+}
+
+impl Channel {
+    /// Removes a delivery, or with `multiple` all up to it, from the unacked ones. Tag 0 with `multiple` means all.
+    pub(crate) fn take_unacked(&mut self, tag: u64, multiple: bool) -> Result<Vec<(u64, Token)>> {
+        if multiple && tag == 0 {
+            return Ok(std::mem::take(&mut self.unacked).into_iter().collect());
+        }
+        let unknown = || Code::PreconditionFailed.because(format_args!("unknown delivery tag {tag}"));
+        let token = self.unacked.remove(&tag).ok_or_else(unknown)?;
+        let mut taken = Vec::new();
+        while multiple && let Some(earlier) = self.unacked.first_entry().filter(|first| *first.key() < tag) {
+            taken.push(earlier.remove_entry());
+        }
+        taken.push((tag, token));
+        Ok(taken)
+    }
+
+    /// Drops what an open transaction holds. Its deliveries are unacked again.
+    pub(crate) fn roll_back(&mut self) {
+        if let Mode::Transaction(transaction) = &mut self.mode {
+            let settlements = std::mem::take(transaction).settlements.into_iter();
+            self.unacked
+                .extend(settlements.map(|(tag, settlement)| (tag, settlement.token)));
+        }
+    }
+
+    /// Bytes of messages that it holds and has not handed in.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        let header = self
+            .incoming
+            .as_ref()
+            .and_then(|incoming| incoming.header.as_ref());
+        let in_transaction = match &self.mode {
+            Mode::Transaction(transaction) => transaction.bytes,
+            _ => 0,
+        };
+        in_transaction + header.map_or(0, Header::bytes)
+    }
+}
+
+impl Header {
+    pub(crate) fn bytes(&self) -> usize {
+        self.body_bytes + self.encoded.len()
+    }
+}

@@ -1,0 +1,353 @@
+//! Consumers and their deliveries, `basic.get`, and what settles a delivery.
+
+use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
+use amq_protocol::protocol::queue;
+use amq_protocol::types::{FieldTable, ShortString};
+use quorate_node::connection::Subscription;
+use quorate_node::session::Event;
+use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+
+use crate::arguments::{self, CONSUMER_TIMEOUT};
+use crate::channel::Mode;
+use crate::connection::{Connection, not_for_servers};
+use crate::error::{Code, Result};
+use crate::properties::{self, Outbound};
+use crate::topology::{REPLY_TO, count, random_name};
+
+/// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
+const NO_ACK_CREDIT: u32 = 1_000;
+/// The group of consumers that no global prefetch limits. Other groups are channels, and none has this number.
+const UNLIMITED_GROUP: u16 = 0;
+/// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
+const UNACKED_MAX: usize = 1 << 20;
+
+pub(crate) struct Consumer {
+    pub(crate) channel: u16,
+    tag: ShortString,
+    no_ack: bool,
+}
+
+impl Connection {
+    /// `payload` is the method as it was on the wire.
+    pub(crate) async fn on_consumer_method(&mut self, id: u16, method: Basic, payload: &[u8]) -> Result<()> {
+        match method {
+            Basic::Ack(ack) => self.settle(id, ack.delivery_tag, ack.multiple, &Verdict::Ack),
+            Basic::Nack(nack) => self.settle(id, nack.delivery_tag, nack.multiple, &rejection(nack.requeue)),
+            Basic::Reject(reject) => self.settle(id, reject.delivery_tag, false, &rejection(reject.requeue)),
+            // The parser drops this field.
+            Basic::Qos(_) if payload.get(4..8) != Some(&[0; 4]) => {
+                Err(Code::NotImplemented.because("prefetch_size!=0"))
+            }
+            Basic::Qos(qos) => Box::pin(self.set_prefetch(id, &qos)).await,
+            Basic::Consume(consume) => Box::pin(self.consume(id, consume)).await,
+            Basic::Cancel(cancel) => Box::pin(self.cancel(id, cancel)).await,
+            Basic::Get(get) => Box::pin(self.get(id, &get)).await,
+            Basic::Recover(recover) => self.recover(id, recover.requeue, false),
+            Basic::RecoverAsync(recover) => self.recover(id, recover.requeue, true),
+            // Some clients answer the broker's cancel.
+            Basic::CancelOk(_) => Ok(()),
+            _ => Err(not_for_servers()),
+        }
+    }
+
+    fn settle(&mut self, id: u16, tag: u64, multiple: bool, verdict: &Verdict) -> Result<()> {
+        let channel = self.channel(id)?;
+        let settled = channel.take_unacked(tag, multiple)?.into_iter();
+        let settled = settled.map(|(tag, token)| {
+            (
+                tag,
+                Settlement {
+                    token,
+                    verdict: verdict.clone(),
+                },
+            )
+        });
+        match &mut channel.mode {
+            Mode::Transaction(transaction) => transaction.settlements.extend(settled),
+            _ => self.settlements.extend(settled.map(|(_, settlement)| settlement)),
+        }
+        Ok(())
+    }
+
+    fn recover(&mut self, id: u16, requeue: bool, nowait: bool) -> Result<()> {
+        if !requeue {
+            return Err(Code::NotImplemented.because("requeue=false"));
+        }
+        let tokens = std::mem::take(&mut self.channel(id)?.unacked).into_values();
+        self.settlements.extend(tokens.map(|token| Settlement {
+            token,
+            verdict: Verdict::Release,
+        }));
+        self.reply(id, nowait, Basic::RecoverOk(basic::RecoverOk {}));
+        Ok(())
+    }
+
+    async fn set_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
+        let channel = self.channel(id)?;
+        if qos.global {
+            let limit = Some(qos.prefetch_count.into()).filter(|count| *count > 0);
+            if std::mem::replace(&mut channel.has_shared_prefetch, limit.is_some()) || limit.is_some() {
+                self.wire
+                    .during(self.handle.set_shared_credit(id, limit))
+                    .await??;
+            }
+        } else {
+            channel.prefetch = qos.prefetch_count;
+            if self.peer.qos_changes_consumers {
+                let of_channel = self.consumers.keys().filter(|consumer| consumer.group() == id);
+                of_channel.for_each(|consumer| self.handle.set_credit(*consumer, credit(qos.prefetch_count)));
+            }
+        }
+        self.wire.send(id, Basic::QosOk(basic::QosOk {}));
+        Ok(())
+    }
+
+    async fn consume(&mut self, id: u16, consume: basic::Consume) -> Result<()> {
+        let basic::Consume {
+            no_ack, exclusive, ..
+        } = consume;
+        let tag = if consume.consumer_tag.as_str().is_empty() {
+            random_name("amq.ctag-")
+        } else {
+            consume.consumer_tag
+        };
+        if self.channel(id)?.consumers.contains_key(&tag) {
+            return Err(Code::NotAllowed.because(format_args!("attempt to reuse consumer tag '{tag}'")));
+        }
+        let (priority, timeout) = arguments::consumer(&consume.arguments)?;
+        let consumer = self.unused_consumer_id(if no_ack { UNLIMITED_GROUP } else { id });
+        let queue = match consume.queue.as_str() {
+            REPLY_TO => self.declare_reply_queue(id, consumer, no_ack).await?,
+            _ => self.usable_queue(id, &consume.queue).await?,
+        };
+        let timeout_of_queue = || {
+            self.handle.queue_settings(&queue, |settings| {
+                settings.arguments.get(CONSUMER_TIMEOUT)?.parse().ok()
+            })
+        };
+        let lease = timeout
+            .or_else(|| timeout_of_queue()?.map(Millis))
+            .filter(|lease| *lease > Millis(0) && !no_ack);
+        let credit = if no_ack {
+            NO_ACK_CREDIT
+        } else {
+            credit(self.channel(id)?.prefetch)
+        };
+        let subscription = Subscription {
+            consumer,
+            queue,
+            credit,
+            lease,
+            name: tag.to_string(),
+            priority,
+            exclusive,
+        };
+        self.wire.during(self.handle.subscribe(subscription)).await??;
+        self.channel(id)?.consumers.insert(tag.clone(), consumer);
+        self.consumers.insert(
+            consumer,
+            Consumer {
+                channel: id,
+                tag: tag.clone(),
+                no_ack,
+            },
+        );
+        self.reply(
+            id,
+            consume.nowait,
+            Basic::ConsumeOk(basic::ConsumeOk { consumer_tag: tag }),
+        );
+        Ok(())
+    }
+
+    /// Numbers go round, so that of a cancelled consumer is not used again soon. A session has fewer consumers than numbers.
+    fn unused_consumer_id(&mut self, group: u16) -> ConsumerId {
+        loop {
+            self.last_consumer_number = self.last_consumer_number.checked_add(1).unwrap_or(1);
+            let id = ConsumerId::in_group(group, self.last_consumer_number);
+            if !self.consumers.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    /// Direct replies go through an exclusive queue that ends with its consumer.
+    async fn declare_reply_queue(
+        &mut self,
+        id: u16,
+        consumer: ConsumerId,
+        no_ack: bool,
+    ) -> Result<QueueName> {
+        if !no_ack {
+            return Err(Code::PreconditionFailed.because("reply consumer cannot acknowledge"));
+        }
+        if self.channel(id)?.reply_to.is_some() {
+            return Err(Code::PreconditionFailed.because("reply consumer already set"));
+        }
+        let queue = random_name(&format!("{REPLY_TO}."));
+        let name = self.handle.queue_name(queue.as_str())?;
+        let flags = queue::Declare {
+            exclusive: true,
+            auto_delete: true,
+            ..queue::Declare::default()
+        };
+        self.ensure_queue(
+            &name,
+            &flags,
+            arguments::queue_settings(&self.handle, &FieldTable::default())?,
+        )
+        .await?;
+        self.channel(id)?.reply_to = Some((consumer, queue));
+        Ok(name)
+    }
+
+    async fn cancel(&mut self, id: u16, basic::Cancel { consumer_tag, nowait }: basic::Cancel) -> Result<()> {
+        if let Some(consumer) = self.channel(id)?.consumers.get(&consumer_tag).copied() {
+            // What it was assigned before goes out before the answer, as far as the socket takes it.
+            for (_, leased) in self.wire.during(self.handle.cancel(&[consumer])).await?? {
+                if self.wire.can_deliver() {
+                    self.deliver_to(consumer, &leased).await?;
+                } else {
+                    self.settlements.push(Settlement {
+                        token: leased.token,
+                        verdict: Verdict::Release,
+                    });
+                }
+            }
+            self.forget_consumer(consumer)?;
+        }
+        self.reply(id, nowait, Basic::CancelOk(basic::CancelOk { consumer_tag }));
+        Ok(())
+    }
+
+    fn forget_consumer(&mut self, id: ConsumerId) -> Result<Option<Consumer>> {
+        let Some(consumer) = self.consumers.remove(&id) else {
+            return Ok(None);
+        };
+        let channel = self.channel(consumer.channel)?;
+        channel.consumers.remove(&consumer.tag);
+        channel.reply_to.take_if(|(of, _)| *of == id);
+        Ok(Some(consumer))
+    }
+
+    async fn get(&mut self, id: u16, get: &basic::Get) -> Result<()> {
+        let queue = self.usable_queue(id, &get.queue).await?;
+        if let Some(leased) = self.wire.during(self.handle.get(queue)).await??
+            && let Some((delivery_tag, message)) = self.hand_out(id, &leased, get.no_ack).await?
+        {
+            let method = basic::GetOk {
+                delivery_tag,
+                redelivered: leased.redelivered,
+                exchange: message.exchange,
+                routing_key: message.routing_key,
+                message_count: count(
+                    self.handle
+                        .queue_counts(&leased.queue)
+                        .map_or(0, |counts| counts.ready),
+                ),
+            };
+            self.wire
+                .send_content(id, Basic::GetOk(method), &message.properties, &message.body);
+        } else {
+            self.wire.send(id, Basic::GetEmpty(basic::GetEmpty {}));
+        }
+        Ok(())
+    }
+
+    /// Passes on what the broker has for this connection's consumers, while the output buffer has space.
+    pub(crate) async fn deliver(&mut self) -> Result<()> {
+        if self.handle.is_detached() {
+            self.wire.during(Box::pin(self.handle.reattach())).await??;
+        }
+        while self.wire.can_deliver()
+            && let Some(event) = self.handle.next_event()
+        {
+            match event {
+                Event::Deliver { consumer, leased, .. } => self.deliver_to(consumer, &leased).await?,
+                Event::Cancelled { consumer, .. } => {
+                    if let Some(Consumer { channel, tag, .. }) = self
+                        .forget_consumer(consumer)?
+                        .filter(|_| self.peer.understands_cancel)
+                    {
+                        self.wire.send(
+                            channel,
+                            Basic::Cancel(basic::Cancel {
+                                consumer_tag: tag,
+                                nowait: true,
+                            }),
+                        );
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased) -> Result<()> {
+        let Consumer { channel, tag, no_ack } = &self.consumers[&consumer];
+        let (channel, consumer_tag) = (*channel, tag.clone());
+        if let Some((delivery_tag, message)) = self.hand_out(channel, leased, *no_ack).await? {
+            let method = basic::Deliver {
+                consumer_tag,
+                delivery_tag,
+                redelivered: leased.redelivered,
+                exchange: message.exchange,
+                routing_key: message.routing_key,
+            };
+            self.wire.send_content(
+                channel,
+                Basic::Deliver(method),
+                &message.properties,
+                &message.body,
+            );
+        }
+        Ok(())
+    }
+
+    /// Reads a leased message and gives it a delivery tag. None if it has gone with its queue.
+    async fn hand_out(&mut self, id: u16, leased: &Leased, no_ack: bool) -> Result<Option<(u64, Outbound)>> {
+        let Some(content) = self.handle.content(leased).await else {
+            return Ok(None);
+        };
+        let details = if leased.redelivered || leased.dead_letter.is_some() {
+            self.handle.lease_details(leased.token)
+        } else {
+            None
+        };
+        let message = properties::outbound(leased, content, &details.unwrap_or_default());
+        let (channel, token) = (self.channel(id)?, leased.token);
+        channel.last_delivery_tag += 1;
+        let tag = channel.last_delivery_tag;
+        if no_ack {
+            self.settlements.push(Settlement {
+                token,
+                verdict: Verdict::Ack,
+            });
+        } else if channel.unacked.len() < UNACKED_MAX {
+            channel.unacked.insert(tag, token);
+        } else {
+            return Err(Code::NotAllowed.because(format_args!(
+                "channel {id} has {UNACKED_MAX} unacked deliveries; ack them, or set a prefetch"
+            )));
+        }
+        Ok(Some((tag, message)))
+    }
+}
+
+fn credit(prefetch: u16) -> u32 {
+    if prefetch == 0 {
+        CREDIT_MAX
+    } else {
+        prefetch.into()
+    }
+}
+
+/// A requeue counts against a delivery limit, and waits for the queue's backoff if it has one.
+fn rejection(requeue: bool) -> Verdict {
+    let reason = String::new();
+    if requeue {
+        Verdict::Nack { delay: None, reason }
+    } else {
+        Verdict::DeadLetter { reason }
+    }
+}

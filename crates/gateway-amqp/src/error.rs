@@ -1,0 +1,172 @@
+//! What ends a channel or a connection, and the one table from the broker's reasons to reply codes.
+
+use std::fmt::Display;
+
+use amq_protocol::types::ShortString;
+use quorate_node::types::Rejection;
+use quorate_node::{BrokerError, Reason};
+
+use crate::table::short;
+
+pub(crate) type Result<T, E = Fault> = std::result::Result<T, E>;
+
+#[derive(Debug)]
+pub(crate) enum Fault {
+    /// The client is told with a close method.
+    Refused(Refusal),
+    /// The socket ended, or the client fell silent.
+    Broken(&'static str),
+    /// The client sent `connection.close`.
+    ClosedByClient,
+}
+
+#[derive(Debug)]
+pub(crate) struct Refusal {
+    pub(crate) code: Code,
+    pub(crate) text: String,
+    /// It ends the connection even if its code would end a channel.
+    pub(crate) is_fatal: bool,
+    /// The method that caused it; zeros if none did.
+    pub(crate) method: MethodId,
+}
+
+/// Class id and method id.
+pub(crate) type MethodId = (u16, u16);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Code {
+    NoRoute = 312,
+    ConnectionForced = 320,
+    AccessRefused = 403,
+    NotFound = 404,
+    ResourceLocked = 405,
+    PreconditionFailed = 406,
+    FrameError = 501,
+    SyntaxError = 502,
+    CommandInvalid = 503,
+    ChannelError = 504,
+    UnexpectedFrame = 505,
+    NotAllowed = 530,
+    NotImplemented = 540,
+    InternalError = 541,
+}
+
+impl Code {
+    fn of(reason: Reason) -> Self {
+        use Reason as Why;
+        match reason {
+            Why::QueueNotFound
+            | Why::ExchangeNotFound
+            | Why::MessageNotFound
+            | Why::UserNotFound
+            | Why::ConsumerCancelled => Self::NotFound,
+            Why::ExclusiveConsumer | Why::LoginRefused => Self::AccessRefused,
+            Why::QueueLocked | Why::SingleActiveConsumer => Self::ResourceLocked,
+            Why::InvalidArgument
+            | Why::MessageTooLarge
+            | Why::HeadersTooLarge
+            | Why::QueueConflict
+            | Why::QueueNotEmpty
+            | Why::QueueInUse
+            | Why::QueueFull
+            | Why::StaleLease
+            | Why::LimitExceeded
+            | Why::ExchangeConflict
+            | Why::ExchangeInUse
+            | Why::Unroutable
+            | Why::WrongState
+            | Why::TransactionRefused
+            | Why::UserExists => Self::PreconditionFailed,
+            Why::VhostNotFound | Why::UpgradePending => Self::NotAllowed,
+            Why::ShuttingDown
+            | Why::SessionLost
+            | Why::NotLeader
+            | Why::NoLeader
+            | Why::Overloaded
+            | Why::ResourcesLow => Self::ConnectionForced,
+            Why::RequestForgotten | Why::UnknownOutcome | Why::Internal => Self::InternalError,
+        }
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::NoRoute => "NO_ROUTE",
+            Self::ConnectionForced => "CONNECTION_FORCED",
+            Self::AccessRefused => "ACCESS_REFUSED",
+            Self::NotFound => "NOT_FOUND",
+            Self::ResourceLocked => "RESOURCE_LOCKED",
+            Self::PreconditionFailed => "PRECONDITION_FAILED",
+            Self::FrameError => "FRAME_ERROR",
+            Self::SyntaxError => "SYNTAX_ERROR",
+            Self::CommandInvalid => "COMMAND_INVALID",
+            Self::ChannelError => "CHANNEL_ERROR",
+            Self::UnexpectedFrame => "UNEXPECTED_FRAME",
+            Self::NotAllowed => "NOT_ALLOWED",
+            Self::NotImplemented => "NOT_IMPLEMENTED",
+            Self::InternalError => "INTERNAL_ERROR",
+        }
+    }
+
+    pub(crate) fn because(self, text: impl Display) -> Fault {
+        Fault::Refused(Refusal {
+            code: self,
+            text: text.to_string(),
+            is_fatal: !(400..500).contains(&(self as u16)),
+            method: (0, 0),
+        })
+    }
+}
+
+impl Fault {
+    /// Names the method that caused it, unless one is named.
+    pub(crate) fn at(mut self, method: MethodId) -> Self {
+        if let Self::Refused(refusal) = &mut self
+            && refusal.method == (0, 0)
+        {
+            refusal.method = method;
+        }
+        self
+    }
+}
+
+impl Refusal {
+    pub(crate) fn reply_text(&self) -> ShortString {
+        short(&format!("{} - {}", self.code.name(), self.text))
+    }
+}
+
+impl From<BrokerError> for Fault {
+    fn from(error: BrokerError) -> Self {
+        let code = Code::of(error.reason());
+        // Client libraries look for RabbitMQ's words in these.
+        match &error {
+            BrokerError::Rejected(Rejection::QueueNotFound(name)) => {
+                code.because(format_args!("no queue '{name}' in vhost '{}'", name.vhost()))
+            }
+            BrokerError::Rejected(Rejection::ExchangeNotFound(name)) => {
+                code.because(format_args!("no exchange '{name}' in vhost '{}'", name.vhost()))
+            }
+            BrokerError::Rejected(Rejection::QueueConflict { queue, differing }) => {
+                code.because(inequivalent("queue", queue, queue.vhost(), differing))
+            }
+            BrokerError::Rejected(Rejection::ExchangeConflict { exchange, differing }) => {
+                code.because(inequivalent("exchange", exchange, exchange.vhost(), differing))
+            }
+            BrokerError::Unknown(why) => code.because(format_args!("the outcome is unknown: {why}")),
+            _ => code.because(error),
+        }
+    }
+}
+
+/// The first difference, under the name that AMQP has for it.
+fn inequivalent(what: &str, name: &dyn Display, vhost: &str, differing: &[String]) -> String {
+    let first = differing.first().and_then(|first| first.split_once(": "));
+    let (argument, values) = match first.unwrap_or_default() {
+        ("transient", "is true, asked false") => ("durable", "is false, asked true"),
+        ("transient", _) => ("durable", "is true, asked false"),
+        ("kind", values) => ("type", values),
+        ("alternate_exchange", values) => ("alternate-exchange", values),
+        other => other,
+    };
+    format!("inequivalent arg '{argument}' for {what} '{name}' in vhost '{vhost}': {values}")
+}

@@ -1,0 +1,184 @@
+//! Frames to methods and back. `amq-protocol` parses and generates the payloads.
+//!
+//! The frame itself is split off here, so that its size is checked before it is buffered and a body is never copied.
+
+use amq_protocol::frame::{SerializeFn, WriteContext};
+use amq_protocol::protocol::basic::{AMQPProperties, gen_properties, parse_properties};
+use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
+use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
+use amq_protocol::types::FieldTable;
+use amq_protocol::types::parsing::parse_field_table;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+
+use crate::error::{Code, MethodId, Result};
+
+/// Type, channel and size.
+const HEAD_BYTES: usize = 7;
+/// The head and the end octet.
+const OVERHEAD_BYTES: usize = HEAD_BYTES + 1;
+const BASIC_CLASS: u16 = 60;
+/// Tables and arrays within one another. The parser recurses, and must not run out of stack.
+const NESTING_MAX: usize = 32;
+
+pub(crate) struct Frame {
+    pub(crate) channel: u16,
+    pub(crate) payload: Payload,
+}
+
+pub(crate) enum Payload {
+    Method(Bytes),
+    Header(Bytes),
+    Body(Bytes),
+    Heartbeat,
+}
+
+/// Takes the first frame, if all of it is there.
+pub(crate) fn take(input: &mut BytesMut, frame_max: usize) -> Result<Option<Frame>> {
+    let Some(mut head) = input.get(..HEAD_BYTES) else {
+        return Ok(None);
+    };
+    let (kind, channel, size) = (head.get_u8(), head.get_u16(), head.get_u32() as usize);
+    let payload = match kind {
+        FRAME_METHOD => Payload::Method,
+        FRAME_HEADER => Payload::Header,
+        FRAME_BODY => Payload::Body,
+        FRAME_HEARTBEAT => |_| Payload::Heartbeat,
+        _ => return Err(Code::FrameError.because(format_args!("there is no frame type {kind}"))),
+    };
+    // Some clients leave the overhead out of the limit.
+    if size > frame_max {
+        return Err(Code::FrameError.because(format_args!(
+            "a frame has {size} bytes, and frame_max is {frame_max}"
+        )));
+    }
+    match input.get(HEAD_BYTES + size) {
+        None => return Ok(None),
+        Some(&FRAME_END) => {}
+        Some(end) => {
+            return Err(Code::FrameError.because(format_args!("a frame ends in {end}, not in {FRAME_END}")));
+        }
+    }
+    let frame = input.split_to(size + OVERHEAD_BYTES).freeze();
+    let payload = payload(frame.slice(HEAD_BYTES..HEAD_BYTES + size));
+    Ok(Some(Frame { channel, payload }))
+}
+
+/// Of a method frame, also of one that cannot be parsed.
+pub(crate) fn method_id(mut payload: &[u8]) -> MethodId {
+    (
+        payload.try_get_u16().unwrap_or(0),
+        payload.try_get_u16().unwrap_or(0),
+    )
+}
+
+pub(crate) fn method(payload: &[u8]) -> Result<AMQPClass> {
+    check_nesting(payload)?;
+    match parse_class(payload) {
+        Ok(([], method)) => Ok(method),
+        _ => {
+            let (class, method) = method_id(payload);
+            let problem = format!(
+                "method {class}.{method} is unknown or malformed, or has a short string that is not UTF-8"
+            );
+            Err(Code::FrameError.because(problem))
+        }
+    }
+}
+
+/// The size of the body, and the properties as they are on the wire.
+pub(crate) fn content_header(mut payload: Bytes) -> Result<(u64, Bytes)> {
+    match (
+        payload.try_get_u16(),
+        payload.try_get_u16(),
+        payload.try_get_u64(),
+    ) {
+        (Ok(BASIC_CLASS), Ok(_weight), Ok(size)) => Ok((size, payload)),
+        (Ok(class), Ok(_), Ok(_)) => {
+            Err(Code::UnexpectedFrame.because(format_args!("a content header of class {class}")))
+        }
+        _ => Err(Code::FrameError.because("a content header is cut short")),
+    }
+}
+
+pub(crate) fn properties(encoded: &[u8]) -> Result<AMQPProperties> {
+    check_nesting(encoded)?;
+    match parse_properties(encoded) {
+        Ok(([], properties)) => Ok(properties),
+        _ => Err(Code::FrameError
+            .because("the message properties are malformed, or have a short string that is not UTF-8")),
+    }
+}
+
+/// A table whose length is not in front of it, as AMQPLAIN sends one.
+pub(crate) fn bare_table(fields: &[u8]) -> Option<FieldTable> {
+    check_nesting(fields).ok()?;
+    let table = [&u32::try_from(fields.len()).ok()?.to_be_bytes()[..], fields].concat();
+    parse_field_table(&table[..]).ok().map(|(_, table)| table)
+}
+
+/// Counts everything that looks like the start of a table or an array, wherever it stands: an upper bound on the depth
+/// that needs no knowledge of the method.
+fn check_nesting(payload: &[u8]) -> Result<()> {
+    let mut ends = Vec::new();
+    for (at, start) in payload.windows(5).enumerate() {
+        if let [b'F' | b'A', 0, length @ ..] = start {
+            let end = at + 5 + (&mut &length[..]).get_uint(3) as usize;
+            ends.retain(|end| *end > at);
+            ends.extend(Some(end).filter(|end| *end <= payload.len()));
+            if ends.len() > NESTING_MAX {
+                return Err(Code::FrameError.because(format_args!(
+                    "tables and arrays are nested more than {NESTING_MAX} deep"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn encode_properties(properties: &AMQPProperties) -> Bytes {
+    generate(Vec::new(), gen_properties(properties)).into()
+}
+
+pub(crate) fn put_method(output: &mut Vec<u8>, channel: u16, method: &AMQPClass) {
+    put(output, FRAME_METHOD, channel, |output| {
+        *output = generate(std::mem::take(output), gen_class(method));
+    });
+}
+
+pub(crate) fn put_content(
+    output: &mut Vec<u8>,
+    channel: u16,
+    properties: &[u8],
+    body: &[u8],
+    frame_max: usize,
+) {
+    put(output, FRAME_HEADER, channel, |output| {
+        output.put_u16(BASIC_CLASS);
+        output.put_u16(0);
+        output.put_u64(body.len() as u64);
+        output.put_slice(properties);
+    });
+    for part in body.chunks(frame_max - OVERHEAD_BYTES) {
+        put(output, FRAME_BODY, channel, |output| output.put_slice(part));
+    }
+}
+
+pub(crate) fn put_heartbeat(output: &mut Vec<u8>) {
+    put(output, FRAME_HEARTBEAT, 0, |_| {});
+}
+
+fn put(output: &mut Vec<u8>, kind: u8, channel: u16, payload: impl FnOnce(&mut Vec<u8>)) {
+    output.put_u8(kind);
+    output.put_u16(channel);
+    output.put_u32(0);
+    let start = output.len();
+    payload(output);
+    let size = u32::try_from(output.len() - start).expect("properties and parts of bodies are bounded");
+    output[start - 4..start].copy_from_slice(&size.to_be_bytes());
+    output.put_u8(FRAME_END);
+}
+
+fn generate(output: Vec<u8>, generator: impl SerializeFn<Vec<u8>>) -> Vec<u8> {
+    let written = generator(WriteContext::from(output));
+    written.expect("memory takes all that is written").write
+}

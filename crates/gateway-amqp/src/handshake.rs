@@ -1,0 +1,249 @@
+//! From the protocol header to `connection.open-ok`.
+
+use std::time::Duration;
+
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tune, TuneOk};
+use amq_protocol::types::{AMQPValue, FieldTable};
+use bytes::Buf as _;
+use quorate_node::connection::{Client, Connection as Handle};
+use quorate_node::types::{UserName, VhostName};
+use quorate_node::{Broker, BrokerError};
+
+use crate::error::{Code, Fault, Result};
+use crate::frame::{self, Payload};
+use crate::table::{as_str, field, short, string, table};
+use crate::topology;
+use crate::wire::{FRAME_MAX, Wire};
+
+const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
+/// As AMQP 0-9 wrote it; some clients of 0-9-1 still do.
+const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
+/// Longer than a login waits for a leader, so that the client is told of that.
+const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
+const FRAME_MIN: u32 = 4096;
+const CHANNEL_MAX: u16 = 2047;
+const HEARTBEAT_SECONDS: u16 = 60;
+const CAPABILITIES: [&str; 9] = [
+    "publisher_confirms",
+    "exchange_exchange_bindings",
+    "basic.nack",
+    "consumer_cancel_notify",
+    "connection.blocked",
+    "consumer_priorities",
+    "authentication_failure_close",
+    "per_consumer_qos",
+    "direct_reply_to",
+];
+
+/// A connection whose handshake is done.
+pub(crate) struct Opened {
+    pub(crate) handle: Handle,
+    pub(crate) peer: Peer,
+}
+
+/// What a client said of itself.
+pub(crate) struct Peer {
+    pub(crate) channel_max: u16,
+    pub(crate) understands_cancel: bool,
+    pub(crate) understands_blocked: bool,
+    /// Celery changes the prefetch of a running consumer with `global=false`, unless the server calls itself RabbitMQ.
+    pub(crate) qos_changes_consumers: bool,
+}
+
+pub(crate) async fn run(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
+    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker)).await;
+    opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
+}
+
+async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
+    read_protocol_header(wire).await?;
+    wire.send(0, AMQPMethod::Start(start()));
+    let AMQPMethod::StartOk(start_ok) = next_method(wire).await? else {
+        return Err(unexpected("start-ok"));
+    };
+    let user = login(wire, broker, &start_ok).await?;
+
+    wire.send(
+        0,
+        AMQPMethod::Tune(Tune {
+            channel_max: CHANNEL_MAX,
+            frame_max: FRAME_MAX,
+            heartbeat: HEARTBEAT_SECONDS,
+        }),
+    );
+    let AMQPMethod::TuneOk(tuned) = next_method(wire).await? else {
+        return Err(unexpected("tune-ok"));
+    };
+    check_tune(&tuned).map_err(|fault| fault.at((10, 31)))?;
+    wire.tune(tuned.frame_max, tuned.heartbeat);
+
+    let AMQPMethod::Open(open) = next_method(wire).await? else {
+        return Err(unexpected("open"));
+    };
+    let properties = &start_ok.client_properties;
+    let text = |name| field(properties, name).and_then(as_str);
+    let connected = async {
+        // `amqp://host/` names the empty vhost, and people mean the default one.
+        let vhost = match open.virtual_host.as_str() {
+            "" => VhostName::default(),
+            name => VhostName::new(name).map_err(|error| Code::NotAllowed.because(error))?,
+        };
+        let name = short(text("connection_name").or(text("product")).unwrap_or_default()).into();
+        let client = Client {
+            protocol: "amqp",
+            address: wire.address,
+            name,
+            user,
+            vhost,
+        };
+        let handle = wire.during(broker.connect(client)).await??;
+        wire.during(topology::declare_standard_exchanges(&handle))
+            .await??;
+        Ok(handle)
+    };
+    let handle = connected.await.map_err(|fault: Fault| fault.at((10, 40)))?;
+    wire.send(0, AMQPMethod::OpenOk(OpenOk {}));
+    let peer = Peer {
+        channel_max: tuned.channel_max,
+        understands_cancel: has_capability(properties, "consumer_cancel_notify"),
+        understands_blocked: has_capability(properties, "connection.blocked"),
+        qos_changes_consumers: text("product") == Some("py-amqp"),
+    };
+    Ok(Opened { handle, peer })
+}
+
+async fn read_protocol_header(wire: &mut Wire) -> Result<()> {
+    while wire.input.len() < PROTOCOL_HEADER.len() {
+        wire.step(true).await?;
+    }
+    if wire.input.starts_with(PROTOCOL_HEADER) || wire.input.starts_with(OLD_PROTOCOL_HEADER) {
+        wire.input.advance(PROTOCOL_HEADER.len());
+        return Ok(());
+    }
+    let starts_with = |starts: &[&str]| {
+        starts
+            .iter()
+            .any(|start| wire.input.starts_with(start.as_bytes()))
+    };
+    let what = match &wire.input[..] {
+        [0x16, 0x03, ..] => "a TLS handshake; this port is plain text, so use amqp:// and not amqps://",
+        _ if starts_with(&["PRI * HT"]) => "HTTP/2; gRPC clients and the quorate command use the client port",
+        _ if starts_with(&["GET ", "POST ", "PUT ", "HEAD ", "DELETE ", "OPTIONS "]) => {
+            "an HTTP request; health and metrics are on the HTTP port"
+        }
+        _ if starts_with(&["AMQP"]) => "another version of AMQP; only 0-9-1 is served",
+        _ => "bytes that are not AMQP",
+    };
+    tracing::warn!(client = %wire.address, "the AMQP port received {what}");
+    wire.send_bytes(PROTOCOL_HEADER);
+    Err(Fault::Broken("the protocol header is wrong"))
+}
+
+fn start() -> Start {
+    let capabilities = table(CAPABILITIES.map(|name| (name, AMQPValue::Boolean(true))));
+    Start {
+        version_major: 0,
+        version_minor: 9,
+        server_properties: table([
+            ("product", string("Quorate")),
+            ("version", string(env!("CARGO_PKG_VERSION"))),
+            ("platform", string("Rust")),
+            ("rabbitmq_compatibility", string("4.2")),
+            ("capabilities", AMQPValue::FieldTable(capabilities)),
+        ]),
+        mechanisms: "PLAIN AMQPLAIN".into(),
+        locales: "en_US".into(),
+    }
+}
+
+async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<UserName> {
+    let (mechanism, response) = (start_ok.mechanism.as_str(), start_ok.response.as_bytes());
+    let credentials = match mechanism {
+        "PLAIN" => plain(response),
+        "AMQPLAIN" => amqplain(response),
+        _ => {
+            return Err(
+                Code::CommandInvalid.because(format_args!("there is no mechanism {mechanism:?}; use PLAIN"))
+            );
+        }
+    };
+    let (user, password) = credentials
+        .ok_or_else(|| Code::SyntaxError.because(format_args!("the {mechanism} response is malformed")))?;
+    match wire.during(broker.login(&user, &password)).await? {
+        Err(BrokerError::LoginRefused) => {
+            tracing::warn!(client = %wire.address, user = ?short(&user).as_str(), "an AMQP login was refused");
+            Err(
+                if has_capability(&start_ok.client_properties, "authentication_failure_close") {
+                    Code::AccessRefused.because(format_args!("Login was refused using authentication mechanism {mechanism}: the user name or the password is wrong"))
+                } else {
+                    Fault::Broken("the login was refused")
+                },
+            )
+        }
+        result => Ok(result?),
+    }
+}
+
+/// RFC 4616: an identity to act as, which is ignored, the user and the password.
+fn plain(response: &[u8]) -> Option<(String, Vec<u8>)> {
+    let mut parts = response.splitn(3, |byte| *byte == 0).skip(1);
+    Some((
+        str::from_utf8(parts.next()?).ok()?.to_owned(),
+        parts.next()?.to_vec(),
+    ))
+}
+
+fn amqplain(response: &[u8]) -> Option<(String, Vec<u8>)> {
+    let fields = frame::bare_table(response)?;
+    let password = field(&fields, "PASSWORD")?.as_long_string()?;
+    Some((
+        as_str(field(&fields, "LOGIN")?)?.to_owned(),
+        password.as_bytes().to_vec(),
+    ))
+}
+
+fn check_tune(
+    TuneOk {
+        channel_max,
+        frame_max,
+        ..
+    }: &TuneOk,
+) -> Result<()> {
+    if !(FRAME_MIN..=FRAME_MAX).contains(frame_max) {
+        return Err(Code::NotAllowed.because(format_args!(
+            "frame_max is {FRAME_MIN} to {FRAME_MAX}, not {frame_max}"
+        )));
+    }
+    if !(1..=CHANNEL_MAX).contains(channel_max) {
+        return Err(Code::NotAllowed.because(format_args!(
+            "channel_max is 1 to {CHANNEL_MAX}, not {channel_max}"
+        )));
+    }
+    Ok(())
+}
+
+fn has_capability(properties: &FieldTable, name: &str) -> bool {
+    let capabilities = field(properties, "capabilities").and_then(AMQPValue::as_field_table);
+    capabilities.and_then(|all| field(all, name)) == Some(&AMQPValue::Boolean(true))
+}
+
+async fn next_method(wire: &mut Wire) -> Result<AMQPMethod> {
+    loop {
+        let frame = wire.next_frame().await?;
+        let method = match (frame.channel, frame.payload) {
+            (0, Payload::Heartbeat) => continue,
+            (0, Payload::Method(method)) => Some(frame::method(&method)?),
+            _ => None,
+        };
+        return match method {
+            Some(AMQPClass::Connection(AMQPMethod::Close(_))) => Err(Fault::ClosedByClient),
+            Some(AMQPClass::Connection(method)) => Ok(method),
+            _ => Err(Code::CommandInvalid.because("the connection is not open yet")),
+        };
+    }
+}
+
+fn unexpected(expected: &str) -> Fault {
+    Code::CommandInvalid.because(format_args!("expected connection.{expected}"))
+}

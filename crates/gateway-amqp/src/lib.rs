@@ -1,0 +1,97 @@
+//! AMQP 0-9-1, as RabbitMQ speaks it.
+//!
+//! Each connection is one task over a [`quorate_node::connection::Connection`], which takes its commands to the leader
+//! in order and across leader changes. Publishes and acks are pipelined. Any other method waits for the publishes before
+//! it and is answered before the next frame is looked at. `docs/amqp.md` lists the differences from RabbitMQ.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `frame` | frames to methods and back |
+//! | `wire` | the socket: buffers, heartbeats, `connection.blocked` |
+//! | `handshake` | from the protocol header to `connection.open-ok` |
+//! | `connection` | the loop, and the opening and closing of channels |
+//! | `channel` | the state of one channel |
+//! | `topology` | exchanges, queues and bindings |
+//! | `arguments` | `x-` arguments as settings |
+//! | `publish` | publishes, confirms, returns, transactions |
+//! | `consume` | consumers, deliveries, `basic.get`, acks |
+//! | `properties` | message properties, in and out |
+//! | `deaths` | the `x-death` headers |
+//! | `table` | reading and building field tables |
+//! | `error` | the table of reply codes |
+
+#![forbid(unsafe_code)]
+// The futures of a connection are nested more deeply than the compiler allows by default.
+#![recursion_limit = "256"]
+
+mod arguments;
+mod channel;
+mod connection;
+mod consume;
+mod deaths;
+mod error;
+mod frame;
+mod handshake;
+mod properties;
+mod publish;
+mod table;
+mod topology;
+mod wire;
+
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::time::Duration;
+
+use quorate_node::Broker;
+use quorate_node::listener::Listener;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
+
+use crate::connection::Connection;
+use crate::wire::Wire;
+
+/// When the node shuts down, its connections have this long to release what they hold and to tell their clients.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// Serves clients until `shutdown` resolves and their connections are closed.
+pub async fn serve(mut listener: Listener, broker: Broker, shutdown: impl Future<Output = ()>) {
+    let mut connections = JoinSet::new();
+    tokio::pin!(shutdown);
+    loop {
+        tokio::select! {
+            () = &mut shutdown => break,
+            (socket, address) = listener.accept() => {
+                connections.spawn(serve_connection(socket, address, broker.clone()));
+            }
+            Some(ended) = connections.join_next() => if let Err(error) = ended {
+                tracing::error!(%error, "an AMQP connection failed");
+            },
+        }
+    }
+    drop(listener);
+    let closed = async { while connections.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+}
+
+/// Serves one client, over whatever its connection is made of.
+pub fn serve_connection(
+    socket: impl AsyncRead + AsyncWrite + Send + Sync + 'static,
+    address: SocketAddr,
+    broker: Broker,
+) -> Served {
+    let (reader, writer) = tokio::io::split(socket);
+    run(Wire::new(Box::new(reader), Box::new(writer), address), broker)
+}
+
+/// Ends with its connection. Boxed, so that the connection's code is compiled here and not in each caller.
+pub type Served = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+#[inline(never)]
+fn run(mut wire: Wire, broker: Broker) -> Served {
+    Box::pin(async move {
+        match Box::pin(handshake::run(&mut wire, &broker)).await {
+            Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
+            Err(fault) => wire.close(fault).await,
+        }
+    })
+}

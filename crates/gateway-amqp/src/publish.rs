@@ -1,0 +1,400 @@
+//! Publishes, with their confirms and returns, and transactions.
+
+use amq_protocol::protocol::{basic, confirm, tx};
+use amq_protocol::types::ShortString;
+use bytes::Bytes;
+use quorate_node::BrokerError;
+use quorate_node::broker::Publish;
+use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
+use quorate_node::connection::Pending;
+use quorate_node::types::{Rejection, Reply, Target};
+
+use crate::channel::{Header, Incoming, Mode, Transaction};
+use crate::connection::{Connection, not_for_servers};
+use crate::error::{Code, Fault, MethodId, Result};
+use crate::properties::{self, Inbound};
+use crate::{frame, topology};
+
+const BASIC_PUBLISH: MethodId = (60, 40);
+/// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
+const BUFFERED_BYTES_MAX: usize = 4 * BODY_BYTES_MAX;
+
+/// A publish that waits for its answer.
+pub(crate) struct InFlight {
+    channel: u16,
+    /// In confirm mode.
+    number: Option<u64>,
+    returnable: Option<Box<Returnable>>,
+    pending: Pending,
+    answer: Option<Result<Reply, BrokerError>>,
+}
+
+/// A mandatory message, until it is known to have a route.
+pub(crate) struct Returnable {
+    exchange: ShortString,
+    routing_key: ShortString,
+    properties: Bytes,
+    body: Bytes,
+}
+
+/// Confirms of one channel that follow one another, and go in one frame.
+struct Confirms {
+    channel: u16,
+    ack: basic::Ack,
+}
+
+impl InFlight {
+    /// Cancel-safe.
+    pub(crate) async fn wait(&mut self) {
+        if self.answer.is_none() {
+            self.answer = Some((&mut self.pending).await);
+        }
+    }
+
+    fn take_answer(&mut self) -> Option<Result<Reply, BrokerError>> {
+        self.answer.take().or_else(|| self.pending.try_take())
+    }
+}
+
+impl Connection {
+    pub(crate) async fn on_publish(&mut self, id: u16, method: basic::Publish) -> Result<()> {
+        if method.immediate {
+            return Err(Code::NotImplemented.because("immediate=true"));
+        }
+        // Acks free the room that a blocked publish waits for.
+        self.flush_settlements();
+        self.wire.wait_until_open(self.peer.understands_blocked).await?;
+        self.channel(id)?.incoming = Some(Box::new(Incoming {
+            method,
+            header: None,
+            body: Vec::new(),
+        }));
+        Ok(())
+    }
+
+    pub(crate) async fn on_header(&mut self, id: u16, payload: Bytes) -> Result<()> {
+        let buffered_bytes = self.buffered_bytes;
+        let Some(incoming) = self
+            .channel(id)?
+            .incoming
+            .as_mut()
+            .filter(|incoming| incoming.header.is_none())
+        else {
+            return Err(Code::UnexpectedFrame.because("a content header without basic.publish"));
+        };
+        let (body_bytes, encoded) = frame::content_header(payload)?;
+        let body_bytes = usize::try_from(body_bytes).unwrap_or(usize::MAX);
+        if body_bytes > BODY_BYTES_MAX {
+            return Err(Fault::from(BrokerError::MessageTooLarge {
+                bytes: body_bytes,
+                limit: BODY_BYTES_MAX,
+            })
+            .at(BASIC_PUBLISH));
+        }
+        let header = Header {
+            body_bytes,
+            properties: frame::properties(&encoded)?,
+            encoded,
+        };
+        let bytes = header.bytes();
+        if buffered_bytes + bytes > BUFFERED_BYTES_MAX {
+            let problem = format!(
+                "the unfinished messages and transactions of a connection have at most {BUFFERED_BYTES_MAX} bytes"
+            );
+            return Err(Code::PreconditionFailed.because(problem).at(BASIC_PUBLISH));
+        }
+        incoming.header = Some(header);
+        self.buffered_bytes += bytes;
+        if body_bytes == 0 {
+            self.on_body(id, Bytes::new()).await
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(crate) async fn on_body(&mut self, id: u16, part: Bytes) -> Result<()> {
+        let slot = &mut self.channel(id)?.incoming;
+        let Some(Incoming {
+            header: Some(header),
+            body,
+            ..
+        }) = slot.as_deref_mut()
+        else {
+            return Err(Code::UnexpectedFrame.because("a content body without its header"));
+        };
+        let received = body.len() + part.len();
+        if received > header.body_bytes {
+            return Err(Code::FrameError.because("a body is longer than its header says"));
+        }
+        if received < header.body_bytes || !body.is_empty() {
+            body.extend_from_slice(&part);
+        }
+        if received < header.body_bytes {
+            return Ok(());
+        }
+        let Some(Incoming {
+            method,
+            header: Some(header),
+            body,
+        }) = slot.take().map(|incoming| *incoming)
+        else {
+            unreachable!("it was matched above");
+        };
+        self.buffered_bytes -= header.bytes();
+        let body = if body.is_empty() { part } else { body.into() };
+        self.publish(id, method, header, body)
+            .await
+            .map_err(|fault| fault.at(BASIC_PUBLISH))
+    }
+
+    async fn publish(&mut self, id: u16, method: basic::Publish, header: Header, body: Bytes) -> Result<()> {
+        let (bytes, user) = (header.bytes(), self.handle.client().user.clone());
+        let channel = self.channel(id)?;
+        let reply_queue = channel.reply_to.as_ref().map(|(_, queue)| queue);
+        let is_transactional = matches!(channel.mode, Mode::Transaction(_));
+        let Inbound {
+            mut publication,
+            extra_keys,
+        } = properties::inbound(header, body, method.routing_key.to_string(), &user, reply_queue)?;
+        let target = self.target(&method, extra_keys, is_transactional).await?;
+        let content = &mut publication.content;
+        if is_transactional || method.mandatory {
+            // They are kept for long, and a slice would keep its whole read buffer.
+            content.body = Bytes::copy_from_slice(&content.body);
+            content.amqp_properties = Bytes::copy_from_slice(&content.amqp_properties);
+        }
+        let returnable = method.mandatory.then(|| {
+            Box::new(Returnable {
+                exchange: method.exchange,
+                routing_key: method.routing_key,
+                properties: content.amqp_properties.clone(),
+                body: content.body.clone(),
+            })
+        });
+        let publish = Publish {
+            id: None,
+            target,
+            messages: vec![publication],
+        };
+        let number = match &mut self.channel(id)?.mode {
+            Mode::Plain => None,
+            Mode::Confirm { published } => {
+                *published += 1;
+                Some(*published)
+            }
+            Mode::Transaction(transaction) => {
+                if transaction.publishes.len() >= MESSAGES_PER_REQUEST_MAX {
+                    return Err(Code::PreconditionFailed.because(format_args!(
+                        "a transaction has at most {MESSAGES_PER_REQUEST_MAX} messages; commit more often"
+                    )));
+                }
+                transaction.publishes.push((publish, returnable));
+                transaction.bytes += bytes;
+                self.buffered_bytes += bytes;
+                return Ok(());
+            }
+        };
+        let pending = self.wire.during(self.handle.publish(publish)).await??;
+        self.in_flight.push_back(InFlight {
+            channel: id,
+            number,
+            returnable,
+            pending,
+            answer: None,
+        });
+        Ok(())
+    }
+
+    async fn target(
+        &mut self,
+        method: &basic::Publish,
+        extra_keys: Vec<String>,
+        is_transactional: bool,
+    ) -> Result<Target> {
+        // The short way for the default exchange. A missing queue would refuse a whole transaction.
+        if method.exchange.as_str().is_empty()
+            && extra_keys.is_empty()
+            && !is_transactional
+            && let Ok(queue) = self.handle.queue_name(method.routing_key.as_str())
+        {
+            return Ok(Target::Queue(queue));
+        }
+        let name = topology::exchange_name(&self.handle, method.exchange.as_str())?;
+        self.check(|handle| match handle.exchange(&name) {
+            None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
+            Some((_, settings)) if settings.internal => {
+                Err(Code::AccessRefused.because(format_args!("cannot publish to internal exchange '{name}'")))
+            }
+            Some(_) => Ok(()),
+        })
+        .await?;
+        Ok(if extra_keys.is_empty() {
+            Target::Exchange {
+                name,
+                mandatory: false,
+            }
+        } else {
+            Target::ExchangeWithKeys { name, extra_keys }
+        })
+    }
+
+    /// Sends the confirms and returns of the publishes that are answered. With `all`, waits until every one is.
+    pub(crate) async fn answer_publishes(&mut self, all: bool) -> Result<()> {
+        if all && let Some(last) = self.in_flight.back_mut() {
+            self.wire.during(last.wait()).await?;
+        }
+        let mut confirms = None;
+        while let Some(answer) = self.in_flight.front_mut().and_then(InFlight::take_answer) {
+            let InFlight {
+                channel,
+                number,
+                returnable,
+                ..
+            } = self.in_flight.pop_front().expect("it has an answer");
+            if self.channel(channel)?.is_closing {
+                continue;
+            }
+            let is_routed = match answer {
+                Ok(Reply::Published(published)) => published.unroutable.is_empty(),
+                Ok(_) => true,
+                Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => false,
+                Err(error) => {
+                    self.send_confirms(confirms.take());
+                    self.refuse_publish(channel, number, error).await?;
+                    continue;
+                }
+            };
+            if let Some(returnable) = returnable.filter(|_| !is_routed) {
+                // Clients take a return for that of the oldest publish that is not confirmed.
+                self.send_confirms(confirms.take());
+                self.send_return(channel, *returnable);
+            }
+            if let Some(delivery_tag) = number {
+                let multiple = confirms
+                    .take_if(|confirms: &mut Confirms| confirms.channel == channel)
+                    .is_some();
+                self.send_confirms(confirms.replace(Confirms {
+                    channel,
+                    ack: basic::Ack {
+                        delivery_tag,
+                        multiple,
+                    },
+                }));
+            }
+        }
+        self.send_confirms(confirms);
+        Ok(())
+    }
+
+    /// A full queue is a nack, or a silent drop without confirms. Anything else closes the channel or the connection.
+    async fn refuse_publish(&mut self, channel: u16, number: Option<u64>, error: BrokerError) -> Result<()> {
+        if let BrokerError::Rejected(Rejection::QueueFull { .. }) = error {
+            if let Some(delivery_tag) = number {
+                self.wire.send(
+                    channel,
+                    basic::AMQPMethod::Nack(basic::Nack {
+                        delivery_tag,
+                        multiple: false,
+                        requeue: false,
+                    }),
+                );
+            }
+            return Ok(());
+        }
+        match Fault::from(error).at(BASIC_PUBLISH) {
+            Fault::Refused(refusal) if !refusal.is_fatal => {
+                Box::pin(self.close_channel(channel, &refusal)).await
+            }
+            fault => Err(fault),
+        }
+    }
+
+    fn send_confirms(&mut self, confirms: Option<Confirms>) {
+        if let Some(Confirms { channel, ack }) = confirms {
+            self.wire.send(channel, basic::AMQPMethod::Ack(ack));
+        }
+    }
+
+    fn send_return(
+        &mut self,
+        channel: u16,
+        Returnable {
+            exchange,
+            routing_key,
+            properties,
+            body,
+        }: Returnable,
+    ) {
+        let method = basic::Return {
+            reply_code: Code::NoRoute as u16,
+            reply_text: Code::NoRoute.name().into(),
+            exchange,
+            routing_key,
+        };
+        self.wire
+            .send_content(channel, basic::AMQPMethod::Return(method), &properties, &body);
+    }
+
+    pub(crate) fn select_confirms(&mut self, id: u16, nowait: bool) -> Result<()> {
+        match &mut self.channel(id)?.mode {
+            mode @ Mode::Plain => *mode = Mode::Confirm { published: 0 },
+            Mode::Confirm { .. } => {}
+            Mode::Transaction(_) => {
+                return Err(Code::PreconditionFailed.because("cannot switch from tx to confirm mode"));
+            }
+        }
+        self.reply(id, nowait, confirm::AMQPMethod::SelectOk(confirm::SelectOk {}));
+        Ok(())
+    }
+
+    pub(crate) async fn on_tx_method(&mut self, id: u16, method: &tx::AMQPMethod) -> Result<()> {
+        use tx::AMQPMethod as Tx;
+        let channel = self.channel(id)?;
+        let buffered_bytes = channel.buffered_bytes();
+        let answer = match (method, &mut channel.mode) {
+            (Tx::Select(_), Mode::Confirm { .. }) => {
+                return Err(Code::PreconditionFailed.because("cannot switch from confirm to tx mode"));
+            }
+            (Tx::Select(_), Mode::Transaction(_)) => Tx::SelectOk(tx::SelectOk {}),
+            (Tx::Select(_), mode) => {
+                *mode = Mode::Transaction(Transaction::default());
+                Tx::SelectOk(tx::SelectOk {})
+            }
+            (Tx::Commit(_), Mode::Transaction(transaction)) => {
+                let publishes = std::mem::take(&mut transaction.publishes);
+                // They stay until the commit has succeeded, so that a channel that is closed for it requeues them.
+                let settlements = transaction
+                    .settlements
+                    .iter()
+                    .map(|(_, settlement)| settlement.clone())
+                    .collect();
+                let (publishes, returnables): (Vec<_>, Vec<_>) = publishes.into_iter().unzip();
+                if let Reply::Transacted { published, .. } = self
+                    .wire
+                    .during(self.handle.transact(settlements, publishes))
+                    .await??
+                {
+                    for (published, returnable) in published.iter().zip(returnables) {
+                        if let Some(returnable) = returnable.filter(|_| !published.unroutable.is_empty()) {
+                            self.send_return(id, *returnable);
+                        }
+                    }
+                }
+                self.channel(id)?.mode = Mode::Transaction(Transaction::default());
+                self.buffered_bytes -= buffered_bytes;
+                Tx::CommitOk(tx::CommitOk {})
+            }
+            (Tx::Rollback(_), Mode::Transaction(_)) => {
+                channel.roll_back();
+                self.buffered_bytes -= buffered_bytes;
+                Tx::RollbackOk(tx::RollbackOk {})
+            }
+            (Tx::Commit(_) | Tx::Rollback(_), _) => {
+                return Err(Code::PreconditionFailed.because("channel is not transactional"));
+            }
+            _ => return Err(not_for_servers()),
+        };
+        self.wire.send(id, answer);
+        Ok(())
+    }
+}

@@ -1,0 +1,395 @@
+//! Exchanges, queues and bindings.
+
+use amq_protocol::protocol::{exchange, queue};
+use amq_protocol::types::{FieldTable, ShortString};
+use quorate_node::BrokerError;
+use quorate_node::connection::Connection as Handle;
+use quorate_node::types::{
+    Binding, Command, Destination, ExchangeKind, ExchangeName, ExchangeSettingsPatch, Millis, PurgeStates,
+    QueueName, Rejection, Reply, SettingsPatch,
+};
+
+use crate::arguments;
+use crate::connection::{Connection, not_for_servers};
+use crate::error::{Code, Fault, Result};
+use crate::table::short;
+use crate::wire::Method;
+
+/// The broker's name for the exchange whose AMQP name is empty.
+pub(crate) const DEFAULT_EXCHANGE: &str = "amq.default";
+/// The pseudo-queue of direct reply-to. The queue behind it has this name, a dot and a random suffix.
+pub(crate) const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+const RESERVED_PREFIX: &str = "amq.";
+const STANDARD_EXCHANGES: [(&str, ExchangeKind); 6] = [
+    (DEFAULT_EXCHANGE, ExchangeKind::Direct),
+    ("amq.direct", ExchangeKind::Direct),
+    ("amq.fanout", ExchangeKind::Fanout),
+    ("amq.topic", ExchangeKind::Topic),
+    ("amq.headers", ExchangeKind::Headers),
+    ("amq.match", ExchangeKind::Headers),
+];
+
+/// A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.
+pub(crate) async fn declare_standard_exchanges(handle: &Handle) -> Result<()> {
+    for (text, kind) in STANDARD_EXCHANGES {
+        let name = handle.exchange_name(text)?;
+        if handle.exchange(&name).is_none() {
+            let settings = ExchangeSettingsPatch {
+                by_queue_name: Some(text == DEFAULT_EXCHANGE),
+                ..ExchangeSettingsPatch::default()
+            };
+            match handle
+                .execute(Command::DeclareExchange { name, kind, settings })
+                .await
+            {
+                Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn exchange_name(handle: &Handle, name: &str) -> Result<ExchangeName> {
+    Ok(handle.exchange_name(if name.is_empty() { DEFAULT_EXCHANGE } else { name })?)
+}
+
+/// The name that AMQP clients know an exchange by.
+pub(crate) fn shown(exchange: &str) -> &str {
+    if exchange == DEFAULT_EXCHANGE {
+        ""
+    } else {
+        exchange
+    }
+}
+
+pub(crate) fn random_name(prefix: &str) -> ShortString {
+    short(&format!("{prefix}{:032x}", rand::random::<u128>()))
+}
+
+/// A count as AMQP carries it.
+pub(crate) fn count(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+/// RabbitMQ takes line breaks out of names, which scripts read from files.
+fn stripped(name: &ShortString) -> String {
+    name.as_str().replace(['\r', '\n'], "")
+}
+
+fn reserved(what: &str, name: &dyn std::fmt::Display) -> Fault {
+    Code::AccessRefused.because(format_args!(
+        "{what} name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'"
+    ))
+}
+
+impl Connection {
+    pub(crate) async fn on_exchange_method(&mut self, id: u16, method: exchange::AMQPMethod) -> Result<()> {
+        use exchange::AMQPMethod as Exchange;
+        match method {
+            Exchange::Declare(declare) => {
+                self.declare_exchange(&declare).await?;
+                self.reply(id, declare.nowait, Exchange::DeclareOk(exchange::DeclareOk {}));
+            }
+            Exchange::Delete(delete) => {
+                let name = self.named_exchange(&delete.exchange)?;
+                if name.as_str().starts_with(RESERVED_PREFIX) {
+                    return Err(reserved("exchange", &name));
+                }
+                match self
+                    .execute(Command::DeleteExchange {
+                        name,
+                        if_unused: delete.if_unused,
+                    })
+                    .await?
+                {
+                    Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeNotFound(_))) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                self.reply(id, delete.nowait, Exchange::DeleteOk(exchange::DeleteOk {}));
+            }
+            Exchange::Bind(bind) => {
+                let to = Destination::Exchange(self.named_exchange(&bind.destination)?);
+                self.bind(
+                    Command::Bind,
+                    &bind.source,
+                    to,
+                    &bind.routing_key,
+                    &bind.arguments,
+                )
+                .await?;
+                self.reply(id, bind.nowait, Exchange::BindOk(exchange::BindOk {}));
+            }
+            Exchange::Unbind(unbind) => {
+                let to = Destination::Exchange(self.named_exchange(&unbind.destination)?);
+                self.bind(
+                    Command::Unbind,
+                    &unbind.source,
+                    to,
+                    &unbind.routing_key,
+                    &unbind.arguments,
+                )
+                .await?;
+                self.reply(id, unbind.nowait, Exchange::UnbindOk(exchange::UnbindOk {}));
+            }
+            _ => return Err(not_for_servers()),
+        }
+        Ok(())
+    }
+
+    async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
+        let name = self.named_exchange(&declare.exchange)?;
+        if declare.passive {
+            self.catch_up().await?;
+            self.handle
+                .exchange(&name)
+                .ok_or(BrokerError::from(Rejection::ExchangeNotFound(name)))?;
+            return Ok(());
+        }
+        let kind = arguments::exchange_kind(declare.kind.as_str(), &declare.arguments)?;
+        if name.as_str().starts_with(RESERVED_PREFIX) {
+            self.check(|handle| handle.exchange(&name).ok_or_else(|| reserved("exchange", &name)))
+                .await?;
+        }
+        let settings = ExchangeSettingsPatch {
+            alternate: Some(arguments::alternate_exchange(&self.handle, &declare.arguments)?),
+            transient: Some(!declare.durable),
+            auto_delete: Some(declare.auto_delete),
+            internal: Some(declare.internal),
+            ..ExchangeSettingsPatch::default()
+        };
+        self.execute(Command::DeclareExchange { name, kind, settings })
+            .await??;
+        Ok(())
+    }
+
+    /// Any exchange but the default one, which no method but `basic.publish` may name.
+    fn named_exchange(&self, name: &ShortString) -> Result<ExchangeName> {
+        match stripped(name).as_str() {
+            "" | DEFAULT_EXCHANGE => {
+                Err(Code::AccessRefused.because("operation not permitted on the default exchange"))
+            }
+            name => Ok(self.handle.exchange_name(name)?),
+        }
+    }
+
+    async fn bind(
+        &mut self,
+        command: fn(Binding) -> Command,
+        source: &ShortString,
+        destination: Destination,
+        routing_key: &ShortString,
+        table: &FieldTable,
+    ) -> Result<()> {
+        let source = self.named_exchange(source)?;
+        if !table.inner().is_empty() {
+            // What the arguments mean depends on the kind of the exchange.
+            self.catch_up().await?;
+        }
+        let headers = arguments::header_match(table, self.handle.exchange(&source).map(|(kind, _)| kind))?;
+        self.execute(command(Binding {
+            source,
+            destination,
+            routing_key: routing_key.to_string(),
+            headers,
+        }))
+        .await??;
+        Ok(())
+    }
+
+    pub(crate) async fn on_queue_method(&mut self, id: u16, method: queue::AMQPMethod) -> Result<()> {
+        use queue::AMQPMethod as Queue;
+        match method {
+            Queue::Declare(declare) => {
+                let declared = self.declare_queue(&declare).await?;
+                self.channel(id)?.last_queue = Some(declared.queue.clone());
+                self.reply(id, declare.nowait, Queue::DeclareOk(declared));
+            }
+            Queue::Bind(bind) => {
+                let (to, key) = self.binding_ends(id, &bind.queue, bind.routing_key).await?;
+                self.bind(Command::Bind, &bind.exchange, to, &key, &bind.arguments)
+                    .await?;
+                self.reply(id, bind.nowait, Queue::BindOk(queue::BindOk {}));
+            }
+            Queue::Unbind(unbind) => {
+                let (to, key) = self.binding_ends(id, &unbind.queue, unbind.routing_key).await?;
+                self.bind(Command::Unbind, &unbind.exchange, to, &key, &unbind.arguments)
+                    .await?;
+                self.wire.send(id, Queue::UnbindOk(queue::UnbindOk {}));
+            }
+            Queue::Purge(purge) => {
+                let name = self.usable_queue(id, &purge.queue).await?;
+                let message_count = removed(
+                    &self
+                        .execute(Command::PurgeQueue {
+                            name,
+                            states: PurgeStates::WAITING,
+                        })
+                        .await??,
+                );
+                self.reply(id, purge.nowait, Queue::PurgeOk(queue::PurgeOk { message_count }));
+            }
+            Queue::Delete(queue::Delete {
+                queue,
+                if_unused,
+                if_empty,
+                nowait,
+            }) => {
+                let name = self.usable_queue(id, &queue).await?;
+                let message_count = match self
+                    .execute(Command::DeleteQueue {
+                        name,
+                        if_empty,
+                        if_unused,
+                    })
+                    .await?
+                {
+                    Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => 0,
+                    reply => removed(&reply?),
+                };
+                self.reply(id, nowait, Queue::DeleteOk(queue::DeleteOk { message_count }));
+            }
+            _ => return Err(not_for_servers()),
+        }
+        Ok(())
+    }
+
+    async fn declare_queue(&mut self, declare: &queue::Declare) -> Result<queue::DeclareOk> {
+        let (queue, is_generated) = match stripped(&declare.queue).as_str() {
+            REPLY_TO => {
+                return Ok(queue::DeclareOk {
+                    queue: declare.queue.clone(),
+                    message_count: 0,
+                    consumer_count: 1,
+                });
+            }
+            "" if declare.passive => return Err(Code::NotFound.because("no queue ''")),
+            "" => (random_name("amq.gen-"), true),
+            name => (short(name), false),
+        };
+        let name = self.handle.queue_name(queue.as_str())?;
+        if queue.as_str().starts_with(REPLY_TO) {
+            // A server asks this way whether the client that it would answer is still there.
+            self.catch_up().await?;
+        } else if declare.passive {
+            self.catch_up().await?;
+            self.check_owner(&name).await?;
+            if self
+                .handle
+                .queue_settings(&name, |settings| settings.idle_ttl != Millis(0))
+                == Some(true)
+            {
+                // An update that changes nothing counts as a use.
+                self.execute(Command::UpdateQueue {
+                    name: name.clone(),
+                    settings: SettingsPatch::default(),
+                })
+                .await??;
+            }
+        } else {
+            if !is_generated && queue.as_str().starts_with(RESERVED_PREFIX) {
+                self.check(|handle| handle.queue_counts(&name).ok_or_else(|| reserved("queue", &name)))
+                    .await?;
+            }
+            let settings = arguments::queue_settings(&self.handle, &declare.arguments)?;
+            self.ensure_queue(&name, declare, settings).await?;
+            let counts = self.handle.queue_counts(&name).unwrap_or_default();
+            return Ok(queue::DeclareOk {
+                queue,
+                message_count: count(counts.ready),
+                consumer_count: count(counts.consumers),
+            });
+        }
+        let counts = self
+            .handle
+            .queue_counts(&name)
+            .ok_or(BrokerError::from(Rejection::QueueNotFound(name)))?;
+        Ok(queue::DeclareOk {
+            queue,
+            message_count: count(counts.ready),
+            consumer_count: count(counts.consumers),
+        })
+    }
+
+    /// Declares a queue with the flags of a method.
+    pub(crate) async fn ensure_queue(
+        &mut self,
+        name: &QueueName,
+        flags: &queue::Declare,
+        settings: SettingsPatch,
+    ) -> Result<()> {
+        let owner = if flags.exclusive {
+            Some(self.wire.during(self.handle.open_session()).await??)
+        } else {
+            None
+        };
+        let settings = SettingsPatch {
+            owner: Some(owner),
+            transient: Some(!flags.durable),
+            auto_delete: Some(flags.auto_delete),
+            ..settings
+        };
+        self.execute(Command::DeclareQueue {
+            name: name.clone(),
+            settings,
+        })
+        .await??;
+        Ok(())
+    }
+
+    /// With an empty queue name, an empty key stands for the last declared queue too.
+    async fn binding_ends(
+        &mut self,
+        id: u16,
+        queue: &ShortString,
+        key: ShortString,
+    ) -> Result<(Destination, ShortString)> {
+        let name = self.usable_queue(id, queue).await?;
+        let key = if queue.as_str().is_empty() && key.as_str().is_empty() {
+            short(name.as_str())
+        } else {
+            key
+        };
+        Ok((Destination::Queue(name), key))
+    }
+
+    /// The queue that a method names, unless it is exclusive to another connection. It need not exist.
+    pub(crate) async fn usable_queue(&mut self, id: u16, name: &ShortString) -> Result<QueueName> {
+        let name = match (name.as_str(), &self.channel(id)?.last_queue) {
+            ("", None) => return Err(Code::NotFound.because("no previously declared queue")),
+            ("", Some(last)) => stripped(last),
+            _ => stripped(name),
+        };
+        let name = self.handle.queue_name(&name)?;
+        self.check_owner(&name).await?;
+        Ok(name)
+    }
+
+    async fn check_owner(&mut self, name: &QueueName) -> Result<()> {
+        let is_usable = |handle: &Handle| {
+            handle.queue_settings(name, |settings| {
+                settings.owner.is_none_or(|owner| Some(owner) == handle.session())
+            })
+        };
+        if is_usable(&self.handle) != Some(true) {
+            self.catch_up().await?;
+        }
+        match is_usable(&self.handle) {
+            Some(false) => Err(BrokerError::from(Rejection::QueueLocked(name.clone())).into()),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn reply(&mut self, id: u16, nowait: bool, method: impl Method) {
+        if !nowait {
+            self.wire.send(id, method);
+        }
+    }
+}
+
+fn removed(reply: &Reply) -> u32 {
+    match reply {
+        Reply::Purged { count: messages } | Reply::Deleted { count: messages } => count(*messages),
+        _ => 0,
+    }
+}
