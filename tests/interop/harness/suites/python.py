@@ -32,6 +32,8 @@ _ENV = {
     "RABBITMQ_5672_TCP": str(PORT),
     "TEST_BROKER": amqp_url(),
     "TEST_BACKEND": "rpc://",
+    # Two tests read what the worker logs at this level.
+    "WORKER_LOGLEVEL": "INFO",
 }
 
 
