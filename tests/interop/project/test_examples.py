@@ -78,5 +78,11 @@ def test_celery_runs_every_task(cluster: Cluster, logs: Path) -> None:
 def logged_numbers(workers: list[Process], pattern: str) -> set[int]:
     """The numbers that the workers have logged. All workers must still run."""
     for worker in workers:
-        assert worker.status() is None, f"a worker exited:\n{worker.output()[-2000:]}"
+        assert worker.status() is None, f"exited: {worker.log}\n{last_error(worker)}"
     return {int(number) for worker in workers for number in re.findall(pattern, worker.output())}
+
+
+def last_error(worker: Process) -> str:
+    """Celery's fatal error, or else the end of the log."""
+    output = worker.output()
+    return "\n".join(re.findall(r"Unrecoverable error.*", output) or output.splitlines()[-5:])
