@@ -13,7 +13,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "../../proto"
     };
     println!("cargo:rerun-if-changed={root}");
-    let public = ["quorate/v1/broker.proto", "quorate/v1/cluster.proto"];
+    let public = [
+        "quorate/v1/broker.proto",
+        "quorate/v1/cluster.proto",
+        "quorate/v1/admin.proto",
+    ];
     let internal = [
         "quorate/internal/v1/peer.proto",
         "quorate/internal/v1/content.proto",
@@ -29,6 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
+        .skip_debug([".quorate.v1.PutUserRequest"])
         .compile_fds(all)?;
     Ok(())
 }

@@ -14,7 +14,7 @@ use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::ConsumerOptions;
 use quorate_node::session::{Event, Session};
-use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId};
+use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_proto::v1::consume_request::Request;
@@ -48,12 +48,13 @@ type Answers = mpsc::Sender<Result<v1::ConsumeResponse, Status>>;
 
 pub(crate) fn run(
     broker: Broker,
+    vhost: VhostName,
     addresses: Addresses,
     requests: Streaming<v1::ConsumeRequest>,
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        match serve(&broker, &addresses, requests, &answers).await {
+        match serve(&broker, &vhost, &addresses, requests, &answers).await {
             Ok(()) => {}
             Err(End::Told(error)) => {
                 let ended = v1::ConsumeResponse {
@@ -85,6 +86,7 @@ enum End {
 
 async fn serve(
     broker: &Broker,
+    vhost: &VhostName,
     addresses: &Addresses,
     mut requests: Streaming<v1::ConsumeRequest>,
     answers: &Answers,
@@ -96,7 +98,7 @@ async fn serve(
             "is the first request of the stream",
         )));
     };
-    let (mut session, credit) = open_session(broker, open, answers).await?;
+    let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
     let result = tokio::select! {
         biased;
         () = answers.closed() => Err(End::Gone),
@@ -147,6 +149,7 @@ fn is_broken(status: &Status) -> bool {
 
 async fn open_session(
     broker: &Broker,
+    vhost: &VhostName,
     open: v1::ConsumeOpen,
     answers: &Answers,
 ) -> Result<(Session, Credit), End> {
@@ -162,7 +165,7 @@ async fn open_session(
             ));
         }
         Ok(ConsumerOptions {
-            queue: convert::queue_name(&open.queue)?,
+            queue: convert::queue_name(vhost, &open.queue)?,
             credit,
             lease: convert::nonzero(open.lease_ms),
             name: open.name,

@@ -1,5 +1,6 @@
 //! Calls about exchanges and bindings.
 
+use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -9,12 +10,13 @@ type Answer<T> = Result<T, BrokerError>;
 
 pub(crate) async fn declare_exchange(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::DeclareExchangeRequest,
 ) -> Answer<v1::DeclareExchangeResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::exchange_name(&request.name)?;
+    let name = convert::exchange_name(&vhost, &request.name)?;
     let kind = convert::exchange_kind(request.kind)?;
-    let settings = convert::exchange_settings_patch(request.settings)?;
+    let settings = convert::exchange_settings_patch(&vhost, request.settings)?;
     let (position, created) = broker.declare_exchange(id, name, kind, settings).await?;
     Ok(v1::DeclareExchangeResponse {
         commit: Some(convert::commit(position)),
@@ -24,11 +26,12 @@ pub(crate) async fn declare_exchange(
 
 pub(crate) async fn update_exchange(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::UpdateExchangeRequest,
 ) -> Answer<v1::UpdateExchangeResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::exchange_name(&request.name)?;
-    let settings = convert::exchange_settings_patch(request.settings)?;
+    let name = convert::exchange_name(&vhost, &request.name)?;
+    let settings = convert::exchange_settings_patch(&vhost, request.settings)?;
     let (position, ()) = broker.update_exchange(id, name, settings).await?;
     Ok(v1::UpdateExchangeResponse {
         commit: Some(convert::commit(position)),
@@ -37,10 +40,11 @@ pub(crate) async fn update_exchange(
 
 pub(crate) async fn delete_exchange(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::DeleteExchangeRequest,
 ) -> Answer<v1::DeleteExchangeResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::exchange_name(&request.name)?;
+    let name = convert::exchange_name(&vhost, &request.name)?;
     let (position, ()) = broker.delete_exchange(id, name, request.if_unused).await?;
     Ok(v1::DeleteExchangeResponse {
         commit: Some(convert::commit(position)),
@@ -49,9 +53,10 @@ pub(crate) async fn delete_exchange(
 
 pub(crate) async fn list_exchanges(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::ListExchangesRequest,
 ) -> Answer<v1::ListExchangesResponse> {
-    if let Some(name) = convert::optional(&request.name, convert::exchange_name)? {
+    if let Some(name) = convert::optional(&request.name, |name| convert::exchange_name(&vhost, name))? {
         let (read_index, exchange) = broker.exchange(&name).await?;
         return Ok(v1::ListExchangesResponse {
             exchanges: vec![convert::exchange_info(exchange)],
@@ -60,9 +65,9 @@ pub(crate) async fn list_exchanges(
         });
     }
     let size = convert::page_size(request.page_size)?;
-    let after = convert::optional(&request.after, convert::exchange_name)?;
+    let after = convert::optional(&request.after, |name| convert::exchange_name(&vhost, name))?;
     // One more than asked for tells whether there is a next page.
-    let (read_index, mut exchanges) = broker.exchanges(after.as_ref(), size + 1).await?;
+    let (read_index, mut exchanges) = broker.exchanges(&vhost, after.as_ref(), size + 1).await?;
     let more = exchanges.len() > size;
     exchanges.truncate(size);
     let mut exchanges: Vec<_> = exchanges.into_iter().map(convert::exchange_info).collect();
@@ -75,9 +80,13 @@ pub(crate) async fn list_exchanges(
     })
 }
 
-pub(crate) async fn bind(broker: &Broker, request: v1::BindRequest) -> Answer<v1::BindResponse> {
+pub(crate) async fn bind(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::BindRequest,
+) -> Answer<v1::BindResponse> {
     let id = convert::request_id(request.request_id)?;
-    let binding = convert::binding(request.binding)?;
+    let binding = convert::binding(&vhost, request.binding)?;
     let (position, created) = broker.bind(id, binding).await?;
     Ok(v1::BindResponse {
         commit: Some(convert::commit(position)),
@@ -85,9 +94,13 @@ pub(crate) async fn bind(broker: &Broker, request: v1::BindRequest) -> Answer<v1
     })
 }
 
-pub(crate) async fn unbind(broker: &Broker, request: v1::UnbindRequest) -> Answer<v1::UnbindResponse> {
+pub(crate) async fn unbind(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::UnbindRequest,
+) -> Answer<v1::UnbindResponse> {
     let id = convert::request_id(request.request_id)?;
-    let binding = convert::binding(request.binding)?;
+    let binding = convert::binding(&vhost, request.binding)?;
     let (position, ()) = broker.unbind(id, binding).await?;
     Ok(v1::UnbindResponse {
         commit: Some(convert::commit(position)),

@@ -16,6 +16,8 @@
 //! | `trace` | what happened to a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
+//! | `admin` | vhosts, users, connections and consumers |
+//! | `vhost` | the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `receive` | reads publishes within the node's memory limit |
 //! | `answer_size` | keeps answers within what gRPC libraries accept |
@@ -26,6 +28,7 @@
 //! leads. Reflection shows the public API.
 
 mod addresses;
+mod admin;
 mod answer_size;
 mod cluster;
 mod consume;
@@ -39,6 +42,7 @@ mod queues;
 mod receive;
 mod service;
 mod trace;
+mod vhost;
 
 use std::future::Future;
 use std::io;
@@ -52,6 +56,7 @@ use quorate_node::Broker;
 use quorate_node::environment::Connection;
 use quorate_node::listener::Listener;
 use quorate_proto::v1;
+use quorate_proto::v1::admin_server::AdminServer;
 use quorate_proto::v1::broker_server::BrokerServer;
 use quorate_proto::v1::cluster_server::ClusterServer;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -196,12 +201,11 @@ where
             }
         }))
         .add_service(
-            BrokerServer::new(service::Service {
-                broker: broker.clone(),
-            })
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
-            .max_encoding_message_size(usize::MAX),
+            BrokerServer::new(service::Service::new(broker.clone()))
+                .max_decoding_message_size(REQUEST_BYTES_MAX)
+                .max_encoding_message_size(usize::MAX),
         )
+        .add_service(AdminServer::new(service::Service::new(broker.clone())))
         .add_service(ClusterServer::new(cluster::Service { broker }))
         .add_service(health)
         .add_service(reflection)

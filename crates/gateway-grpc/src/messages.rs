@@ -1,7 +1,7 @@
 //! Calls that bring messages in, give them out, and settle them.
 
 use quorate_node::broker::LeaseOptions;
-use quorate_node::types::Millis;
+use quorate_node::types::{Millis, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -9,15 +9,23 @@ use crate::convert;
 
 type Answer<T> = Result<T, BrokerError>;
 
-pub(crate) async fn publish(broker: &Broker, request: v1::PublishRequest) -> Answer<v1::PublishResponse> {
-    let (position, published) = broker.publish(convert::publish(request)?).await?;
+pub(crate) async fn publish(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::PublishRequest,
+) -> Answer<v1::PublishResponse> {
+    let (position, published) = broker.publish(convert::publish(&vhost, request)?).await?;
     Ok(convert::published(position, published))
 }
 
-pub(crate) async fn lease(broker: &Broker, request: v1::LeaseRequest) -> Answer<v1::LeaseResponse> {
+pub(crate) async fn lease(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::LeaseRequest,
+) -> Answer<v1::LeaseResponse> {
     let id = convert::request_id(request.request_id)?;
     let options = LeaseOptions {
-        queue: convert::queue_name(&request.queue)?,
+        queue: convert::queue_name(&vhost, &request.queue)?,
         count_max: request.max_messages,
         lease: convert::nonzero(request.lease_ms),
         wait: Millis(request.wait_ms),
@@ -35,24 +43,35 @@ pub(crate) async fn lease(broker: &Broker, request: v1::LeaseRequest) -> Answer<
     })
 }
 
-pub(crate) async fn settle(broker: &Broker, request: v1::SettleRequest) -> Answer<v1::SettleResponse> {
+pub(crate) async fn settle(
+    broker: &Broker,
+    _: VhostName,
+    request: v1::SettleRequest,
+) -> Answer<v1::SettleResponse> {
     let id = convert::request_id(request.request_id)?;
     let settlements = convert::settlements(request.settlements)?;
     let (position, results) = broker.settle(id, settlements).await?;
     Ok(convert::settled(position, results))
 }
 
-pub(crate) async fn transact(broker: &Broker, request: v1::TransactRequest) -> Answer<v1::TransactResponse> {
+pub(crate) async fn transact(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::TransactRequest,
+) -> Answer<v1::TransactResponse> {
     let id = convert::request_id(request.request_id)?;
     let settlements = convert::settlements(request.settlements)?;
     let publishes = request
         .publishes
         .into_iter()
         .map(|publish| {
-            convert::publish(v1::PublishRequest {
-                request_id: None,
-                ..publish
-            })
+            convert::publish(
+                &vhost,
+                v1::PublishRequest {
+                    request_id: None,
+                    ..publish
+                },
+            )
         })
         .collect::<Result<_, _>>()?;
     let (position, transacted) = broker.transact(id, settlements, publishes).await?;

@@ -1,7 +1,7 @@
 //! Calls that look at single messages, and do something with them.
 
 use quorate_node::broker::Redrive;
-use quorate_node::types::{MessageId, QueueName, Rejection, Selector};
+use quorate_node::types::{MessageId, QueueName, Rejection, Selector, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -12,8 +12,12 @@ type Answer<T> = Result<T, BrokerError>;
 /// Messages that a redrive chooses if it is not told how many.
 const REDRIVE_DEFAULT: usize = 1_000;
 
-pub(crate) async fn browse(broker: &Broker, request: v1::BrowseRequest) -> Answer<v1::BrowseResponse> {
-    let browse = convert::browse(request)?;
+pub(crate) async fn browse(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::BrowseRequest,
+) -> Answer<v1::BrowseResponse> {
+    let browse = convert::browse(&vhost, request)?;
     let (read_index, page) = broker.browse(&browse).await?;
     let mut messages = page.messages.into_iter().map(convert::message_info).collect();
     let cut = answer_size::truncate(&mut messages);
@@ -26,9 +30,10 @@ pub(crate) async fn browse(broker: &Broker, request: v1::BrowseRequest) -> Answe
 
 pub(crate) async fn get_message(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::GetMessageRequest,
 ) -> Answer<v1::GetMessageResponse> {
-    let queue = convert::queue_name(&request.queue)?;
+    let queue = convert::queue_name(&vhost, &request.queue)?;
     let selector = convert::selector(request.message)?;
     let (read_index, seen) = broker
         .message(&queue, &selector, request.with_content, request.local)
@@ -41,12 +46,13 @@ pub(crate) async fn get_message(
 
 pub(crate) async fn operate_messages(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::OperateMessagesRequest,
 ) -> Answer<v1::OperateMessagesResponse> {
     let id = convert::request_id(request.request_id)?;
-    let queue = convert::queue_name(&request.queue)?;
+    let queue = convert::queue_name(&vhost, &request.queue)?;
     let messages = convert::selectors(request.messages)?;
-    let operation = convert::operation(request.operation)?;
+    let operation = convert::operation(&vhost, request.operation)?;
     let named: Vec<_> = messages.iter().map(named_by_id).collect();
     let (position, results) = broker.operate(id, queue, messages, operation).await?;
     let results = named
@@ -65,18 +71,22 @@ pub(crate) async fn operate_messages(
     })
 }
 
-pub(crate) async fn redrive(broker: &Broker, request: v1::RedriveRequest) -> Answer<v1::RedriveResponse> {
+pub(crate) async fn redrive(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::RedriveRequest,
+) -> Answer<v1::RedriveResponse> {
     let id = convert::request_id(request.request_id)?;
     let mut wanted = request.filter.unwrap_or_default();
     let redrive = Redrive {
-        queue: convert::queue_name(&request.queue)?,
+        queue: convert::queue_name(&vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
         filter: convert::filter(wanted)?,
         count_max: match request.max_messages {
             0 => REDRIVE_DEFAULT,
             count => count as usize,
         },
-        to: convert::optional(&request.to, convert::target_queue)?,
+        to: convert::optional(&request.to, |name| convert::target_queue(&vhost, name))?,
         from: request.from,
         continues: convert::log_index(request.continues),
     };
@@ -97,10 +107,11 @@ pub(crate) async fn redrive(broker: &Broker, request: v1::RedriveRequest) -> Ans
 
 pub(crate) async fn undo_redrive(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::UndoRedriveRequest,
 ) -> Answer<v1::UndoRedriveResponse> {
     let id = convert::request_id(request.request_id)?;
-    let queue = convert::queue_name(&request.queue)?;
+    let queue = convert::queue_name(&vhost, &request.queue)?;
     if request.redrive == 0 {
         return Err(error::invalid("redrive", "names a redrive, and is not 0"));
     }

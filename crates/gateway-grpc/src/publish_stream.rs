@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::Publish;
+use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError, Order, Reservation};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
@@ -38,12 +39,13 @@ type Answers = mpsc::Sender<Result<v1::PublishStreamResponse, Status>>;
 
 pub(crate) fn run(
     broker: Broker,
+    vhost: VhostName,
     addresses: Addresses,
     frames: Messages,
 ) -> impl Stream<Item = Result<v1::PublishStreamResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        if let Err(status) = serve(&broker, &addresses, frames, &answers).await {
+        if let Err(status) = serve(&broker, &vhost, &addresses, frames, &answers).await {
             let _ = tokio::time::timeout(STALL, answers.send(Err(status))).await;
         }
     });
@@ -52,13 +54,14 @@ pub(crate) fn run(
 
 async fn serve(
     broker: &Broker,
+    vhost: &VhostName,
     addresses: &Addresses,
     frames: Messages,
     answers: &Answers,
 ) -> Result<(), Status> {
     let order = Order::default();
     let mut in_flight = FuturesUnordered::new();
-    let mut reading = std::pin::pin!(read(broker, addresses, frames).fuse());
+    let mut reading = std::pin::pin!(read(broker, vhost, addresses, frames).fuse());
     // The frame that is handed in next.
     let mut next: Option<Frame> = None;
     // The frame that waits for room. Confirms go on meanwhile.
@@ -113,7 +116,7 @@ async fn serve(
             received = &mut reading, if reads => match received {
                 Ok(Some((frame, frames))) => {
                     next = Some(frame);
-                    reading.set(read(broker, addresses, frames).fuse());
+                    reading.set(read(broker, vhost, addresses, frames).fuse());
                 }
                 Ok(None) => end = Some(Ok(())),
                 Err(Failed::Refused(error)) => end = Some(Err(error)),
@@ -136,6 +139,7 @@ struct Frame {
 /// The next frame, and the rest of the stream.
 async fn read(
     broker: &Broker,
+    vhost: &VhostName,
     addresses: &Addresses,
     mut frames: Messages,
 ) -> Result<Option<(Frame, Messages)>, Failed> {
@@ -145,11 +149,12 @@ async fn read(
     };
     let frame = v1::PublishStreamRequest::decode(bytes);
     let frame = frame.map_err(|error| Failed::Transport(Status::internal(error.to_string())))?;
-    let frame = parse(addresses, frame, reservation).map_err(Failed::Refused)?;
+    let frame = parse(vhost, addresses, frame, reservation).map_err(Failed::Refused)?;
     Ok(Some((frame, frames)))
 }
 
 fn parse(
+    vhost: &VhostName,
     addresses: &Addresses,
     frame: v1::PublishStreamRequest,
     reservation: Reservation,
@@ -168,7 +173,7 @@ fn parse(
         let Some(sequence) = request.request_id.map(|id| id.sequence) else {
             return Err(error::invalid("request_id", "is needed on a stream"));
         };
-        match convert::publish(request) {
+        match convert::publish(vhost, request) {
             Ok(publish) => {
                 sequences.push(sequence);
                 publishes.push(publish);

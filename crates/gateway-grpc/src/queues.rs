@@ -1,5 +1,6 @@
 //! Calls about queues.
 
+use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -9,11 +10,12 @@ type Answer<T> = Result<T, BrokerError>;
 
 pub(crate) async fn declare_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::DeclareQueueRequest,
 ) -> Answer<v1::DeclareQueueResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::queue_name(&request.name)?;
-    let settings = convert::settings_patch(request.settings)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
+    let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, created) = broker.declare_queue(id, name, settings).await?;
     Ok(v1::DeclareQueueResponse {
         commit: Some(convert::commit(position)),
@@ -23,11 +25,12 @@ pub(crate) async fn declare_queue(
 
 pub(crate) async fn update_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::UpdateQueueRequest,
 ) -> Answer<v1::UpdateQueueResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::queue_name(&request.name)?;
-    let settings = convert::settings_patch(request.settings)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
+    let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, ()) = broker.update_queue(id, name, settings).await?;
     Ok(v1::UpdateQueueResponse {
         commit: Some(convert::commit(position)),
@@ -36,24 +39,46 @@ pub(crate) async fn update_queue(
 
 pub(crate) async fn describe_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::DescribeQueueRequest,
 ) -> Answer<v1::DescribeQueueResponse> {
-    let name = convert::queue_name(&request.name)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
     let (read_index, queue) = broker.queue(&name).await?;
     Ok(v1::DescribeQueueResponse {
         queue: Some(convert::queue_info(&queue)),
+        read_index,
+        exclusive: queue.settings.owner.is_some(),
+        auto_delete: queue.settings.auto_delete,
+        transient: queue.settings.transient,
+        arguments: queue.settings.arguments,
+    })
+}
+
+pub(crate) async fn list_consumers(
+    broker: &Broker,
+    vhost: VhostName,
+    request: v1::ListConsumersRequest,
+) -> Answer<v1::ListConsumersResponse> {
+    let name = convert::queue_name(&vhost, &request.queue)?;
+    let (read_index, consumers) = broker.consumers(&name).await?;
+    let mut consumers = consumers.into_iter().map(convert::consumer_info).collect();
+    let omitted = answer_size::split_off(&mut consumers).len() as u64;
+    Ok(v1::ListConsumersResponse {
+        consumers,
+        omitted,
         read_index,
     })
 }
 
 pub(crate) async fn list_queues(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::ListQueuesRequest,
 ) -> Answer<v1::ListQueuesResponse> {
     let size = convert::page_size(request.page_size)?;
-    let after = convert::optional(&request.after, convert::queue_name)?;
+    let after = convert::optional(&request.after, |name| convert::queue_name(&vhost, name))?;
     // One more than asked for tells whether there is a next page.
-    let (read_index, mut queues) = broker.queues(after.as_ref(), size + 1).await?;
+    let (read_index, mut queues) = broker.queues(&vhost, after.as_ref(), size + 1).await?;
     let more = queues.len() > size;
     queues.truncate(size);
     let mut queues: Vec<_> = queues.iter().map(convert::queue_info).collect();
@@ -68,10 +93,11 @@ pub(crate) async fn list_queues(
 
 pub(crate) async fn purge_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::PurgeQueueRequest,
 ) -> Answer<v1::PurgeQueueResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::queue_name(&request.name)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
     let states = convert::purge_states(&request.states)?;
     let (position, purged) = broker.purge_queue(id, name, states).await?;
     Ok(v1::PurgeQueueResponse {
@@ -82,10 +108,11 @@ pub(crate) async fn purge_queue(
 
 pub(crate) async fn pause_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::PauseQueueRequest,
 ) -> Answer<v1::PauseQueueResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::queue_name(&request.name)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
     let (position, ()) = broker.pause_queue(id, name, request.paused).await?;
     Ok(v1::PauseQueueResponse {
         commit: Some(convert::commit(position)),
@@ -94,19 +121,21 @@ pub(crate) async fn pause_queue(
 
 pub(crate) async fn explain_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::ExplainQueueRequest,
 ) -> Answer<v1::ExplainQueueResponse> {
-    let name = convert::queue_name(&request.name)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
     let (read_index, explanation) = broker.explain_queue(&name).await?;
     Ok(convert::explanation(read_index, &explanation))
 }
 
 pub(crate) async fn delete_queue(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::DeleteQueueRequest,
 ) -> Answer<v1::DeleteQueueResponse> {
     let id = convert::request_id(request.request_id)?;
-    let name = convert::queue_name(&request.name)?;
+    let name = convert::queue_name(&vhost, &request.name)?;
     let (position, deleted) = broker
         .delete_queue(id, name, request.if_empty, request.if_unused)
         .await?;

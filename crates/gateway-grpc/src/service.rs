@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use futures_util::Stream;
+use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use tonic::{Request, Response, Status, Streaming};
@@ -13,9 +14,11 @@ use crate::{consume, error, exchanges, messages, operate, publish_stream, queues
 
 pub(crate) struct Service {
     pub(crate) broker: Broker,
+    /// Kept so that a call in `/` allocates no name.
+    pub(crate) default_vhost: VhostName,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+pub(crate) type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
@@ -152,14 +155,19 @@ impl v1::broker_server::Broker for Service {
         request: Request<Streaming<v1::PublishStreamRequest>>,
     ) -> Answer<Self::PublishStreamStream> {
         let frames = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
-        let stream = publish_stream::run(self.broker.clone(), Addresses::of(&request), frames);
+        let addresses = Addresses::of(&request);
+        let vhost = self.vhost(&request.into_parts().0, &addresses).await?;
+        let stream = publish_stream::run(self.broker.clone(), vhost, addresses, frames);
         Ok(Response::new(Box::pin(stream)))
     }
 
     type ConsumeStream = Answers<v1::ConsumeResponse>;
 
     async fn consume(&self, request: Request<Streaming<v1::ConsumeRequest>>) -> Answer<Self::ConsumeStream> {
-        let stream = consume::run(self.broker.clone(), Addresses::of(&request), request.into_inner());
+        let addresses = Addresses::of(&request);
+        let (metadata, _, requests) = request.into_parts();
+        let vhost = self.vhost(&metadata, &addresses).await?;
+        let stream = consume::run(self.broker.clone(), vhost, addresses, requests);
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -169,19 +177,33 @@ impl v1::broker_server::Broker for Service {
 }
 
 impl Service {
-    /// Runs a unary call, and turns its error into a status for this caller.
-    async fn answer<'a, R, T, F>(
+    pub(crate) fn new(broker: Broker) -> Self {
+        Self {
+            broker,
+            default_vhost: VhostName::default(),
+        }
+    }
+
+    /// Runs a unary call in its vhost.
+    pub(crate) async fn answer<'a, R, T, F>(
         &'a self,
         request: Request<R>,
-        call: impl FnOnce(&'a Broker, R) -> F,
+        call: impl FnOnce(&'a Broker, VhostName, R) -> F,
     ) -> Answer<T>
     where
         F: Future<Output = Result<T, BrokerError>>,
     {
         let addresses = Addresses::of(&request);
-        call(&self.broker, request.into_inner())
-            .await
-            .map(Response::new)
-            .map_err(|error| error::status(&error, &addresses))
+        let (metadata, _, request) = request.into_parts();
+        let vhost = self.vhost(&metadata, &addresses).await?;
+        drop(metadata);
+        respond(call(&self.broker, vhost, request).await, &addresses)
     }
+}
+
+/// Turns an error into a status for this caller.
+pub(crate) fn respond<T>(result: Result<T, BrokerError>, addresses: &Addresses) -> Answer<T> {
+    result
+        .map(Response::new)
+        .map_err(|error| error::status(&error, addresses))
 }

@@ -1,5 +1,6 @@
 //! "Where is my message?", as far as this node's journal reaches.
 
+use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -7,9 +8,10 @@ use crate::{answer_size, convert};
 
 pub(crate) async fn trace(
     broker: &Broker,
+    vhost: VhostName,
     request: v1::TraceRequest,
 ) -> Result<v1::TraceResponse, BrokerError> {
-    let trace = broker.trace(convert::trace_of(request)?).await?;
+    let trace = broker.trace(&vhost, convert::trace_of(request)?).await?;
     let gap = |gap: &std::ops::RangeInclusive<u64>| v1::JournalGap {
         from: *gap.start(),
         to: *gap.end(),

@@ -15,6 +15,18 @@ pub mod v1 {
 
     /// The type URL under which an [`ErrorDetail`] stands in the status details.
     pub const ERROR_DETAIL_TYPE_URL: &str = "type.googleapis.com/quorate.v1.ErrorDetail";
+
+    /// The request metadata that names the vhost of a call, percent-encoded.
+    pub const VHOST_METADATA_KEY: &str = "quorate-vhost";
+
+    /// Leaves out the password.
+    impl std::fmt::Debug for PutUserRequest {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("PutUserRequest")
+                .field("name", &self.name)
+                .finish_non_exhaustive()
+        }
+    }
 }
 
 /// Between nodes, `quorate.internal.v1`.

@@ -4,7 +4,7 @@ use quorate_node::BrokerError;
 use quorate_node::broker::{Browse, Seen};
 use quorate_node::types::{
     DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName, Selector,
-    Timestamp,
+    Timestamp, VhostName,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
@@ -12,10 +12,10 @@ use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
 use super::{at, at_ms, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
 use crate::error::invalid;
 
-pub(crate) fn browse(request: v1::BrowseRequest) -> Result<Browse, BrokerError> {
+pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Browse, BrokerError> {
     let mut wanted = request.filter.unwrap_or_default();
     Ok(Browse {
-        queue: queue_name(&request.queue)?,
+        queue: queue_name(vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
         filter: filter(wanted)?,
         from: request.from,
@@ -85,26 +85,29 @@ pub(crate) fn selector(message: Option<v1::MessageSelector>) -> Result<Selector,
     }
 }
 
-pub(crate) fn operation(operation: Option<WireOperation>) -> Result<Operation, BrokerError> {
+pub(crate) fn operation(
+    vhost: &VhostName,
+    operation: Option<WireOperation>,
+) -> Result<Operation, BrokerError> {
     match operation.ok_or_else(|| invalid("operation", "is missing"))? {
         WireOperation::Delete(_) => Ok(Operation::Delete),
         WireOperation::Move(to) => Ok(Operation::Move {
-            to: target_queue(&to.to)?,
+            to: target_queue(vhost, &to.to)?,
         }),
         WireOperation::Reschedule(to) => Ok(Operation::Reschedule {
             delay: Millis(to.delay_ms),
             deliver_at: Timestamp(to.deliver_at_ms),
         }),
         WireOperation::Redrive(to) => Ok(Operation::Redrive {
-            to: optional(&to.to, target_queue)?,
+            to: optional(&to.to, |name| target_queue(vhost, name))?,
             continues: log_index(to.continues),
         }),
     }
 }
 
 /// Where messages are to go.
-pub(crate) fn target_queue(name: &str) -> Result<QueueName, BrokerError> {
-    named("to", name, QueueName::new)
+pub(crate) fn target_queue(vhost: &VhostName, name: &str) -> Result<QueueName, BrokerError> {
+    named("to", name, |name| QueueName::in_vhost(vhost, name))
 }
 
 pub(crate) fn message_info(seen: Seen) -> v1::MessageInfo {
@@ -209,18 +212,21 @@ mod tests {
             let error = selector(Some(v1::MessageSelector { selector: wire })).unwrap_err();
             assert!(error.to_string().starts_with("message: "), "{error}");
         }
-        let error = operation(None).unwrap_err();
+        let error = operation(&VhostName::default(), None).unwrap_err();
         assert!(error.to_string().starts_with("operation: "), "{error}");
     }
 
     #[test]
     fn a_page_has_1_to_1000_messages() {
         let sized = |page_size| {
-            browse(v1::BrowseRequest {
-                queue: "q".to_owned(),
-                page_size,
-                ..v1::BrowseRequest::default()
-            })
+            browse(
+                &VhostName::default(),
+                v1::BrowseRequest {
+                    queue: "q".to_owned(),
+                    page_size,
+                    ..v1::BrowseRequest::default()
+                },
+            )
         };
         assert_eq!(sized(0).unwrap().count_max, 100);
         assert_eq!(sized(1_000).unwrap().count_max, 1_000);

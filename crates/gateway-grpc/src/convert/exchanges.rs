@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_node::BrokerError;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch, ExchangeView,
-    HeaderMatch, Millis,
+    HeaderMatch, Millis, VhostName,
 };
 use quorate_proto::v1;
 
@@ -26,10 +26,15 @@ pub(crate) fn exchange_kind(kind: i32) -> Result<ExchangeKind, BrokerError> {
 }
 
 pub(crate) fn exchange_settings_patch(
+    vhost: &VhostName,
     settings: Option<v1::ExchangeSettings>,
 ) -> Result<ExchangeSettingsPatch, BrokerError> {
     let settings = settings.unwrap_or_default();
-    let alternate = |name: &str| named("alternate_exchange", name, ExchangeName::new);
+    let alternate = |name: &str| {
+        named("alternate_exchange", name, |name| {
+            ExchangeName::in_vhost(vhost, name)
+        })
+    };
     Ok(ExchangeSettingsPatch {
         alternate: cleared_if_empty(settings.alternate_exchange, alternate)?,
         dedup_window: settings.dedup_window_ms.map(Millis),
@@ -38,15 +43,17 @@ pub(crate) fn exchange_settings_patch(
     })
 }
 
-pub(crate) fn binding(binding: Option<v1::Binding>) -> Result<Binding, BrokerError> {
+pub(crate) fn binding(vhost: &VhostName, binding: Option<v1::Binding>) -> Result<Binding, BrokerError> {
     let binding = binding.ok_or_else(|| invalid("binding", "is missing"))?;
     let destination = match binding.destination {
-        Some(v1::binding::Destination::Queue(name)) => Destination::Queue(queue_name(&name)?),
-        Some(v1::binding::Destination::Exchange(name)) => Destination::Exchange(exchange_name(&name)?),
+        Some(v1::binding::Destination::Queue(name)) => Destination::Queue(queue_name(vhost, &name)?),
+        Some(v1::binding::Destination::Exchange(name)) => Destination::Exchange(exchange_name(vhost, &name)?),
         None => return Err(invalid("destination", "is a queue or an exchange")),
     };
     Ok(Binding {
-        source: named("source", &binding.source, ExchangeName::new)?,
+        source: named("source", &binding.source, |name| {
+            ExchangeName::in_vhost(vhost, name)
+        })?,
         destination,
         routing_key: binding.routing_key,
         headers: binding.headers.map(header_match).transpose()?,
@@ -153,13 +160,16 @@ mod tests {
             ..by_headers()
         };
         for asked in [to_queue, to_exchange] {
-            assert_eq!(binding_info(binding(Some(asked.clone())).unwrap()), asked);
+            assert_eq!(
+                binding_info(binding(&VhostName::default(), Some(asked.clone())).unwrap()),
+                asked
+            );
         }
     }
 
     #[test]
     fn what_is_missing_or_contradicts_itself_is_named() {
-        let problem = |asked| binding(asked).unwrap_err().to_string();
+        let problem = |asked| binding(&VhostName::default(), asked).unwrap_err().to_string();
         assert!(problem(None).starts_with("binding: "));
         let nowhere = v1::Binding {
             destination: None,

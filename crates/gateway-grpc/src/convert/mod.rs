@@ -1,5 +1,6 @@
 //! Between generated messages and the broker's types, by hand.
 
+mod admin;
 mod browse;
 mod exchanges;
 mod explain;
@@ -12,10 +13,11 @@ use quorate_node::BrokerError;
 use quorate_node::broker::Position;
 use quorate_node::types::{
     ClientId, DeadLetter, DeadReason, ExchangeName, Exit, MessageState, Millis, ParseError, QueueName,
-    RequestId, Timestamp,
+    RequestId, Timestamp, VhostName,
 };
 use quorate_proto::v1;
 
+pub(crate) use self::admin::{connection_info, consumer_info};
 pub(crate) use self::browse::{browse, filter, message_info, operation, selector, selectors, target_queue};
 pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange_settings_patch};
 pub(crate) use self::explain::explanation;
@@ -44,12 +46,12 @@ pub(crate) fn request_id(id: Option<v1::RequestId>) -> Result<Option<RequestId>,
     }))
 }
 
-pub(crate) fn queue_name(name: &str) -> Result<QueueName, BrokerError> {
-    named("queue", name, QueueName::new)
+pub(crate) fn queue_name(vhost: &VhostName, name: &str) -> Result<QueueName, BrokerError> {
+    named("queue", name, |name| QueueName::in_vhost(vhost, name))
 }
 
-pub(crate) fn exchange_name(name: &str) -> Result<ExchangeName, BrokerError> {
-    named("exchange", name, ExchangeName::new)
+pub(crate) fn exchange_name(vhost: &VhostName, name: &str) -> Result<ExchangeName, BrokerError> {
+    named("exchange", name, |name| ExchangeName::in_vhost(vhost, name))
 }
 
 /// Empty = none.
@@ -60,7 +62,7 @@ pub(crate) fn optional<T>(
     Some(name).filter(|name| !name.is_empty()).map(parse).transpose()
 }
 
-fn named<T>(
+pub(crate) fn named<T>(
     field: &'static str,
     name: &str,
     parse: impl FnOnce(&str) -> Result<T, ParseError>,

@@ -3,16 +3,16 @@
 use quorate_node::BrokerError;
 use quorate_node::broker::{Position, Publication, Publish, Published};
 use quorate_node::content::Content;
-use quorate_node::types::{Duplicate, Millis, PRIORITY_MAX, Target, Timestamp};
+use quorate_node::types::{Duplicate, Millis, PRIORITY_MAX, Target, Timestamp, VhostName};
 use quorate_proto::v1;
 
 use super::{commit, exchange_name, queue_name, request_id, state};
 use crate::error::invalid;
 
-pub(crate) fn publish(request: v1::PublishRequest) -> Result<Publish, BrokerError> {
+pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<Publish, BrokerError> {
     Ok(Publish {
         id: request_id(request.request_id)?,
-        target: target(&request)?,
+        target: target(vhost, &request)?,
         messages: request
             .messages
             .into_iter()
@@ -21,11 +21,11 @@ pub(crate) fn publish(request: v1::PublishRequest) -> Result<Publish, BrokerErro
     })
 }
 
-fn target(request: &v1::PublishRequest) -> Result<Target, BrokerError> {
+fn target(vhost: &VhostName, request: &v1::PublishRequest) -> Result<Target, BrokerError> {
     match (request.queue.as_str(), request.exchange.as_str()) {
-        (queue, "") => Ok(Target::Queue(queue_name(queue)?)),
+        (queue, "") => Ok(Target::Queue(queue_name(vhost, queue)?)),
         ("", exchange) => Ok(Target::Exchange {
-            name: exchange_name(exchange)?,
+            name: exchange_name(vhost, exchange)?,
             mandatory: request.mandatory,
         }),
         _ => Err(invalid("exchange", "a publish goes to a queue or to an exchange")),
@@ -84,7 +84,7 @@ mod tests {
                 mandatory: true,
                 ..v1::PublishRequest::default()
             };
-            target(&request)
+            target(&VhostName::default(), &request)
         };
         assert!(matches!(to("q", ""), Ok(Target::Queue(_))));
         assert!(matches!(

@@ -5,16 +5,25 @@ use std::collections::BTreeMap;
 use quorate_node::BrokerError;
 use quorate_node::types::{
     ExchangeName, Millis, Overflow, PurgeStates, QueueCounts, QueueName, QueueView, Settings, SettingsPatch,
+    VhostName,
 };
 use quorate_proto::v1;
 
 use super::{at_ms, named, optional};
 use crate::error::invalid;
 
-pub(crate) fn settings_patch(settings: Option<v1::QueueSettings>) -> Result<SettingsPatch, BrokerError> {
+pub(crate) fn settings_patch(
+    vhost: &VhostName,
+    settings: Option<v1::QueueSettings>,
+) -> Result<SettingsPatch, BrokerError> {
     let settings = settings.unwrap_or_default();
-    let dead_letter_queue = |name: &str| named("dead_letter_queue", name, QueueName::new);
-    let dead_letter_exchange = |name: &str| named("dead_letter_exchange", name, ExchangeName::new);
+    let dead_letter_queue =
+        |name: &str| named("dead_letter_queue", name, |name| QueueName::in_vhost(vhost, name));
+    let dead_letter_exchange = |name: &str| {
+        named("dead_letter_exchange", name, |name| {
+            ExchangeName::in_vhost(vhost, name)
+        })
+    };
     Ok(SettingsPatch {
         lease: settings.lease_ms.map(Millis),
         deliveries_max: settings.max_deliveries,
@@ -148,11 +157,14 @@ mod tests {
 
     #[test]
     fn an_empty_text_clears_and_an_unset_one_leaves() {
-        let patch = settings_patch(Some(v1::QueueSettings {
-            dead_letter_queue: Some(String::new()),
-            dead_letter_exchange: Some("letters".to_owned()),
-            ..v1::QueueSettings::default()
-        }))
+        let patch = settings_patch(
+            &VhostName::default(),
+            Some(v1::QueueSettings {
+                dead_letter_queue: Some(String::new()),
+                dead_letter_exchange: Some("letters".to_owned()),
+                ..v1::QueueSettings::default()
+            }),
+        )
         .unwrap();
         assert_eq!(patch.dead_letter_queue, Some(None));
         assert_eq!(
@@ -161,12 +173,19 @@ mod tests {
         );
         assert_eq!(patch.dead_letter_routing_key, None);
         assert_eq!(patch.group_weights, None);
-        assert_eq!(settings_patch(None).unwrap(), SettingsPatch::default());
+        assert_eq!(
+            settings_patch(&VhostName::default(), None).unwrap(),
+            SettingsPatch::default()
+        );
     }
 
     #[test]
     fn a_malformed_setting_is_named() {
-        let named = |settings| settings_patch(Some(settings)).unwrap_err().to_string();
+        let named = |settings| {
+            settings_patch(&VhostName::default(), Some(settings))
+                .unwrap_err()
+                .to_string()
+        };
         let exchange = named(v1::QueueSettings {
             dead_letter_exchange: Some(" x".to_owned()),
             ..v1::QueueSettings::default()
@@ -202,7 +221,7 @@ mod tests {
             dedup_window_ms: Some(11),
             dedup_max_ids: Some(12),
         };
-        let patch = settings_patch(Some(asked.clone())).unwrap();
+        let patch = settings_patch(&VhostName::default(), Some(asked.clone())).unwrap();
         let kept = Settings {
             lease: patch.lease.unwrap(),
             deliveries_max: patch.deliveries_max.unwrap(),

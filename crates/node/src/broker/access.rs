@@ -29,6 +29,20 @@ impl Broker {
         }
     }
 
+    /// Ok if the vhost exists. A gateway calls this before it proposes a name in another vhost than `/`, which a node
+    /// at machine version 1 could not decode.
+    ///
+    /// A vhost that this node knows needs no leader. That one is unknown is decided on a consistent read.
+    pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
+        let check = || self.0.consensus.with_state(|state| state.check_vhost(vhost));
+        if check().is_err() {
+            self.check_not_diverged()?;
+            self.catch_up().await?;
+            check()?;
+        }
+        Ok(())
+    }
+
     /// All vhosts, and the log index that the answer contains. Linearizable.
     pub async fn vhosts(&self) -> Result<(u64, Vec<VhostName>), BrokerError> {
         self.look(false, |state| state.vhosts().cloned().collect()).await

@@ -2,7 +2,7 @@
 
 use quorate_core::browse::ExchangeView;
 use quorate_core::command::{Binding, Command, ExchangeKind, ExchangeSettingsPatch};
-use quorate_core::ids::{ExchangeName, RequestId};
+use quorate_core::ids::{ExchangeName, RequestId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Answered, Broker, unexpected};
@@ -59,13 +59,18 @@ impl Broker {
         }
     }
 
-    /// Up to `count_max` exchanges after a name. Linearizable.
+    /// Up to `count_max` exchanges of a vhost after a name. Linearizable.
     pub async fn exchanges(
         &self,
+        vhost: &VhostName,
         after: Option<&ExchangeName>,
         count_max: usize,
     ) -> Result<(u64, Vec<ExchangeView>), BrokerError> {
-        self.look(false, |state| state.exchanges(after, count_max)).await
+        self.look(false, |state| {
+            let names = state.exchange_names_in(vhost, after).take(count_max);
+            names.filter_map(|name| state.exchange(name)).collect()
+        })
+        .await
     }
 
     pub(super) async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {

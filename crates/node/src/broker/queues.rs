@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_core::QueueView;
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
-use quorate_core::ids::{QueueName, RequestId, Timestamp};
+use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, Timestamp, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::{ConsumerView, QueueView};
 
 use super::{Answered, Broker, unexpected};
 use crate::error::BrokerError;
@@ -123,12 +123,29 @@ impl Broker {
         Ok((read_index.max(applied), explanation))
     }
 
-    /// Up to `count_max` queues after a name. Linearizable.
+    /// The consumers of a queue, each with its session and node. Linearizable.
+    pub async fn consumers(
+        &self,
+        name: &QueueName,
+    ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
+        let (index, consumers) = self.look(false, |state| state.consumers(name)).await?;
+        Ok((
+            index,
+            consumers.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?,
+        ))
+    }
+
+    /// Up to `count_max` queues of a vhost after a name. Linearizable.
     pub async fn queues(
         &self,
+        vhost: &VhostName,
         after: Option<&QueueName>,
         count_max: usize,
     ) -> Result<(u64, Vec<QueueView>), BrokerError> {
-        self.look(false, |state| state.queues(after, count_max)).await
+        self.look(false, |state| {
+            let names = state.queue_names_in(vhost, after).take(count_max);
+            names.filter_map(|name| state.queue(name)).collect()
+        })
+        .await
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_core::browse::Filter;
 use quorate_core::event::{Change, Event};
-use quorate_core::ids::{MessageId, NodeId, QueueName, Timestamp};
+use quorate_core::ids::{MessageId, NodeId, QueueName, Timestamp, VhostName};
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Coverage, Journal as Chunks};
 use tokio::time::Instant;
@@ -72,6 +72,7 @@ pub struct Traced {
 
 /// Decides which events belong into an answer.
 struct Search {
+    vhost: VhostName,
     messages: BTreeSet<MessageId>,
     /// Messages published with this belong to it, too.
     dedup_id: Option<String>,
@@ -80,7 +81,7 @@ struct Search {
 }
 
 impl Broker {
-    /// What happened to messages, as far as this node's journal reaches. Any
+    /// What happened to messages of a vhost, as far as this node's journal reaches. Any
     /// node answers.
     ///
     /// # Errors
@@ -88,7 +89,7 @@ impl Broker {
     /// If other searches take too long, the search itself broke, or a content
     /// that it had to look at cannot be read. A damaged journal is no error, but
     /// a gap.
-    pub async fn trace(&self, of: TraceOf) -> Result<Trace, BrokerError> {
+    pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
         self.check_not_diverged()?;
         let patience = self.limits().request_timeout;
         let turns = Arc::clone(&self.journal().searches);
@@ -96,13 +97,13 @@ impl Broker {
             .await
             .map_err(|_| BrokerError::Overloaded)?;
         let search = match of {
-            TraceOf::Message(id) => Search::of(BTreeSet::from([id]), None),
-            TraceOf::DedupId(id) => Search::of(BTreeSet::new(), Some(id)),
+            TraceOf::Message(id) => Search::of(vhost, BTreeSet::from([id]), None),
+            TraceOf::DedupId(id) => Search::of(vhost, BTreeSet::new(), Some(id)),
             TraceOf::Header { name, value } => {
-                let (messages, truncated) = self.messages_with(name, value).await?;
+                let (messages, truncated) = self.messages_with(vhost, name, value).await?;
                 Search {
                     truncated,
-                    ..Search::of(messages, None)
+                    ..Search::of(vhost, messages, None)
                 }
             }
         };
@@ -140,9 +141,10 @@ impl Broker {
     }
 
     /// Messages that have a header now, and whether there may be more: all
-    /// queues are searched, until the time of a call is up.
+    /// queues of the vhost are searched, until the time of a call is up.
     async fn messages_with(
         &self,
+        vhost: &VhostName,
         name: String,
         value: String,
     ) -> Result<(BTreeSet<MessageId>, bool), BrokerError> {
@@ -152,8 +154,8 @@ impl Broker {
         let mut after: Option<QueueName> = None;
         loop {
             let names = self.consensus().with_state(|state| {
-                let queues = state.queues(after.as_ref(), QUEUES_PAGE);
-                queues.into_iter().map(|queue| queue.name).collect::<Vec<_>>()
+                let names = state.queue_names_in(vhost, after.as_ref());
+                names.take(QUEUES_PAGE).cloned().collect::<Vec<_>>()
             });
             let Some(last) = names.last() else {
                 return Ok((found, false));
@@ -240,8 +242,9 @@ impl Journal {
 }
 
 impl Search {
-    fn of(messages: BTreeSet<MessageId>, dedup_id: Option<String>) -> Self {
+    fn of(vhost: &VhostName, messages: BTreeSet<MessageId>, dedup_id: Option<String>) -> Self {
         Self {
+            vhost: vhost.clone(),
             messages,
             dedup_id,
             found: Vec::new(),
@@ -261,6 +264,11 @@ impl Search {
     /// Takes what belongs to the answer out of one chunk.
     fn take(&mut self, mut events: Reader<'_>) -> Result<ControlFlow<()>, Malformed> {
         while let Some(recorded) = events.next_wanted(|message, change| self.wants(message, change))? {
+            if recorded.event.queue_name.vhost() != self.vhost.as_str() {
+                // A message never leaves its vhost, and this one must not count against the bound.
+                self.messages.remove(&recorded.event.message);
+                continue;
+            }
             if self.found.len() == EVENTS_MAX {
                 self.truncated = true;
                 return Ok(ControlFlow::Break(()));
@@ -302,10 +310,14 @@ impl Search {
 #[cfg(test)]
 impl Journal {
     pub(super) fn trace_of(&self, message: MessageId) -> Trace {
-        self.trace(Search::of(BTreeSet::from([message]), None))
+        self.trace(Search::of(&VhostName::default(), BTreeSet::from([message]), None))
     }
 
     pub(super) fn trace_dedup(&self, dedup_id: &str) -> Trace {
-        self.trace(Search::of(BTreeSet::new(), Some(dedup_id.to_owned())))
+        self.trace(Search::of(
+            &VhostName::default(),
+            BTreeSet::new(),
+            Some(dedup_id.to_owned()),
+        ))
     }
 }

@@ -10,7 +10,7 @@ use quorate_node::broker::{ConsumerOptions, LeaseOptions, Publication, Publish};
 use quorate_node::journal::{Trace, TraceOf};
 use quorate_node::types::{
     Change, ClientId, ConsumerId, LeasedBy, MessageId, Millis, RequestId, SessionId, SettingsPatch,
-    Settlement, Target, Verdict,
+    Settlement, Target, Verdict, VhostName,
 };
 use quorate_node::{Broker, BrokerError, Config, Node, StartError};
 
@@ -179,7 +179,10 @@ async fn applied(broker: &Broker, index: u64) {
 }
 
 async fn trace(broker: &Broker, id: MessageId) -> Trace {
-    broker.trace(TraceOf::Message(id)).await.unwrap()
+    broker
+        .trace(&VhostName::default(), TraceOf::Message(id))
+        .await
+        .unwrap()
 }
 
 /// The kinds of what happened, in order.
@@ -332,7 +335,7 @@ async fn messages_are_found_by_dedup_id_and_by_header() {
 
     let broker = cluster.places[0].broker();
     let found = broker
-        .trace(TraceOf::DedupId("order-7".to_owned()))
+        .trace(&VhostName::default(), TraceOf::DedupId("order-7".to_owned()))
         .await
         .unwrap();
     assert_eq!(kinds(&found), ["published"]);
@@ -342,7 +345,7 @@ async fn messages_are_found_by_dedup_id_and_by_header() {
             name: "order".to_owned(),
             value: "7".to_owned(),
         };
-        let found = broker.trace(of).await.unwrap();
+        let found = broker.trace(&VhostName::default(), of).await.unwrap();
         assert!(!found.truncated);
         found
             .events

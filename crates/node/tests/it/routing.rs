@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettingsPatch, HeaderMatch, Rejection, Target,
+    VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 
@@ -74,7 +75,7 @@ async fn a_publish_reaches_the_queues_that_its_key_leads_to() {
 
     let (_, view) = broker.exchange(&exchange("orders")).await.unwrap();
     assert_eq!(view.bindings, [binding("orders", "eu", "eu.*")]);
-    let (_, views) = broker.exchanges(None, 10).await.unwrap();
+    let (_, views) = broker.exchanges(&VhostName::default(), None, 10).await.unwrap();
     assert_eq!(views, [view]);
     broker
         .delete_exchange(None, exchange("orders"), false)
