@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::v1;
+use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::broker_client::BrokerClient;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -303,15 +304,20 @@ pub(crate) fn broker(link: &Link) -> BrokerClient<tonic::transport::Channel> {
     BrokerClient::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
 }
 
-macro_rules! broker_calls {
-    ($($request:ident => $answer:ident, $method:ident, $action:literal, $effect:ident;)*) => {$(
+fn admin(link: &Link) -> AdminClient<tonic::transport::Channel> {
+    AdminClient::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+}
+
+macro_rules! calls {
+    ($service:ident: $($request:ident => $answer:ident, $method:ident, $action:literal, $effect:ident;)*) => {$(
         impl Call for v1::$request {
             type Answer = v1::$answer;
             const ACTION: &'static str = $action;
             const EFFECT: Effect = Effect::$effect;
-            broker_calls!(@identify $effect);
+            calls!(@identify $effect);
             async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-                broker(link).$method(self).await
+                link.check_vhost().await?;
+                $service(link).$method(link.request(self)).await
             }
         }
     )*};
@@ -323,7 +329,8 @@ macro_rules! broker_calls {
     (@identify $effect:ident) => {};
 }
 
-broker_calls! {
+calls! {
+    broker:
     DeclareQueueRequest => DeclareQueueResponse, declare_queue, "declare queue", Repeatable;
     UpdateQueueRequest => UpdateQueueResponse, update_queue, "update queue", Repeatable;
     DescribeQueueRequest => DescribeQueueResponse, describe_queue, "describe queue", None;
@@ -348,6 +355,18 @@ broker_calls! {
     RedriveRequest => RedriveResponse, redrive, "redrive", Repeatable;
     UndoRedriveRequest => UndoRedriveResponse, undo_redrive, "undo redrive", Repeatable;
     TraceRequest => TraceResponse, trace, "trace", None;
+}
+
+calls! {
+    admin:
+    DeclareVhostRequest => DeclareVhostResponse, declare_vhost, "declare vhost", Repeatable;
+    DeleteVhostRequest => DeleteVhostResponse, delete_vhost, "delete vhost", Repeatable;
+    ListVhostsRequest => ListVhostsResponse, list_vhosts, "list vhosts", None;
+    PutUserRequest => PutUserResponse, put_user, "put user", Repeatable;
+    DeleteUserRequest => DeleteUserResponse, delete_user, "delete user", Repeatable;
+    ListUsersRequest => ListUsersResponse, list_users, "list users", None;
+    ListConnectionsRequest => ListConnectionsResponse, list_connections, "list connections", None;
+    ListConsumersRequest => ListConsumersResponse, list_consumers, "list consumers", None;
 }
 
 macro_rules! cluster_calls {
@@ -387,6 +406,7 @@ mod tests {
         let link = Link {
             address: "nobody:1".to_owned(),
             channel: Endpoint::from_static("http://nobody:1").connect_lazy(),
+            vhost: None,
         };
         assert!(course.attempt_ends(&link) < limits.deadline);
         let last = (0..200).map(|_| course.attempt_ends(&link)).last();

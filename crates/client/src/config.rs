@@ -9,6 +9,7 @@ use crate::client::Client;
 use crate::connector::Connector;
 use crate::error::{Error, Result};
 use crate::random::Random;
+use crate::vhost::DEFAULT_VHOST;
 
 /// Collects endpoints and time limits, and makes a [`Client`].
 #[derive(Clone, Debug)]
@@ -20,6 +21,7 @@ pub struct Builder {
 pub(crate) struct Config {
     /// `host:port`, without a scheme, in the order given.
     pub(crate) endpoints: Vec<String>,
+    pub(crate) vhost: String,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,
@@ -35,10 +37,14 @@ pub(crate) struct Config {
 /// The largest answer that is accepted. The broker keeps its answers far below.
 pub(crate) const ANSWER_BYTES_MAX: usize = 512 << 20;
 
+/// The broker's limit, checked here because an oversized header would end the connection.
+const VHOST_BYTES_MAX: usize = 255;
+
 impl Default for Config {
     fn default() -> Self {
         Self {
             endpoints: Vec::new(),
+            vhost: DEFAULT_VHOST.to_owned(),
             timeout: Duration::from_secs(30),
             attempt_timeout: Duration::from_secs(1),
             connect_timeout: Duration::from_millis(500),
@@ -86,6 +92,15 @@ impl Builder {
         I::Item: Into<String>,
     {
         endpoints.into_iter().fold(self, Self::endpoint)
+    }
+
+    /// The vhost of all queues and exchanges that this client names or lists: default `/`.
+    ///
+    /// Calls are refused with `VHOST_NOT_FOUND` if it does not exist, and by a node of a release without vhosts.
+    #[must_use]
+    pub fn vhost(mut self, vhost: impl Into<String>) -> Self {
+        self.config.vhost = vhost.into();
+        self
     }
 
     /// The whole of a call with all its attempts: default 30 s. What has no
@@ -180,7 +195,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if an endpoint is malformed or none is given;
+    /// [`Error::Invalid`] if the vhost or an endpoint is malformed, or no endpoint is given;
     /// [`Error::Unreachable`] if no leader was found in time.
     pub async fn connect(self) -> Result<Client> {
         let client = self.connect_lazy()?;
@@ -193,10 +208,15 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if an endpoint is malformed or none is given.
+    /// [`Error::Invalid`] if the vhost or an endpoint is malformed, or no endpoint is given.
     pub fn connect_lazy(self) -> Result<Client> {
         if self.config.endpoints.is_empty() {
             return Err(Error::Invalid("no endpoint is given".to_owned()));
+        }
+        if !(1..=VHOST_BYTES_MAX).contains(&self.config.vhost.len()) {
+            return Err(Error::Invalid(format!(
+                "a vhost name has 1 to {VHOST_BYTES_MAX} bytes"
+            )));
         }
         for endpoint in &self.config.endpoints {
             check(endpoint)?;

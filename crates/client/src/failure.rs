@@ -133,6 +133,19 @@ impl Failure {
     }
 }
 
+/// A status as a node would send it.
+pub(crate) fn status_with(code: Code, detail: &v1::ErrorDetail) -> Status {
+    let status = RpcStatus {
+        code: code.into(),
+        message: detail.message.clone(),
+        details: vec![prost_types::Any {
+            type_url: v1::ERROR_DETAIL_TYPE_URL.to_owned(),
+            value: detail.encode_to_vec(),
+        }],
+    };
+    Status::with_details(code, &detail.message, status.encode_to_vec().into())
+}
+
 fn detail_of(status: &Status) -> Option<v1::ErrorDetail> {
     let status = RpcStatus::decode(status.details()).ok()?;
     let any = status

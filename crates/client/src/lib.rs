@@ -75,6 +75,12 @@
 //! and dead letters get another chance with [`Client::redrive`], which
 //! [`Client::undo_redrive`] takes back.
 //!
+//! # Vhosts and users
+//!
+//! A client works in one vhost, `/` unless [`Builder::vhost`] names another.
+//! [`Client::declare_vhost`] and [`Client::add_user`] prepare a cluster for AMQP
+//! clients; [`Client::list_connections`] and [`Client::list_consumers`] show them.
+//!
 //! # When a node dies or freezes
 //!
 //! A connection that breaks is noticed at once; one that goes silent, after
@@ -83,6 +89,7 @@
 //! time who leads. Publishers send what is not confirmed again, in order;
 //! consumers resume their session with its leases.
 
+mod access;
 mod backoff;
 mod backup;
 mod binding;
@@ -91,6 +98,7 @@ mod call;
 mod client;
 mod cluster;
 mod config;
+mod connections;
 mod connector;
 mod consumer;
 mod delivery;
@@ -120,13 +128,16 @@ mod steering;
 mod target;
 mod trace;
 mod transaction;
+mod vhost;
 
+pub use access::DeleteVhost;
 pub use backup::{Backup, BackupPart};
 pub use binding::{Binding, Destination, HeaderMatch};
 pub use browse::{Browse, DeadInfo, GetMessage, LeaseInfo, MessageInfo, Page, Selector};
 pub use client::Client;
 pub use cluster::{Cluster, DiskUse, Member, NodeAddress, NodeDetails, NodeStatus, Usage};
 pub use config::Builder;
+pub use connections::{ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};
 pub use delivery::{DeadLetterInfo, Delivery, Settling};
 pub use error::{Error, Reason, Refusal, RefusedPart, Result, Sought, TransactionPart};
@@ -140,7 +151,8 @@ pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGE
 pub use operate::{OPERATE_MAX, OperateResult, Operated, Schedule};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};
 pub use queue::{
-    DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueInfo, Removed, UpdateQueue,
+    DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueDetails, QueueInfo, Removed,
+    UpdateQueue,
 };
 pub use queue_settings::{Overflow, QueueSettings};
 pub use redrive::{Redrive, RedriveBatch, Redriven, Undone};

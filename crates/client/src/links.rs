@@ -6,7 +6,7 @@
 //! of are remembered, so that one live endpoint is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{Config, bare};
+use crate::vhost::Vhost;
 
 /// How long to wait for a leader of a higher term after a first one was found.
 const GRACE: Duration = Duration::from_millis(30);
@@ -47,6 +48,7 @@ struct State {
 #[derive(Debug)]
 struct Connection {
     channel: Channel,
+    vhost: Option<Arc<Vhost>>,
     /// How many were ever opened on it.
     streams: usize,
 }
@@ -56,6 +58,7 @@ struct Connection {
 pub(crate) struct Link {
     pub(crate) address: String,
     pub(crate) channel: Channel,
+    pub(crate) vhost: Option<Arc<Vhost>>,
 }
 
 impl Links {
@@ -92,16 +95,7 @@ impl Links {
 
     /// The shared connection to a node.
     pub(crate) async fn link(&self, address: &str) -> Result<Link, String> {
-        match self.channel(address).await {
-            Ok(channel) => Ok(Link {
-                address: address.to_owned(),
-                channel,
-            }),
-            Err(cause) => {
-                self.lost(address);
-                Err(cause)
-            }
-        }
+        self.connected(address).await.inspect_err(|_| self.lost(address))
     }
 
     /// A node named this one as the leader.
@@ -135,7 +129,7 @@ impl Links {
     /// What a node says of itself and its cluster.
     pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, String> {
         let ask = async {
-            let channel = self.channel(address).await?;
+            let channel = self.connected(address).await?.channel;
             let answer = ClusterClient::new(channel).status(v1::StatusRequest {}).await;
             answer
                 .map(tonic::Response::into_inner)
@@ -238,17 +232,23 @@ impl Links {
         addresses
     }
 
-    async fn channel(&self, address: &str) -> Result<Channel, String> {
+    async fn connected(&self, address: &str) -> Result<Link, String> {
+        let link = |connection: &Connection| Link {
+            address: address.to_owned(),
+            channel: connection.channel.clone(),
+            vhost: connection.vhost.clone(),
+        };
         if let Some(connection) = self.lock().connections.get(address) {
-            return Ok(connection.channel.clone());
+            return Ok(link(connection));
         }
         let channel = self.dial(address).await?;
         let mut state = self.lock();
-        let connection = state
-            .connections
-            .entry(address.to_owned())
-            .or_insert(Connection { channel, streams: 0 });
-        Ok(connection.channel.clone())
+        let connection = state.connections.entry(address.to_owned()).or_insert(Connection {
+            channel,
+            vhost: Vhost::new(&self.config.vhost),
+            streams: 0,
+        });
+        Ok(link(connection))
     }
 
     async fn dial(&self, address: &str) -> Result<Channel, String> {

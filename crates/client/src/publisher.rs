@@ -354,8 +354,11 @@ impl Task {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A broker may look at the first frame before it answers.
         let _ = frames.try_send(self.frame());
-        let mut broker = broker(&link);
-        let call = broker.publish_stream(ReceiverStream::new(receiver));
+        let call = async {
+            link.check_vhost().await?;
+            let request = link.request(ReceiverStream::new(receiver));
+            broker(&link).publish_stream(request).await
+        };
         let patience = self.client.caller.config.attempt_timeout * 3;
         match timeout(patience, call).await {
             Ok(Ok(answer)) => Ok(Stream {

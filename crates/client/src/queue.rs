@@ -1,5 +1,6 @@
 //! Queues: counts, and the calls that make and change them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -35,6 +36,22 @@ pub struct QueueInfo {
     pub active_consumer: Option<String>,
     /// All this is as of this log index.
     pub read_index: u64,
+}
+
+/// A [`QueueInfo`], and what an AMQP client declared the queue with.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueDetails {
+    /// Settings and counts.
+    pub info: QueueInfo,
+    /// It is deleted when the connection that declared it ends.
+    pub exclusive: bool,
+    /// It is deleted when its last consumer leaves.
+    pub auto_delete: bool,
+    /// It was declared as not durable. It is replicated all the same.
+    pub transient: bool,
+    /// The `x-` arguments that the broker honours, with their values as text.
+    pub arguments: BTreeMap<String, String>,
 }
 
 /// Counts of a queue. `published` = ready + delayed + leased + dead + acked +
@@ -171,10 +188,25 @@ impl Client {
     ///
     /// Refused with `QUEUE_NOT_FOUND`; unreachable.
     pub async fn describe_queue(&self, name: impl Into<String>) -> Result<QueueInfo> {
+        Ok(self.queue_details(name).await?.info)
+    }
+
+    /// As [`describe_queue`](Self::describe_queue), with the details.
+    ///
+    /// # Errors
+    ///
+    /// Refused with `QUEUE_NOT_FOUND`; unreachable.
+    pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
-        Ok(QueueInfo {
-            read_index: answer.read_index,
-            ..answer.queue.unwrap_or_default().into()
+        Ok(QueueDetails {
+            info: QueueInfo {
+                read_index: answer.read_index,
+                ..answer.queue.unwrap_or_default().into()
+            },
+            exclusive: answer.exclusive,
+            auto_delete: answer.auto_delete,
+            transient: answer.transient,
+            arguments: answer.arguments,
         })
     }
 

@@ -212,7 +212,9 @@ impl Session {
         let _ = frames.try_send(request(Request::Open(open)));
         let mut broker = broker(&link);
         let opening = async {
-            let mut answers = broker.consume(ReceiverStream::new(receiver)).await?.into_inner();
+            link.check_vhost().await?;
+            let request = link.request(ReceiverStream::new(receiver));
+            let mut answers = broker.consume(request).await?.into_inner();
             let first = answers.message().await?;
             Ok::<_, tonic::Status>((answers, first))
         };
