@@ -22,10 +22,10 @@ pub(crate) fn escaped(body: &[u8]) -> String {
     text
 }
 
-/// Text for one line of a terminal: escaped, line ends included, so that a
+/// Text for one line of a terminal: escaped, line ends and tabs included, so that a
 /// header cannot look like a line of ours.
 pub(crate) fn escaped_line(text: &str) -> String {
-    escaped(text.as_bytes()).replace('\n', "\\n")
+    escaped(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 /// Name and value of the JSON field: `body`, or `body_base64` if it is not

@@ -188,11 +188,11 @@ impl Session<'_> {
     /// Tells why nothing comes, once for each pause.
     fn tell_paused(&mut self, paused: bool) {
         if paused && !self.paused {
-            note(&format!(
+            note(&self.context.hint(&format!(
                 "quorate: queue {0} is paused and not empty; waiting for `quorate queue resume {1}`",
                 self.args.queue,
                 quoted(&self.args.queue)
-            ));
+            )));
         }
         self.paused = paused;
     }
@@ -244,7 +244,7 @@ impl Session<'_> {
         let command = self.args.exec.clone().unwrap_or_default();
         let mut last = false;
         let outcome = {
-            let work = worker::run(&command, &delivery);
+            let work = worker::run(&command, &delivery, self.context.vhost.as_deref());
             tokio::pin!(work);
             loop {
                 tokio::select! {

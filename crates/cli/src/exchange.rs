@@ -143,7 +143,8 @@ async fn list(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if rows.is_empty() {
-        eprintln!("no exchanges; make one with `quorate exchange declare NAME --kind direct`");
+        let hint = context.hint("no exchanges; make one with `quorate exchange declare NAME --kind direct`");
+        eprintln!("{hint}");
         return Ok(());
     }
     context.output.bytes(list_text(&rows).as_bytes())

@@ -7,6 +7,9 @@ use std::process::ExitCode;
 use quorate_client::{Error, Reason, Refusal, Sought};
 use serde_json::{Value, json};
 
+use crate::body::escaped;
+use crate::{hint, json};
+
 /// Why a command did not end well.
 #[derive(Debug)]
 pub(crate) enum Failure {
@@ -100,13 +103,13 @@ impl Failure {
     }
 
     /// Tells it on standard error, and returns the exit code.
-    pub(crate) fn report(&self, json: bool) -> ExitCode {
+    pub(crate) fn report(&self, json: bool, vhost: Option<&str>) -> ExitCode {
         if !matches!(self, Failure::OutputClosed) {
             if json {
-                eprintln!("{}", self.to_json());
+                eprintln!("{}", json::text(&self.to_json(vhost)));
             } else {
-                eprintln!("quorate: {}", self.message());
-                if let Some(advice) = self.advice() {
+                eprintln!("quorate: {}", escaped(self.message().as_bytes()));
+                if let Some(advice) = self.advice(vhost) {
                     eprintln!("  {advice}");
                 }
             }
@@ -141,15 +144,16 @@ impl Failure {
         }
     }
 
-    fn advice(&self) -> Option<String> {
-        match self {
+    fn advice(&self, vhost: Option<&str>) -> Option<String> {
+        let advice = match self {
             Failure::Client { error, subject } => advice(error, subject.as_ref()),
             Failure::NotFound { advice, .. } => Some(advice.clone()),
             _ => None,
-        }
+        };
+        advice.map(|advice| hint::with_vhost(&advice, vhost))
     }
 
-    fn to_json(&self) -> Value {
+    fn to_json(&self, vhost: Option<&str>) -> Value {
         let class = match self {
             Failure::Client { error, .. } => Class::of(error).as_str(),
             Failure::Usage(_) => Class::Usage.as_str(),
@@ -167,7 +171,7 @@ impl Failure {
                 value["context"] = json!(refusal.context);
             }
         }
-        if let Some(advice) = self.advice() {
+        if let Some(advice) = self.advice(vhost) {
             value["advice"] = advice.into();
         }
         value
@@ -231,6 +235,24 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         Reason::ExchangeNotFound | Reason::ExchangeConflict | Reason::ExchangeInUse | Reason::Unroutable => {
             exchange_advice(refusal.reason, &quoted(exchange.unwrap_or("NAME")))
         }
+
+        Reason::VhostNotFound => {
+            Some("`quorate vhost list` shows what there is, and `quorate vhost add` makes one.".to_owned())
+        }
+        // Of the calls that get this, only the delete of a vhost is not about one queue.
+        Reason::QueueNotEmpty if subject.is_none() => Some(
+            "The vhost holds messages. Consume or purge them, or delete them with it by --force.".to_owned(),
+        ),
+        Reason::UserNotFound => Some("`quorate user list` shows what there is.".to_owned()),
+        Reason::UserExists => Some(format!(
+            "Change the password with `quorate user set-password {}`.",
+            quoted(named("user").unwrap_or("NAME"))
+        )),
+        // Only an AMQP declare sets these limits.
+        Reason::QueueFull if named("limit").is_some_and(|limit| limit.starts_with("max_ready")) => Some(
+            "Consume from it, or declare it anew with a higher x-max-length or x-max-length-bytes."
+                .to_owned(),
+        ),
         Reason::ResourcesLow => Some("`quorate queue list` shows where the messages are.".to_owned()),
         Reason::Overloaded | Reason::LimitExceeded if refusal.retryable => {
             Some("Try again in a moment.".to_owned())
@@ -413,7 +435,7 @@ mod tests {
             cause: "x".to_owned(),
             request_id: None,
         });
-        let value = failure.to_json();
+        let value = failure.to_json(None);
         assert_eq!(value["error"], "unknown");
         assert_eq!(value["may_have_applied"], true);
         assert!(value["advice"].is_string());

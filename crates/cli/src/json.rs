@@ -3,13 +3,26 @@
 use std::time::Duration;
 
 use quorate_client::{
-    Binding, Commit, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo, ExchangeKind, Explanation,
-    LeaseInfo, MessageInfo, NodeDetails, Overflow, Published, QueueInfo, QueueSettings, Reason, Trace,
-    TraceEvent,
+    Binding, Commit, Connections, Consumers, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo,
+    ExchangeKind, Explanation, LeaseInfo, MessageInfo, NodeDetails, Overflow, Published, QueueDetails,
+    QueueInfo, QueueSettings, Reason, Trace, TraceEvent,
 };
 use serde_json::{Value, json};
 
 use crate::body::json_field;
+
+/// A value on one line. JSON itself escapes only the control characters below U+0020.
+pub(crate) fn text(value: &Value) -> String {
+    let text = value.to_string();
+    if !text.contains(char::is_control) {
+        return text;
+    }
+    let escape = |character: char| match character.is_control() {
+        true => format!("\\u{:04x}", u32::from(character)),
+        false => character.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
 
 /// Adds where a change stands in the log.
 pub(crate) fn with_commit(mut value: Value, commit: &Commit) -> Value {
@@ -62,6 +75,15 @@ pub(crate) fn queue(queue: &QueueInfo) -> Value {
             "duplicates": counts.duplicates,
         },
     })
+}
+
+pub(crate) fn queue_details(details: &QueueDetails) -> Value {
+    let mut value = queue(&details.info);
+    value["exclusive"] = details.exclusive.into();
+    value["auto_delete"] = details.auto_delete.into();
+    value["transient"] = details.transient.into();
+    value["arguments"] = json!(details.arguments);
+    value
 }
 
 fn queue_settings(settings: &QueueSettings) -> Value {
@@ -217,10 +239,50 @@ pub(crate) fn trace(trace: &Trace) -> Value {
             "read_index": node.read_index,
         })).collect::<Vec<_>>(),
         "truncated": trace.truncated,
-        "failed": trace.failed.iter().map(|(address, error)| json!({
-            "address": address,
-            "error": error.to_string(),
+        "failed": failed_nodes(&trace.failed),
+    })
+}
+
+fn failed_nodes(failed: &[(String, Error)]) -> Value {
+    let nodes = failed.iter();
+    nodes
+        .map(|(address, error)| json!({ "address": address, "error": error.to_string() }))
+        .collect()
+}
+
+pub(crate) fn connections(all: &Connections) -> Value {
+    json!({
+        "connections": all.connections.iter().map(|connection| json!({
+            "node_id": id(connection.node_id),
+            "node_name": connection.node_name,
+            "protocol": connection.protocol,
+            "user": connection.user,
+            "vhost": connection.vhost,
+            "address": connection.address,
+            "name": connection.name,
+            "channels": connection.channels,
+            "connected_at_ms": connection.connected_at_ms,
+            "blocked": connection.blocked,
+            "session": connection.session.map(id),
         })).collect::<Vec<_>>(),
+        "omitted": all.omitted,
+        "failed": failed_nodes(&all.failed),
+    })
+}
+
+pub(crate) fn consumers(queue: &str, all: &Consumers) -> Value {
+    json!({
+        "queue": queue,
+        "consumers": all.consumers.iter().map(|consumer| json!({
+            "name": consumer.name,
+            "node_id": id(consumer.node_id),
+            "credit": consumer.credit,
+            "in_flight": consumer.in_flight,
+            "session": id(consumer.session),
+            "consumer": consumer.consumer,
+        })).collect::<Vec<_>>(),
+        "omitted": all.omitted,
+        "read_index": all.read_index,
     })
 }
 

@@ -22,9 +22,10 @@
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | messages on their way |
 //! | `browse`, `message`, `redrive`, `trace` | messages as an operator sees them |
 //! | `cluster` | the nodes |
+//! | `vhost`, `user`, `connections` | namespaces, logins, and who is connected |
 //! | `queue_settings`, `filter` | options that several commands have |
 //! | `worker` | runs a program for a message, under its lease |
-//! | `exit`, `interrupts` | how a command ends, and what to do next |
+//! | `exit`, `hint`, `interrupts` | how a command ends, and what to do next |
 //! | `output`, `table`, `body`, `message_text`, `json` | how things are shown |
 //! | `values`, `moment` | sizes, durations, moments and pairs as people write them |
 
@@ -35,10 +36,12 @@ mod binding;
 mod body;
 mod browse;
 mod cluster;
+mod connections;
 mod consume;
 mod exchange;
 mod exit;
 mod filter;
+mod hint;
 mod interrupts;
 mod json;
 mod lease;
@@ -57,7 +60,9 @@ mod settle;
 mod table;
 mod trace;
 mod transact;
+mod user;
 mod values;
+mod vhost;
 mod worker;
 
 use std::process::ExitCode;
@@ -108,6 +113,12 @@ pub enum Command {
     Trace(trace::TraceArgs),
     /// Look at a cluster, and change its members
     Cluster(cluster::ClusterArgs),
+    /// Add, list and delete vhosts
+    Vhost(vhost::VhostArgs),
+    /// Add, list and delete users, and change their passwords
+    User(user::UserArgs),
+    /// List the AMQP connections of all nodes, in all vhosts
+    Connections(connections::ConnectionsArgs),
 }
 
 /// The commands by what they are for, in the order in which to show them.
@@ -122,7 +133,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
         "Look and operate",
         &["browse", "message", "schedule", "redrive", "trace"],
     ),
-    ("Cluster", &["cluster"]),
+    ("Cluster", &["cluster", "vhost", "user", "connections"]),
 ];
 
 /// Carries out a command, says how it went, and returns the exit code. Must be
@@ -130,11 +141,11 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
 pub async fn run(command: Command) -> ExitCode {
     let context = match Context::new(command.options()) {
         Ok(context) => context,
-        Err(failure) => return failure.report(command.options().json),
+        Err(failure) => return failure.report(command.options().json, None),
     };
     match command.carry_out(&context).await {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(context.output.is_json()),
+        Err(failure) => failure.report(context.output.is_json(), context.vhost.as_deref()),
     }
 }
 
@@ -160,6 +171,9 @@ impl Command {
             Command::Redrive(args) => &args.options,
             Command::Trace(args) => &args.options,
             Command::Cluster(args) => &args.options,
+            Command::Vhost(args) => &args.options,
+            Command::User(args) => &args.options,
+            Command::Connections(args) => &args.options,
         }
     }
 
@@ -184,6 +198,9 @@ impl Command {
             Command::Redrive(args) => redrive::run(args, context).await,
             Command::Trace(args) => trace::run(args, context).await,
             Command::Cluster(args) => cluster::run(args, context).await,
+            Command::Vhost(args) => vhost::run(args, context).await,
+            Command::User(args) => user::run(args, context).await,
+            Command::Connections(_) => connections::run(context).await,
         }
     }
 }
@@ -256,6 +273,7 @@ mod tests {
             "redrive jobs --rate 50",
             "redrive undo jobs 17",
             "redrive -- undo",
+            "redrive undo jobs 17 --vhost shop",
             "transact --publish a=b=c",
             "cluster status",
             "cluster add 10.0.0.4:7401",
@@ -267,6 +285,15 @@ mod tests {
         ] {
             assert!(parse(line).is_ok(), "{line}: {}", parse(line).unwrap_err());
         }
+    }
+
+    #[test]
+    fn debug_output_has_no_password() {
+        let command = format!("{:?}", parse("user add alice --password -s3cret").unwrap());
+        assert!(
+            command.contains("alice") && !command.contains("s3cret"),
+            "{command}"
+        );
     }
 
     #[test]

@@ -6,6 +6,7 @@ use clap::Args;
 use quorate_client::Client;
 
 use crate::exit::Failure;
+use crate::hint;
 use crate::output::Output;
 use crate::values::duration;
 
@@ -29,6 +30,10 @@ pub(crate) struct Options {
     )]
     pub(crate) endpoint: Option<Vec<String>>,
 
+    /// Vhost of the queues and exchanges [default: /]
+    #[arg(long, env = "QUORATE_VHOST", value_name = "NAME", global = true)]
+    pub(crate) vhost: Option<String>,
+
     /// JSON instead of text: one object, or one per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
@@ -42,6 +47,8 @@ pub(crate) struct Options {
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) output: Output,
+    /// None if none was given.
+    pub(crate) vhost: Option<String>,
     /// The endpoints are a guess: nobody named any.
     pub(crate) endpoints_guessed: bool,
     timeout: Option<Duration>,
@@ -54,14 +61,21 @@ impl Context {
         let endpoints = given.unwrap_or_else(|| ENDPOINTS_DEFAULT.map(str::to_owned).to_vec());
         let client = Client::builder()
             .endpoints(endpoints)
+            .vhost(options.vhost.as_deref().unwrap_or("/"))
             .timeout(options.timeout.unwrap_or(TIMEOUT_DEFAULT))
             .connect_lazy()?;
         Ok(Self {
             client,
             output: Output::new(options.json),
+            vhost: options.vhost.clone(),
             endpoints_guessed,
             timeout: options.timeout,
         })
+    }
+
+    /// A text that suggests commands, with the vhost added to them.
+    pub(crate) fn hint(&self, text: &str) -> String {
+        hint::with_vhost(text, self.vhost.as_deref())
     }
 
     /// The client for what takes long by nature, unless a limit was given.

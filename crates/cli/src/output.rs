@@ -3,9 +3,10 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::exit::Failure;
+use crate::json;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
@@ -57,7 +58,14 @@ impl Output {
 
     /// One JSON object on a line of its own.
     pub(crate) fn line(self, value: &Value) -> Result<(), Failure> {
-        self.bytes(format!("{value}\n").as_bytes())
+        self.bytes((json::text(value) + "\n").as_bytes())
+    }
+
+    /// One name on each line.
+    pub(crate) fn names(self, names: &[String]) -> Result<(), Failure> {
+        names
+            .iter()
+            .try_for_each(|name| self.show(|| json!({ "name": name }), || format!("{name}\n")))
     }
 
     pub(crate) fn bytes(self, bytes: &[u8]) -> Result<(), Failure> {

@@ -128,7 +128,7 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
         || format!("{}\n", published.message_id()),
     )?;
     if !context.output.is_json() {
-        eprint!("{}", note(&args.subject(), &published));
+        eprint!("{}", context.hint(&note(&args.subject(), &published)));
     }
     Ok(())
 }

@@ -2,17 +2,18 @@
 
 use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
-use quorate_client::{Commit, Explanation, MessageState, QueueInfo, QueueSettings};
+use quorate_client::{Commit, Explanation, MessageState, QueueDetails, QueueInfo, QueueSettings};
 use serde_json::json;
 
 use crate::body::escaped;
+use crate::connections;
 use crate::exit::Failure;
-use crate::json;
 use crate::moment::{ago, now_ms};
 use crate::options::{Context, Options};
 use crate::queue_settings::{SettingsArgs, settings_pairs};
 use crate::table::{Align, indented, pairs, table};
 use crate::values::{bytes, messages, state};
+use crate::{hint, json};
 
 /// Arguments of `queue`.
 #[derive(Debug, Args)]
@@ -42,6 +43,12 @@ enum QueueCommand {
     /// Show settings and counts of a queue
     #[command(after_help = "Example:\n  quorate queue show jobs")]
     Show {
+        /// Name of the queue
+        queue: String,
+    },
+    /// List the consumers of a queue, of every protocol
+    #[command(after_help = "Example:\n  quorate queue consumers jobs")]
+    Consumers {
         /// Name of the queue
         queue: String,
     },
@@ -107,6 +114,7 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
         }
         QueueCommand::List => list(context).await,
         QueueCommand::Show { queue } => show(&queue, context).await,
+        QueueCommand::Consumers { queue } => connections::consumers(&queue, context).await,
         QueueCommand::Explain { queue } => explain(&queue, context).await,
         QueueCommand::Update { queue, settings } => update(&queue, (*settings).into(), context).await,
         QueueCommand::Pause { queue } => pause(&queue, true, context).await,
@@ -152,7 +160,10 @@ async fn list(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if rows.is_empty() {
-        eprintln!("no queues; make one with `quorate queue declare NAME`");
+        eprintln!(
+            "{}",
+            context.hint("no queues; make one with `quorate queue declare NAME`")
+        );
         return Ok(());
     }
     context.output.bytes(list_text(&rows).as_bytes())
@@ -188,26 +199,45 @@ fn list_text(rows: &[[String; 8]]) -> String {
 }
 
 async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
-    let info = context
+    let details = context
         .client
-        .describe_queue(queue)
+        .queue_details(queue)
         .await
         .map_err(Failure::of_queue(queue))?;
-    context
-        .output
-        .show(|| json::queue(&info), || show_text(&info, now_ms()))
+    context.output.show(
+        || json::queue_details(&details),
+        || show_text(&details, context.vhost.as_deref(), now_ms()),
+    )
 }
 
-fn show_text(queue: &QueueInfo, now_ms: u64) -> String {
+fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String {
+    let queue = &details.info;
     let counts = &queue.counts;
     let mut about = vec![("queue", queue.name.clone())];
     if queue.paused {
         about.push((
             "paused",
-            "nothing is given out until `quorate queue resume`".to_owned(),
+            hint::with_vhost("nothing is given out until `quorate queue resume`", vhost),
         ));
     }
     about.extend(settings_pairs(&queue.settings));
+    let flags = [
+        (details.exclusive, "exclusive", "deleted when its connection ends"),
+        (
+            details.auto_delete,
+            "auto-delete",
+            "deleted when its last consumer leaves",
+        ),
+        (
+            details.transient,
+            "transient",
+            "declared as not durable, but replicated",
+        ),
+    ];
+    let flags = flags.into_iter().filter(|(is_set, ..)| *is_set);
+    about.extend(flags.map(|(_, name, meaning)| (name, meaning.to_owned())));
+    let arguments = details.arguments.iter();
+    about.extend(arguments.map(|(name, value)| ("argument", format!("{name}={value}"))));
     let count = |count: u64| count.to_string();
     let published = |since: Option<u64>| match since {
         Some(since) => format!(", oldest published {}", ago(since, now_ms)),
@@ -387,7 +417,9 @@ jobs       7        0       0     3  2.0 KiB          2  paused
 
     #[test]
     fn a_queue_is_shown_with_its_limits_in_words() {
-        let text = show_text(&jobs(), 91_000);
+        let mut details = QueueDetails::default();
+        details.info = jobs();
+        let text = show_text(&details, None, 91_000);
         for line in [
             "paused            nothing is given out until `quorate queue resume`",
             "lease             30s",

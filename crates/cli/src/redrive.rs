@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, quoted};
 use crate::filter::FilterArgs;
+use crate::hint::vhost_flag;
 use crate::interrupts::Interrupts;
 use crate::json;
 use crate::options::{Context, Options};
@@ -80,6 +81,8 @@ struct Tally {
     redrive: Option<u64>,
     /// Where messages were set free.
     queues: BTreeSet<String>,
+    /// The vhost that was given.
+    vhost: Option<String>,
     /// What ended it before its time.
     stopped: Option<Error>,
     interrupted: bool,
@@ -117,7 +120,10 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
 /// interrupt.
 async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, Failure> {
     let mut interrupts = Interrupts::listen()?;
-    let mut tally = Tally::default();
+    let mut tally = Tally {
+        vhost: context.vhost.clone(),
+        ..Tally::default()
+    };
     let mut shown = Instant::now();
     while !tally.interrupted {
         match next(&mut batches, &mut interrupts, &mut tally.interrupted).await {
@@ -171,9 +177,9 @@ impl Tally {
         let Some(redrive) = self.redrive else {
             return Vec::new();
         };
-        let queues = self.queues.iter();
+        let (queues, vhost) = (self.queues.iter(), vhost_flag(self.vhost.as_deref()));
         queues
-            .map(|queue| format!("quorate redrive undo {} {redrive}", quoted(queue)))
+            .map(|queue| format!("quorate redrive undo {} {redrive}{vhost}", quoted(queue)))
             .collect()
     }
 }

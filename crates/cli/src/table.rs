@@ -1,4 +1,6 @@
-//! Tables in aligned columns.
+//! Tables in aligned columns. Control characters in cells and values are escaped, because clients choose many of them.
+
+use crate::body::escaped_line;
 
 /// How a column is aligned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -10,14 +12,18 @@ pub(crate) enum Align {
 /// Rows under a header. Widths are counted in characters.
 pub(crate) fn table<const N: usize>(columns: [(&str, Align); N], rows: &[[String; N]]) -> String {
     let header = columns.map(|(name, _)| name.to_owned());
+    let rows: Vec<_> = rows
+        .iter()
+        .map(|row| row.each_ref().map(|cell| escaped_line(cell)))
+        .collect();
     let mut widths = [0; N];
-    for row in std::iter::once(&header).chain(rows) {
+    for row in std::iter::once(&header).chain(&rows) {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
     let mut text = String::new();
-    for row in std::iter::once(&header).chain(rows) {
+    for row in std::iter::once(&header).chain(&rows) {
         let mut line = String::new();
         for (n, cell) in row.iter().enumerate() {
             let width = widths[n];
@@ -41,7 +47,7 @@ pub(crate) fn pairs(pairs: &[(&str, String)]) -> String {
         .unwrap_or(0);
     pairs
         .iter()
-        .map(|(name, value)| format!("{name:<width$}  {value}\n"))
+        .map(|(name, value)| format!("{name:<width$}  {}\n", escaped_line(value)))
         .collect()
 }
 

@@ -54,8 +54,8 @@ impl Drop for Group {
 
 /// Runs `command` in a shell with the body on standard input, and everything
 /// else in the environment. Dropping the future kills the program and its children.
-pub(crate) async fn run(command: &str, delivery: &Delivery) -> Outcome {
-    match spawn(command, delivery) {
+pub(crate) async fn run(command: &str, delivery: &Delivery, vhost: Option<&str>) -> Outcome {
+    match spawn(command, delivery, vhost) {
         Ok(child) => {
             let mut group = Group(child.id());
             let outcome = attend(child, delivery.body()).await;
@@ -66,12 +66,13 @@ pub(crate) async fn run(command: &str, delivery: &Delivery) -> Outcome {
     }
 }
 
-fn spawn(command: &str, delivery: &Delivery) -> io::Result<Child> {
+fn spawn(command: &str, delivery: &Delivery, vhost: Option<&str>) -> io::Result<Child> {
     let mut shell = Command::new("sh");
     shell
         .arg("-c")
         .arg(command)
         .envs(environment(delivery))
+        .envs(vhost.map(|vhost| ("QUORATE_VHOST", vhost)))
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
@@ -156,7 +157,7 @@ pub(crate) fn failed_line(delivery: &Delivery, why: &str, json: bool) -> String 
     if json {
         let mut value = json::delivery(delivery);
         value["failed"] = why.into();
-        return value.to_string();
+        return json::text(&value);
     }
     format!(
         "quorate: {} failed, and comes again: {why}",
