@@ -1,17 +1,21 @@
 //! Broken connections, outages and large headers, under machine version 2.
 
+mod support;
+
 use std::collections::BTreeMap;
 
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, HeaderMatch, Labels, NewMessage, Publish, Request,
-    SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, HeaderMatch, Labels, NewMessage, Publish, SettingsPatch,
+    Settlement, Target, Verdict,
 };
-use quorate_core::effect::{Effect, Leased};
+use quorate_core::effect::Leased;
 use quorate_core::ids::{
     ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueName, SessionId, Timestamp,
 };
 use quorate_core::outcome::Reply;
-use quorate_core::{Applied, Broker, MachineVersion, Meta, QueueCounts};
+use quorate_core::{Applied, Broker, MachineVersion, QueueCounts};
+
+use crate::support::deliveries;
 
 #[test]
 fn of_ten_prefetched_messages_only_the_one_that_crashes_its_worker_dies() {
@@ -111,7 +115,7 @@ fn a_dead_letter_is_routed_by_a_long_header_among_thousands_of_which_few_are_kep
         let headers = BTreeMap::from([("zone".to_owned(), Some(value.repeat(10_000)))]);
         log.bind(&exchange, value, Some(HeaderMatch { any: false, headers }));
     }
-    let before = log.image().len();
+    let before = support::image(&log.broker).len();
 
     let mut headers: BTreeMap<_, _> = (0..5_000).map(|n| (n.to_string(), "x".to_owned())).collect();
     headers.insert("zone".to_owned(), "b".repeat(10_000));
@@ -123,7 +127,7 @@ fn a_dead_letter_is_routed_by_a_long_header_among_thousands_of_which_few_are_kep
         labels,
         ..NewMessage::default()
     }]);
-    assert!(log.image().len() < before + 2_048);
+    assert!(support::image(&log.broker).len() < before + 2_048);
 
     let (_, held) = log.consume(1);
     log.settle(
@@ -190,27 +194,10 @@ impl Log {
         log
     }
 
-    /// Goes on from a snapshot after each command, which also checks the invariants.
     fn apply(&mut self, command: Command) -> Applied {
-        let meta = Meta {
-            index: self.broker.index() + 1,
-            at: Timestamp(self.now),
-            digest: 0,
-        };
-        let contents = vec![1; command.contents()];
-        let applied = self
-            .broker
-            .apply(meta, &[Request { id: None, command }], &contents);
+        let applied = support::apply_and_restore(&mut self.broker, self.now, command);
         assert!(applied.outcomes[0].is_ok(), "{applied:?}");
-        self.broker = Broker::restore([Ok::<_, std::io::Error>(self.image())].into_iter()).unwrap();
         applied
-    }
-
-    fn image(&self) -> Vec<u8> {
-        let mut image = Vec::new();
-        let mut append = |piece: &[u8]| std::io::Write::write_all(&mut image, piece);
-        self.broker.snapshot().write(&mut append).unwrap();
-        image
     }
 
     fn publish(&mut self, messages: Vec<NewMessage>) {
@@ -275,12 +262,4 @@ impl Log {
 
 fn queue(name: &str) -> QueueName {
     QueueName::new(name).unwrap()
-}
-
-fn deliveries(applied: Applied) -> Vec<Leased> {
-    let delivered = |effect| match effect {
-        Effect::Deliver { leased, .. } => Some(leased),
-        _ => None,
-    };
-    applied.effects.into_iter().filter_map(delivered).collect()
 }
