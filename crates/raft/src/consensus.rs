@@ -507,6 +507,11 @@ impl Consensus {
         self.inner.pool.channel(Some(node.0), &address, Use::Forward)
     }
 
+    /// A follower's client waits for that follower to apply: for a moment, replication to it is not batched.
+    pub fn replicate_promptly_to(&self, node: NodeId) {
+        self.inner.pool.set_urgent(node.0, PROMPT_FOR);
+    }
+
     /// What a request to another node has to carry.
     #[must_use]
     pub fn envelope(&self, to: NodeId) -> wire::Envelope {
@@ -621,6 +626,9 @@ impl Consensus {
         self.inner.stop(Duration::from_millis(20)).await;
     }
 }
+
+/// Some rounds of consensus.
+const PROMPT_FOR: Duration = Duration::from_millis(20);
 
 /// A lease that outlives an election, as one does on a clock that was put back.
 const LEASE_OF_MUTANT: Duration = Duration::from_secs(5);

@@ -320,7 +320,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let (network, noticed) = (self.network.clone(), Arc::clone(&behind));
             let (input, session) = upload::scoped(input);
             let requests = futures_util::stream::iter([first]).chain(input);
-            let (thrift, need) = thrift::of_stream();
+            let pool = self.network.pool.clone();
+            let (thrift, need) = thrift::of_stream(move || pool.is_urgent(target));
             let requests = catch_up::paced(commits::with_entries(requests, thrift), self.network.log.clone());
             let requests = requests.take_while(move |request| {
                 let lacks = network.lacks(request);

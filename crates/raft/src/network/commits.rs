@@ -83,7 +83,7 @@ where
                     self.note_entries(&request);
                     return Some(request);
                 }
-                Some(request) if self.quick && !tells_members => {
+                Some(request) if self.quick && !tells_members && !(self.thrift.is_urgent)() => {
                     let until = match self.held {
                         Some((_, until)) => until,
                         None => Instant::now() + PATIENCE,
@@ -154,7 +154,7 @@ mod tests {
             };
             Some((request, requests))
         });
-        let (thrift, _need) = thrift::of_stream();
+        let (thrift, _need) = thrift::of_stream(|| false);
         let output = pin!(with_entries(Box::pin(input), thrift));
         output
             .map(|request| {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::internal::peer_client::PeerClient;
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX};
@@ -33,6 +34,8 @@ struct Shared {
     addresses: Mutex<BTreeMap<u64, String>>,
     /// What members say their peer addresses are, unverified.
     announced: Mutex<BTreeMap<u64, String>>,
+    /// Until when each node is sent entries and commits without a pause.
+    urgent_until: Mutex<BTreeMap<u64, Instant>>,
     connect: Duration,
     transport: Arc<dyn Transport>,
     /// Several node ids may share an address, when one replaces another: what
@@ -47,11 +50,27 @@ impl Pool {
                 dial: config.peer_dial.clone(),
                 addresses: Mutex::default(),
                 announced: Mutex::default(),
+                urgent_until: Mutex::default(),
                 connect: config.connect,
                 transport: Arc::clone(&config.transport),
                 channels: Mutex::default(),
             }),
         }
+    }
+
+    pub(crate) fn set_urgent(&self, node: u64, time: Duration) {
+        self.shared
+            .urgent_until
+            .lock()
+            .insert(node, Instant::now() + time);
+    }
+
+    pub(crate) fn is_urgent(&self, node: u64) -> bool {
+        self.shared
+            .urgent_until
+            .lock()
+            .get(&node)
+            .is_some_and(|until| Instant::now() < *until)
     }
 
     /// From now on a node is dialled at this address.

@@ -7,6 +7,8 @@
 //!
 //! Nobody is chosen. Each of those requests is a race that the follower may win, and does if another has become slow or is gone; from
 //! that answer on it has no pauses. Nothing here bears on what is committed, only on when the last copy is made.
+//!
+//! A follower whose own clients wait for it to apply has no pauses either, and is told of commits at once.
 
 use std::time::Duration;
 
@@ -27,10 +29,11 @@ const PAUSE: Duration = Duration::from_millis(4);
 const WORTH_BYTES: usize = 256 << 10;
 
 /// The two ends of one stream. A follower is needed until an answer says otherwise.
-pub(super) fn of_stream() -> (Thrift, Need) {
+pub(super) fn of_stream(is_urgent: impl Fn() -> bool + Send + Sync + 'static) -> (Thrift, Need) {
     let (sender, needed) = watch::channel(true);
     let thrift = Thrift {
         needed,
+        is_urgent: Box::new(is_urgent),
         sent_at: None,
         pause_until: None,
     };
@@ -44,6 +47,8 @@ pub(super) fn of_stream() -> (Thrift, Need) {
 /// The end that sends.
 pub(super) struct Thrift {
     needed: watch::Receiver<bool>,
+    /// A client of the follower waits for it to apply.
+    pub(super) is_urgent: Box<dyn Fn() -> bool + Send + Sync>,
     /// When entries last went.
     sent_at: Option<Instant>,
     pause_until: Option<Instant>,
@@ -62,7 +67,9 @@ impl Thrift {
 
     /// Waits until the next request may be made.
     pub(super) async fn pause(&mut self) {
-        if let Some(until) = self.pause_until.take() {
+        if let Some(until) = self.pause_until.take()
+            && !(self.is_urgent)()
+        {
             // It is needed, or the time has passed, or the stream is over.
             let _ = timeout_at(until, self.needed.wait_for(|needed| *needed)).await;
         }
@@ -129,14 +136,14 @@ mod tests {
     }
 
     fn not_needed() -> (Thrift, Need) {
-        let (thrift, mut need) = of_stream();
+        let (thrift, mut need) = of_stream(|| false);
         need.answered(Some(7), Some(7));
         (thrift, need)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_follower_has_pauses_from_its_first_late_answer_with_entries() {
-        let (mut thrift, mut need) = of_stream();
+        let (mut thrift, mut need) = of_stream(|| false);
         assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
         need.answered(Some(7), Some(6));
         need.answered(Some(7), Some(7));
