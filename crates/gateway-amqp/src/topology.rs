@@ -329,11 +329,9 @@ impl Connection {
             auto_delete: Some(flags.auto_delete),
             ..settings
         };
-        self.execute(Command::DeclareQueue {
-            name: name.clone(),
-            settings,
-        })
-        .await??;
+        self.wire
+            .during(self.handle.declare_queue(name.clone(), settings))
+            .await??;
         Ok(())
     }
 

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::command::Request;
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{NodeId, SessionId, Timestamp};
 use quorate_core::{Repeated, batch};
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_response::Result as Forwarded;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
     Envelope, ForwardCommitted, ForwardRefused, ForwardRepeated, ForwardRequest, ForwardResponse,
-    ForwardUnknown, ReadIndexRequest, ReadIndexResponse,
+    ForwardUnknown, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse,
 };
 use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
@@ -28,6 +28,9 @@ use crate::error::BrokerError;
 
 /// Largest forwarded call; a batch is bounded well below.
 const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The sender of a batch up to this size waits for latency, and that of a larger one for throughput.
+const PROMPT_BYTES_MAX: usize = 16 * 1024;
 
 /// Sends requests to the leader and waits until they are applied there.
 pub(crate) async fn propose(
@@ -83,6 +86,23 @@ pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError
         .map_err(|_| BrokerError::NoLeader)
 }
 
+/// Whether a node has the connection of a session. False also if it does not answer.
+pub(crate) async fn holds_session(broker: &Broker, node: NodeId, session: SessionId) -> bool {
+    let consensus = broker.consensus();
+    if node == consensus.node_id() {
+        return broker.dispatch().holds(session);
+    }
+    let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
+        return false;
+    };
+    let request = HoldsSessionRequest {
+        envelope: Some(consensus.envelope(node)),
+        session: session.0,
+    };
+    let answer = tokio::time::timeout(Duration::from_secs(1), client.holds_session(request)).await;
+    matches!(answer, Ok(Ok(answer)) if answer.get_ref().holds)
+}
+
 fn to_leader(consensus: &Consensus) -> Result<(ForwardClient<Channel>, Envelope), BrokerError> {
     let leader = consensus
         .leadership()
@@ -131,14 +151,14 @@ fn not_sent(status: &Status) -> bool {
 pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
 
 impl Service {
-    /// The broker, for a request of another member.
-    fn admit(&self, envelope: Option<&Envelope>) -> Result<&Broker, Status> {
+    /// The broker and the sender, for a request of another member.
+    fn admit(&self, envelope: Option<&Envelope>) -> Result<(&Broker, NodeId), Status> {
         let broker = self
             .0
             .get()
             .ok_or_else(|| Status::unavailable("the node is starting"))?;
-        broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
-        Ok(broker)
+        let sender = broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
+        Ok((broker, sender))
     }
 
     pub(crate) fn into_server(self) -> ForwardServer<Self> {
@@ -155,7 +175,10 @@ impl Forward for Service {
         request: GrpcRequest<ForwardRequest>,
     ) -> Result<Response<ForwardResponse>, Status> {
         let ForwardRequest { envelope, batch } = request.into_inner();
-        let broker = self.admit(envelope.as_ref())?;
+        let (broker, sender) = self.admit(envelope.as_ref())?;
+        if batch.len() <= PROMPT_BYTES_MAX {
+            broker.consensus().replicate_promptly_to(sender);
+        }
         let batch = batch::Batch::decode(batch)
             .map_err(|error| Status::invalid_argument(format!("the batch is malformed: {error}")))?;
         let deadline = Instant::now() + broker.limits().request_timeout;
@@ -184,12 +207,22 @@ impl Forward for Service {
         &self,
         request: GrpcRequest<ReadIndexRequest>,
     ) -> Result<Response<ReadIndexResponse>, Status> {
-        let broker = self.admit(request.get_ref().envelope.as_ref())?;
+        let (broker, sender) = self.admit(request.get_ref().envelope.as_ref())?;
+        broker.consensus().replicate_promptly_to(sender);
         let state_index = broker
             .read_index_here()
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(ReadIndexResponse { state_index }))
+    }
+
+    async fn holds_session(
+        &self,
+        request: GrpcRequest<HoldsSessionRequest>,
+    ) -> Result<Response<HoldsSessionResponse>, Status> {
+        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let holds = broker.dispatch().holds(SessionId(request.get_ref().session));
+        Ok(Response::new(HoldsSessionResponse { holds }))
     }
 }
 

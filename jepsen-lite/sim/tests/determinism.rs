@@ -21,7 +21,10 @@ use parking_lot::Mutex;
 use quorate_disk_shim::simulation;
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
-use quorate_proto::internal::{ForwardRequest, ForwardResponse};
+use quorate_proto::internal::{
+    ForwardRequest, ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest,
+    ReadIndexResponse,
+};
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
 
@@ -139,11 +142,15 @@ struct Echo;
 
 #[tonic::async_trait]
 impl Forward for Echo {
-    async fn read_index(
+    async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexResponse>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    async fn holds_session(
         &self,
-        _: tonic::Request<quorate_proto::internal::ReadIndexRequest>,
-    ) -> Result<tonic::Response<quorate_proto::internal::ReadIndexResponse>, tonic::Status> {
-        Err(tonic::Status::unimplemented("this test only proposes"))
+        _: Request<HoldsSessionRequest>,
+    ) -> Result<Response<HoldsSessionResponse>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
     }
 
     async fn propose(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {

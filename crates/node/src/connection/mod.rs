@@ -14,12 +14,13 @@ mod registry;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use quorate_core::command::{Command, ExchangeKind, ExchangeSettings, Settings, Settlement};
+use quorate_core::command::{Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement};
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
 use quorate_core::ids::{ExchangeName, QueueName, Token, UserName, VhostName};
-use quorate_core::outcome::Reply;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::watch;
 
@@ -34,7 +35,10 @@ use crate::broker::{Broker, Encoder, Publish};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::forward;
 use crate::session::Ending;
+
+const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
 /// Who connects.
 #[derive(Clone, Debug)]
@@ -117,6 +121,30 @@ impl Connection {
     /// Runs a command that publishes nothing, and waits until this node has applied it.
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
         self.wait_applied(Some(command)).await
+    }
+
+    /// Declares a queue. If it is exclusive to a connection whose node has failed, this waits until that connection's
+    /// session has ended: the caller is most likely the same client, which has connected again.
+    pub async fn declare_queue(
+        &self,
+        name: QueueName,
+        settings: SettingsPatch,
+    ) -> Result<Reply, BrokerError> {
+        let declare = Command::DeclareQueue {
+            name: name.clone(),
+            settings,
+        };
+        match self.execute(declare.clone()).await {
+            Err(BrokerError::Rejected(Rejection::QueueLocked(_))) => self.catch_up().await?,
+            answer => return answer,
+        }
+        let owner = |state: &State| state.session(state.settings(&name)?.owner?);
+        while let Some(owner) = self.look(owner)
+            && !forward::holds_session(&self.broker, owner.node, owner.id).await
+        {
+            tokio::time::sleep(ASK_OWNER_EVERY).await;
+        }
+        self.execute(declare).await
     }
 
     /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
