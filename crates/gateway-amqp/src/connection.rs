@@ -9,6 +9,8 @@ use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{Command, ConsumerId, Reply, Settlement, Verdict};
 
+use tokio::time::Instant;
+
 use crate::channel::Channel;
 use crate::consume::Consumer;
 use crate::error::{Code, Fault, Refusal, Result};
@@ -33,6 +35,8 @@ pub(crate) struct Connection {
     pub(crate) in_flight: VecDeque<InFlight>,
     /// Those of the frames that were read together go in one command, before any other.
     pub(crate) settlements: Vec<Settlement>,
+    /// They wait for another command until then: a client that polls with `basic.get` is about to send its next.
+    pub(crate) settle_at: Option<Instant>,
     /// The sum of [`Channel::buffered_bytes`].
     pub(crate) buffered_bytes: usize,
 }
@@ -49,6 +53,7 @@ impl Connection {
             last_consumer_number: 0,
             in_flight: VecDeque::new(),
             settlements: Vec::new(),
+            settle_at: None,
             buffered_bytes: 0,
         }
     }
@@ -78,12 +83,16 @@ impl Connection {
             }
             self.answer_publishes(false).await?;
             self.deliver().await?;
-            self.flush_settlements();
+            if self.settle_at.is_none_or(|at| at <= Instant::now()) {
+                self.flush_settlements();
+            }
+            let settle_at = self.settle_at;
             let has_in_flight = !self.in_flight.is_empty();
             let (may_read, can_deliver) = (self.in_flight.len() < IN_FLIGHT_MAX, self.wire.can_deliver());
             tokio::select! {
                 () = async { self.in_flight[0].wait().await }, if has_in_flight => {}
                 () = self.handle.wait_for_event(), if can_deliver => {}
+                Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
                 stepped = self.wire.step(may_read) => stepped?,
             }
         }
@@ -281,6 +290,7 @@ impl Connection {
     }
 
     pub(crate) fn flush_settlements(&mut self) {
+        self.settle_at = None;
         self.handle.settle(&std::mem::take(&mut self.settlements));
     }
 

@@ -1,11 +1,15 @@
 //! Consumers and their deliveries, `basic.get`, and what settles a delivery.
 
+use std::time::Duration;
+
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::connection::Subscription;
 use quorate_node::session::Event;
 use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+
+use tokio::time::Instant;
 
 use crate::arguments::{self, CONSUMER_TIMEOUT};
 use crate::channel::Mode;
@@ -16,6 +20,8 @@ use crate::topology::{REPLY_TO, count, random_name};
 
 /// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
 const NO_ACK_CREDIT: u32 = 1_000;
+/// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
+const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
 /// The group of consumers that no global prefetch limits. Other groups are channels, and none has this number.
 const UNLIMITED_GROUP: u16 = 0;
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
@@ -248,6 +254,7 @@ impl Connection {
             };
             self.wire
                 .send_content(id, Basic::GetOk(method), &message.properties, &message.body);
+            self.settle_at = get.no_ack.then(|| Instant::now() + NEXT_GET_WITHIN);
         } else {
             self.wire.send(id, Basic::GetEmpty(basic::GetEmpty {}));
         }

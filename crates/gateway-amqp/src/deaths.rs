@@ -5,12 +5,15 @@
 use std::cmp::Reverse;
 
 use amq_protocol::protocol::basic::AMQPProperties;
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use quorate_node::types::{DeadReason, Death, History, LeaseDetails, Leased, Route};
 
 use crate::properties::keys;
 use crate::table::{as_integer, field, short, string, table};
 use crate::topology::shown;
+
+/// Most entries of `x-death` that are looked at; older ones are dropped.
+const ENTRIES_MAX: usize = 256;
 
 /// Where a message was published to.
 pub(crate) struct Published<'a> {
@@ -55,9 +58,8 @@ pub(crate) fn describe(
     let cc = keys(&headers, "CC").unwrap_or_default();
     // A client that publishes a dead letter again sends its entries along, and expects their counts to go on.
     let brought = field(&headers, "x-death").and_then(AMQPValue::as_array);
-    let mut brought = brought
-        .map(|entries| entries.as_slice().to_vec())
-        .unwrap_or_default();
+    let brought = brought.into_iter().flat_map(FieldArray::as_slice);
+    let brought: Vec<_> = brought.filter_map(AMQPValue::as_field_table).cloned().collect();
     let mut entries = Vec::new();
     for (number, death) in history.deaths.iter().enumerate() {
         let (exchange, routing_key) = published.after(&death.route);
@@ -66,9 +68,9 @@ pub(crate) fn describe(
             .filter(|_| death.route.routing_key.is_none())
             .map(String::as_str);
         let routing_keys: Vec<_> = std::iter::once(routing_key).chain(cc).map(string).collect();
-        let count = take_count(&mut brought, death).saturating_add_unsigned(death.count);
+
         let mut entry = table([
-            ("count", AMQPValue::LongLongInt(count)),
+            ("count", AMQPValue::LongLongInt(death.count.cast_signed())),
             ("reason", string(reason(death.reason))),
             ("queue", string(death.queue.as_str())),
             ("time", AMQPValue::Timestamp(death.at.0 / 1000)),
@@ -90,11 +92,8 @@ pub(crate) fn describe(
     if let Some((_, last)) = entries.first() {
         summarize(&mut headers, "last", last);
     }
-    let entries = entries.into_iter().map(|(_, entry)| AMQPValue::FieldTable(entry));
-    headers.insert(
-        "x-death".into(),
-        AMQPValue::FieldArray(entries.chain(brought).collect::<Vec<_>>().into()),
-    );
+    let entries = merged(entries.into_iter().map(|(_, entry)| entry).chain(brought));
+    headers.insert("x-death".into(), AMQPValue::FieldArray(entries.into()));
     if history.route.routing_key.is_some() {
         let mut fields = headers.inner().clone();
         fields.remove("CC");
@@ -103,19 +102,27 @@ pub(crate) fn describe(
     without_expiration(properties).with_headers(headers)
 }
 
-/// Removes the entries for the same queue and reason, and sums their counts.
-fn take_count(entries: &mut Vec<AMQPValue>, death: &Death) -> i64 {
-    let mut count = 0_i64;
-    entries.retain(|entry| {
-        let get = |name| field(entry.as_field_table()?, name);
-        let is_same = get("queue") == Some(&string(death.queue.as_str()))
-            && get("reason") == Some(&string(reason(death.reason)));
-        if is_same {
-            count = count.saturating_add(get("count").and_then(as_integer).unwrap_or(1));
+/// One entry for each queue and reason: the first, with the sum of their counts.
+fn merged(entries: impl Iterator<Item = FieldTable>) -> Vec<AMQPValue> {
+    let count = |entry: &FieldTable| field(entry, "count").and_then(as_integer).unwrap_or(1);
+    let mut merged: Vec<FieldTable> = Vec::new();
+    for mut entry in entries.take(ENTRIES_MAX) {
+        let is_same = |other: &&mut FieldTable| {
+            ["queue", "reason"]
+                .iter()
+                .all(|name| field(other, name) == field(&entry, name))
+        };
+        if let Some(same) = merged.iter_mut().find(is_same) {
+            same.insert(
+                "count".into(),
+                AMQPValue::LongLongInt(count(same).saturating_add(count(&entry))),
+            );
+        } else {
+            entry.insert("count".into(), AMQPValue::LongLongInt(count(&entry)));
+            merged.push(entry);
         }
-        !is_same
-    });
-    count
+    }
+    merged.into_iter().map(AMQPValue::FieldTable).collect()
 }
 
 fn summarize(headers: &mut FieldTable, which: &str, entry: &FieldTable) {

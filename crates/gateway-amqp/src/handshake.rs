@@ -14,14 +14,14 @@ use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Payload};
 use crate::table::{as_str, field, short, string, table};
 use crate::topology;
-use crate::wire::{FRAME_MAX, Wire};
+use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 
 const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 /// As AMQP 0-9 wrote it; some clients of 0-9-1 still do.
 const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
 /// Longer than a login waits for a leader, so that the client is told of that.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
-const FRAME_MIN: u32 = 4096;
+
 const CHANNEL_MAX: u16 = 2047;
 const HEARTBEAT_SECONDS: u16 = 60;
 const CAPABILITIES: [&str; 9] = [

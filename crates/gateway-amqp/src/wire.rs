@@ -17,6 +17,8 @@ use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::table::short;
 
+/// The largest frame during the handshake, and the least that a client may ask for.
+pub(crate) const FRAME_MIN: u32 = 4096;
 /// The largest frame that is offered.
 pub(crate) const FRAME_MAX: u32 = 128 * 1024;
 /// Nothing more is delivered while so much waits to be written.
@@ -84,7 +86,7 @@ impl Wire {
             written: 0,
             is_write_closed: false,
             read_bytes: READ_BYTES.0,
-            frame_max: FRAME_MAX as usize,
+            frame_max: FRAME_MIN as usize,
             heartbeat: None,
             silent_ticks: 0,
             has_written: false,
