@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_client::MessageInfo;
 
 use crate::body::{escaped, escaped_line};
-use crate::moment::{ago, ahead, moment_text, rough};
+use crate::moment::{ago, ahead, lease_end_text, moment_text, rough};
 use crate::table::{Align, indented, pairs, table};
 use crate::values::bytes;
 
@@ -49,7 +49,7 @@ fn about_text(message: &MessageInfo, now_ms: u64) -> String {
     parts.extend(
         message
             .lease
-            .map(|lease| format!("until {}", moment_text(lease.until_ms))),
+            .map(|lease| lease_end_text(lease.since_ms, lease.until_ms)),
     );
     if let Some(dead) = &message.dead {
         parts.push(dead.reason.clone());
@@ -146,7 +146,10 @@ fn state_text(message: &MessageInfo, now_ms: u64) -> String {
             }
             _ => "by a lease that was pulled".to_owned(),
         };
-        return format!("{state} until {} {holder}", moment_text(lease.until_ms));
+        return format!(
+            "{state} {} {holder}",
+            lease_end_text(lease.since_ms, lease.until_ms)
+        );
     }
     match &message.dead {
         Some(dead) if dead.backlog => format!(

@@ -77,6 +77,14 @@ pub(crate) fn moment_text(ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
+/// When a lease ends that was granted at `since_ms`. One without a timeout is granted for ten years.
+pub(crate) fn lease_end_text(since_ms: u64, until_ms: u64) -> String {
+    if until_ms.saturating_sub(since_ms) > HORIZON_MS / 2 {
+        return "without a timeout".to_owned();
+    }
+    format!("until {}", moment_text(until_ms))
+}
+
 /// How long ago a moment is, such as `2m 3s ago`. One that is not over yet, by
 /// a clock that is behind, is now.
 pub(crate) fn ago(ms: u64, now_ms: u64) -> String {

@@ -10,7 +10,7 @@ use crate::body::escaped_line;
 use crate::cluster::silence_text;
 use crate::exit::Failure;
 use crate::json;
-use crate::moment::{moment_text, rough};
+use crate::moment::{lease_end_text, moment_text, rough};
 use crate::options::{Context, Options};
 use crate::table::{Align, indented, table};
 use crate::values::header;
@@ -189,7 +189,7 @@ fn about_text(event: &TraceEvent, addresses: &Addresses<'_>) -> String {
         parts.push(format!("{direction} {}", event.queues.join(", ")));
     }
     parts.extend(event.until_ms.map(|until| match event.change.as_str() {
-        "leased" | "extended" => format!("until {}", moment_text(until)),
+        "leased" | "extended" => lease_end_text(event.at_ms, until),
         _ => format!("ready from {}", moment_text(until)),
     }));
     parts.join(", ")

@@ -2,6 +2,7 @@
 
 use quorate_core::browse::Obstacle;
 use quorate_core::ids::Timestamp;
+use quorate_core::limits::SESSION_LEASE;
 
 use super::Explanation;
 
@@ -111,6 +112,11 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             "not due yet: {}, the first of them {}",
             messages_of(messages),
             time_left(now, until)
+        ),
+        // Native leases last hours at most. One without a timeout is granted for ten years.
+        Obstacle::AllLeased { messages, until } if until.since(now).0 > SESSION_LEASE.0 / 2 => format!(
+            "leased: all that could be delivered, {}; each is held until it is settled or its connection closes",
+            messages_of(messages)
         ),
         Obstacle::AllLeased { messages, until } => format!(
             "leased: all that could be delivered, {}; the first of these leases ends {}",

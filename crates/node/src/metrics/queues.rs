@@ -22,13 +22,12 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     } = broker.flow().copy();
     let now = broker.cluster_time();
     for (queue, demand) in listed(broker) {
-        let name = queue.name.as_str();
         state(&queue, demand, now, families);
         let counts = queues
             .remove(&queue.id)
             .map(|(_, counts)| counts)
             .unwrap_or_default();
-        flow(name, &counts, families);
+        flow(&queue_labels(&queue.name), &counts, families);
     }
     // What is left belongs to queues without series, or to such as are gone.
     let gone = gone(broker, &queues);
@@ -37,8 +36,25 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     queues.values().for_each(|(_, counts)| others.add(counts));
     if others != Counts::default() {
         // No queue has this name.
-        flow("", &others, families);
+        flow(&[("queue", "")], &others, families);
     }
+}
+
+type Label<'a> = (&'static str, &'a str);
+
+fn queue_labels(name: &QueueName) -> Vec<Label<'_>> {
+    in_vhost(("queue", name.as_str()), name.vhost())
+}
+
+/// The series of the default vhost have no label for it.
+fn in_vhost<'a>(name: Label<'a>, vhost: &'a str) -> Vec<Label<'a>> {
+    std::iter::once(name)
+        .chain((vhost != "/").then_some(("vhost", vhost)))
+        .collect()
+}
+
+fn with<'a>(labels: &[Label<'a>], more: Label<'a>) -> Vec<Label<'a>> {
+    [labels, &[more]].concat()
 }
 
 /// The queues that have series of their own.
@@ -99,7 +115,7 @@ fn exchanges(broker: &Broker, families: &mut Families) {
         .consensus()
         .with_state(|state| state.exchange_counts(None, QUEUES_MAX));
     for exchange in counts {
-        let labels = [("exchange", exchange.name.as_str())];
+        let labels = in_vhost(("exchange", exchange.name.as_str()), exchange.name.vhost());
         families.count(metric::EXCHANGE_RECEIVED, &labels, exchange.received);
         families.count(metric::EXCHANGE_UNROUTABLE, &labels, exchange.unroutable);
         families.count(metric::EXCHANGE_DUPLICATES, &labels, exchange.duplicates);
@@ -117,14 +133,9 @@ fn by_state(counts: &QueueCounts) -> [(&'static str, u64); 4] {
 
 /// What the state says of a queue.
 fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Families) {
-    let (counts, name) = (&queue.counts, queue.name.as_str());
-    let labels = [("queue", name)];
+    let (counts, labels) = (&queue.counts, queue_labels(&queue.name));
     for (state, count) in by_state(counts) {
-        families.count(
-            metric::QUEUE_MESSAGES,
-            &[("queue", name), ("state", state)],
-            count,
-        );
+        families.count(metric::QUEUE_MESSAGES, &with(&labels, ("state", state)), count);
     }
     families.count(metric::QUEUE_BYTES, &labels, counts.bytes);
     families.count(metric::QUEUE_BACKLOG, &labels, counts.dead_letter_backlog);
@@ -150,31 +161,22 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
         ("deleted", counts.deleted),
         ("moved", counts.moved),
     ] {
-        families.count(metric::QUEUE_LEFT, &[("queue", name), ("reason", reason)], count);
+        families.count(metric::QUEUE_LEFT, &with(&labels, ("reason", reason)), count);
     }
 }
 
 /// What this process saw happen in a queue.
-fn flow(name: &str, counts: &Counts, families: &mut Families) {
-    let labels = [("queue", name)];
+fn flow(labels: &[Label<'_>], counts: &Counts, families: &mut Families) {
     for (reason, count) in ENTRIES.iter().zip(counts.entered) {
-        families.count(
-            metric::QUEUE_ENTERED,
-            &[("queue", name), ("reason", reason)],
-            count,
-        );
+        families.count(metric::QUEUE_ENTERED, &with(labels, ("reason", reason)), count);
     }
     for (reason, count) in RETURNS.iter().zip(counts.returned) {
-        families.count(
-            metric::QUEUE_RETURNED,
-            &[("queue", name), ("reason", reason)],
-            count,
-        );
+        families.count(metric::QUEUE_RETURNED, &with(labels, ("reason", reason)), count);
     }
     if !counts.to_lease.is_empty() {
-        families.histogram(metric::QUEUE_TO_LEASE, &labels, counts.to_lease.to_histogram());
+        families.histogram(metric::QUEUE_TO_LEASE, labels, counts.to_lease.to_histogram());
     }
     if !counts.to_ack.is_empty() {
-        families.histogram(metric::QUEUE_TO_ACK, &labels, counts.to_ack.to_histogram());
+        families.histogram(metric::QUEUE_TO_ACK, labels, counts.to_ack.to_histogram());
     }
 }
