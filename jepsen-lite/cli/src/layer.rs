@@ -124,9 +124,10 @@ async fn on_processes(
         old_binary: std::env::var_os("QUORATE_BIN_OLD")
             .filter(|_| upgrades)
             .map(PathBuf::from),
+        amqp: schedule.workload.name == jepsen_lite_workload::QUEUE_THROUGH_AMQP,
     };
     let mut machines = Machines::start(&plan).await.context("start a cluster")?;
-    let access = Access::tcp(machines.endpoints());
+    let access = Access::tcp(machines.endpoints()).with_amqp(machines.amqp_endpoints());
     let mut run = Box::pin(conduct(schedule, &mut machines, &access, voice)).await?;
     machines.complete(&mut run).await?;
     Ok(run)

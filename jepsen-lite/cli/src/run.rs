@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Results, Verdict};
@@ -37,6 +37,9 @@ pub(crate) struct Options {
     time: Option<Duration>,
     #[command(flatten)]
     engine: LogEngine,
+    /// Runs the workload `queue` through AMQP instead of the native API.
+    #[arg(long)]
+    amqp: bool,
     /// Runs are kept below this folder.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
@@ -117,6 +120,16 @@ impl Options {
         };
         schedule.seed = seed;
         schedule.nodes = self.nodes.unwrap_or(schedule.nodes);
+        if self.amqp {
+            let (name, workload) = (&schedule.name, &mut schedule.workload.name);
+            ensure!(
+                workload == "queue",
+                "{name} has the workload {workload}; --amqp needs `queue`"
+            );
+            *workload = jepsen_lite_workload::QUEUE_THROUGH_AMQP.to_owned();
+            // AMQP does not answer an ack, so no stale one is seen.
+            schedule.evidence.stale_tokens = 0;
+        }
         schedules::fits(&schedule, layer)?;
         Ok(self.engine.apply(schedule))
     }

@@ -74,6 +74,10 @@ pub(crate) fn fits(schedule: &Schedule, layer: Layer) -> Result<()> {
     ensure!(schedule.load_ms > 0, "{name}: a load of no length");
     ensure!((1..=9).contains(&schedule.nodes), "{name}: 1 to 9 nodes can be");
     let workload = &schedule.workload;
+    ensure!(
+        workload.name != jepsen_lite_workload::QUEUE_THROUGH_AMQP || layer == Layer::Processes,
+        "{name}: AMQP runs on the layer processes only"
+    );
     jepsen_lite_workload::by_name(&workload.name, &workload.parameters).with_context(|| name.clone())?;
     Ok(())
 }

@@ -40,6 +40,12 @@ pub struct Token {
 }
 
 impl MessageId {
+    /// Stands for the id in the records of a protocol that tells none.
+    pub const UNTOLD: Self = Self {
+        index: u64::MAX,
+        number: 0,
+    };
+
     /// Reads the text form `index-number`.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::check::{self, Ends, Violation};
 use crate::cluster::Done;
-use crate::history::{Act, History, Outcome, STALE_LEASE};
+use crate::history::{Act, History, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
 use crate::run::Run;
 use crate::schedule::Fault;
@@ -25,12 +25,18 @@ const FAILOVER_MS: u64 = 1_000;
 /// What a run came to.
 #[must_use]
 pub fn judge(run: &Run) -> Results {
-    let resolved = resolve(&run.history, &run.audit, run.facts.barrier);
     let mut findings = of_the_layer(run);
-    findings.extend(of_the_log(run, &resolved.history));
-    findings.extend(of_the_clients(run, &resolved.history));
     let mut seen = seen(run);
-    seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
+    if has_untold_ids(&run.history) {
+        // The log is judged by itself, and the clients by themselves.
+        findings.extend(of_the_log(run, &History::default(), &History::default()));
+        findings.extend(by_key(run));
+    } else {
+        let resolved = resolve(&run.history, &run.audit, run.facts.barrier);
+        findings.extend(of_the_log(run, &run.history, &resolved.history));
+        findings.extend(of_the_clients(run, &resolved.history));
+        seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
+    }
     let mut notes = thin(run, &seen);
     notes.extend(idle(run));
     notes.extend(run.facts.failures.iter().cloned());
@@ -94,8 +100,8 @@ fn restarts_at_once(run: &Run) -> bool {
 }
 
 /// What the replicas wrote down, by itself and against what clients were told.
-fn of_the_log(run: &Run, resolved: &History) -> Vec<Finding> {
-    let Run { history, audit, .. } = run;
+fn of_the_log(run: &Run, history: &History, resolved: &History) -> Vec<Finding> {
+    let audit = &run.audit;
     let entries = audit.entries().count() as u64;
     if entries == 0 {
         return Vec::new();
@@ -160,6 +166,53 @@ fn of_the_log(run: &Run, resolved: &History) -> Vec<Finding> {
             count,
             check::traces_are_lives(&events),
         ));
+    }
+    findings
+}
+
+fn has_untold_ids(history: &History) -> bool {
+    let mut publishes = history.publishes.iter();
+    publishes.any(|publish| publish.outcome.done() == Some(&MessageId::UNTOLD))
+}
+
+/// What clients can tell who know messages by their bodies alone.
+fn by_key(run: &Run) -> Vec<Finding> {
+    let history = &run.history;
+    let (publishes, deliveries) = (history.publishes.len() as u64, history.deliveries.len() as u64);
+    let mut findings = vec![
+        finding(
+            "I2",
+            "no phantom",
+            deliveries,
+            check::nothing_comes_from_nowhere(history),
+        ),
+        finding(
+            "I18",
+            "refused is not delivered",
+            publishes,
+            check::refused_is_not_applied(history),
+        ),
+        finding(
+            "I6",
+            "order of a publisher",
+            deliveries,
+            check::keys_are_in_order(history),
+        ),
+    ];
+    if drained(history) {
+        let ends = Ends {
+            counts: run.facts.counts.clone(),
+            deliveries_max: deliveries_max(run),
+        };
+        findings.extend([
+            finding("I1", "no loss", publishes, check::no_key_is_lost(history)),
+            finding(
+                "I7",
+                "published once",
+                publishes,
+                check::each_key_is_enqueued_once(history, &ends),
+            ),
+        ]);
     }
     findings
 }
@@ -420,9 +473,18 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         0 => UNKNOWN_PERCENT_MAX,
         percent => percent,
     };
-    let all = (run.history.publishes.len() + run.history.settles.len()) as u64;
     let count = |name: &str| seen.get(name).copied().unwrap_or(0);
-    let unknown = count("unknown").saturating_sub(count("resolved"));
+    let publishes = &run.history.publishes;
+    let (unknown, all) = if has_untold_ids(&run.history) {
+        // No settlement is answered.
+        let unknown = publishes.iter().filter(|publish| publish.outcome.is_unknown());
+        (unknown.count() as u64, publishes.len() as u64)
+    } else {
+        (
+            count("unknown").saturating_sub(count("resolved")),
+            count("operations"),
+        )
+    };
     if unknown * 100 > all * most {
         notes.push(format!(
             "{unknown} of {all} operations are of unknown outcome, {most} % may be"
@@ -459,7 +521,7 @@ mod tests {
     use super::*;
     use crate::audit::Audit;
     use crate::cluster::Effect;
-    use crate::history::{Mark, MessageId, Publish};
+    use crate::history::{Mark, Publish};
     use crate::run::Facts;
     use crate::schedule::{Evidence, Fault, Schedule, Step, Target, Workload};
 

@@ -38,6 +38,7 @@ fn plan(folder: &Path, nodes: usize) -> Plan {
         folder: folder.to_owned(),
         binary: None,
         old_binary: None,
+        amqp: false,
     }
 }
 

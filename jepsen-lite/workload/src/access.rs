@@ -31,6 +31,7 @@ type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + S
 #[derive(Clone)]
 pub struct Access {
     endpoints: Vec<String>,
+    amqp_endpoints: Vec<String>,
     dial: Dial,
     /// Where the random numbers of clients begin; `None` = with the operating system.
     seed: Option<u64>,
@@ -78,6 +79,7 @@ impl Access {
     {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
+            amqp_endpoints: Vec::new(),
             dial: Arc::new(move |node| {
                 let connecting = connect(node);
                 Box::pin(async move { Ok(Box::new(connecting.await?) as Connection) })
@@ -96,6 +98,17 @@ impl Access {
     pub fn seeded(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
+    }
+
+    /// With the AMQP ports of the nodes, as `host:port`. They are dialled over TCP.
+    #[must_use]
+    pub fn with_amqp(mut self, endpoints: Vec<String>) -> Self {
+        self.amqp_endpoints = endpoints;
+        self
+    }
+
+    pub(crate) fn amqp_endpoints(&self) -> &[String] {
+        &self.amqp_endpoints
     }
 
     /// Whose clients wait so long for an answer before they ask again.

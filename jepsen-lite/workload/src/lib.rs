@@ -14,8 +14,9 @@
 //! | [`workload`] | what a workload is; [`by_name`] makes one |
 //! | [`queue`] | one queue, used as many users do at once, and misused a little |
 //! | [`crew`] | everybody who takes part, and what can be done to them: killed, paused, made to nack |
-//! | [`protocol`] | how the queue workload talks to the broker; the place for other protocols |
+//! | [`protocol`] | how the queue workload talks to the broker |
 //! | [`native`] | the native API, and how its types become those of the history |
+//! | [`amqp`] | AMQP 0-9-1, through lapin |
 //! | [`recorder`] | writes the history |
 //! | [`operator`] | what an operator does to queues, written down |
 //! | [`nemesis`] | carries out a schedule of faults |
@@ -33,6 +34,7 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 
 pub mod access;
+pub mod amqp;
 pub mod bulk;
 pub mod chain;
 pub mod crew;
@@ -63,7 +65,10 @@ pub mod trial;
 pub mod watch;
 pub mod workload;
 
-/// The names of all workloads.
+/// The workload `queue` through AMQP. It runs against real processes only.
+pub const QUEUE_THROUGH_AMQP: &str = "queue-amqp";
+
+/// The names of the workloads that run on every layer.
 pub const NAMES: [&str; 11] = [
     "queue",
     "fifo",
@@ -86,6 +91,7 @@ pub const NAMES: [&str; 11] = [
 pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn workload::Workload>> {
     Ok(match name {
         "queue" => Arc::new(queue::Queue::<native::Native>::with_parameters(parameters)?),
+        QUEUE_THROUGH_AMQP => Arc::new(queue::Queue::<amqp::Amqp>::with_parameters(parameters)?),
         "fifo" => Arc::new(fifo::with_parameters(parameters)?),
         "groups" => Arc::new(groups::with_parameters(parameters)?),
         "dedup-retry" => Arc::new(dedup_retry::DedupRetry::with_parameters(parameters)?),

@@ -1,10 +1,8 @@
 //! How a workload talks to the broker, whatever the protocol.
 //!
 //! The [queue workload](crate::queue) knows the broker by this trait alone. [`Native`](crate::native::Native)
-//! is the API `quorate.v1`, through the Rust client. **The place for AMQP is beside it**: a gateway's adapter
-//! implements [`Protocol`] with a client of that protocol, and the same workload, faults and checkers apply.
-//! What a protocol does not tell (a token, a place in the log) it leaves out of its answers; the checks that
-//! need it then have nothing to look at and say so.
+//! is the API `quorate.v1`, through the Rust client, and [`Amqp`](crate::amqp::Amqp) is AMQP 0-9-1. A protocol that tells no
+//! message ids answers with [`MessageId::UNTOLD`].
 //!
 //! An adapter decides one thing with care: whether an error means that nothing was done
 //! ([`Outcome::Refused`]) or that nobody knows ([`Outcome::Unknown`]). A timeout, a broken connection and

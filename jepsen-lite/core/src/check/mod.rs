@@ -20,6 +20,7 @@ use crate::history::{Delivery, History, MessageId, NEVER, Outcome, Publish, Sett
 use crate::view::Counts;
 
 mod bereft;
+mod by_key;
 mod due;
 mod exclusive;
 mod held;
@@ -35,6 +36,7 @@ mod told;
 mod wgl;
 
 pub use bereft::{Bereft, nothing_goes_to_the_dead, sessions_of_the_dead};
+pub use by_key::{each_key_is_enqueued_once, keys_are_in_order, no_key_is_lost};
 pub use due::messages_come_in_their_time;
 pub use exclusive::{a_group_has_one_lease, activity_passes_on, groups_are_in_order, one_consumer_is_active};
 pub use held::nothing_is_forgotten;

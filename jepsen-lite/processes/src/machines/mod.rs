@@ -28,7 +28,7 @@ use futures_util::future::join_all;
 use jepsen_lite_core::run::{self, Run};
 use quorate_client::{Client, NodeStatus};
 use quorate_disk_shim::{FaultyDisk, JOURNAL_VARIABLE, library_path};
-use quorate_test_cluster::{AddressTaken, Cluster as Nodes, Ports};
+use quorate_test_cluster::{AddressTaken, Cluster as Nodes, Ports, free_port};
 use tokio::net::TcpStream;
 
 use crate::damage;
@@ -65,6 +65,8 @@ pub struct Plan {
     pub binary: Option<PathBuf>,
     /// The build that the nodes run until an upgrade gives them `binary`; `None` = a copy of that.
     pub old_binary: Option<PathBuf>,
+    /// The nodes serve AMQP, with no proxy before it.
+    pub amqp: bool,
 }
 
 /// A cluster of processes, to be harmed. Dropped, it ends.
@@ -72,6 +74,7 @@ pub struct Plan {
 pub struct Machines {
     nodes: Nodes,
     network: Network,
+    amqp_ports: Vec<u16>,
     disks: Disks,
     clocks: Vec<Clock>,
     folder: PathBuf,
@@ -141,6 +144,11 @@ impl Machines {
         for (key, value) in &plan.settings {
             builder = builder.setting(key, value);
         }
+        let amqp_ports = (0..plan.nodes).filter(|_| plan.amqp).map(|_| free_port());
+        let amqp_ports = amqp_ports.collect::<Result<Vec<_>>>()?;
+        for (node, port) in amqp_ports.iter().enumerate() {
+            builder = builder.setting_of(node, "amqp-port", port.to_string());
+        }
         let mut preload = OsString::from(library_path().context("find the disk shim")?);
         preload.push(":");
         preload.push(library.library());
@@ -168,6 +176,7 @@ impl Machines {
         let machines = Self {
             nodes,
             network,
+            amqp_ports,
             disks,
             clocks,
             folder: plan.folder.clone(),
@@ -198,6 +207,12 @@ impl Machines {
         members
             .map(|node| self.network.address(End::Clients, node))
             .collect()
+    }
+
+    /// Where the first members serve AMQP, if the plan says that they do.
+    #[must_use]
+    pub fn amqp_endpoints(&self) -> Vec<String> {
+        self.amqp_ports.iter().copied().map(local).collect()
     }
 
     /// The network between nodes, and to clients.
