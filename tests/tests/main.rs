@@ -3,6 +3,7 @@
 //! `cargo test --workspace faults::` runs the tests of one file.
 
 mod accidents;
+mod amqp;
 mod answer_sizes;
 mod attempts;
 mod bad_input;

@@ -47,7 +47,15 @@ use self::shell::{Failure, Shell};
 /// meant to take less than a minute.
 const PAGE_LIMIT: Duration = Duration::from_secs(120);
 /// Folders with pages, with all their subfolders.
-const FOLDERS: &[&str] = &["docs", "crates", "deploy", "jepsen-lite", "proto", "tests"];
+const FOLDERS: &[&str] = &[
+    "docs",
+    "crates",
+    "deploy",
+    "examples",
+    "jepsen-lite",
+    "proto",
+    "tests",
+];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_in_the_pages_runs() -> Result<()> {

@@ -1,0 +1,137 @@
+//! What AMQP clients get beyond RabbitMQ, and what they share with native ones.
+
+use anyhow::{Context, Result};
+use lapin::options::{BasicNackOptions, BasicRejectOptions};
+use lapin::types::{AMQPValue, FieldTable};
+use lapin::{BasicProperties, ExchangeKind};
+use quorate_client::Message;
+use quorate_tests::program;
+
+use super::{AmqpCluster, consume, declare, next, publish, table, text};
+
+const HOUR_MS: AMQPValue = AMQPValue::LongInt(3_600_000);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_of_one_protocol_is_consumed_by_the_other() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (cluster.nodes.client().await?, cluster.channel(0).await?);
+    declare(&channel, "jobs", table([])).await?;
+
+    publish(&channel, "jobs", "from amqp", table([("zone", text("eu"))])).await?;
+    let leased = client
+        .lease("jobs")
+        .send()
+        .await?
+        .pop()
+        .context("nothing is ready")?;
+    assert_eq!(
+        (&leased.body()[..], &*leased.headers()["zone"]),
+        (&b"from amqp"[..], "eu")
+    );
+    leased.ack().await?;
+
+    client
+        .publish("jobs", Message::new("from grpc").header("zone", "us"))
+        .await?;
+    let delivery = next(&mut consume(&channel, "jobs").await?).await?;
+    assert_eq!(delivery.data, b"from grpc");
+    assert_eq!(
+        delivery.properties.headers(),
+        &Some(table([("zone", text("us"))]))
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delays_dedup_ids_groups_and_backoff_are_honoured() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (cluster.nodes.client().await?, cluster.channel(0).await?);
+    let backoff = table([("x-retry-backoff", HOUR_MS), ("x-retry-backoff-max", HOUR_MS)]);
+    declare(&channel, "jobs", backoff.clone()).await?;
+    let (kind, routed_as) = (
+        ExchangeKind::Custom("x-delayed-message".to_owned()),
+        table([("x-delayed-type", text("fanout"))]),
+    );
+    channel
+        .exchange_declare("later".into(), kind, Default::default(), routed_as)
+        .await?;
+    channel
+        .queue_bind(
+            "jobs".into(),
+            "later".into(),
+            "".into(),
+            Default::default(),
+            FieldTable::default(),
+        )
+        .await?;
+    let delayed = BasicProperties::default().with_headers(table([("x-delay", HOUR_MS)]));
+    channel
+        .basic_publish("later".into(), "".into(), Default::default(), b"delayed", delayed)
+        .await?
+        .await?;
+
+    for (body, id, group) in [
+        ("a1", "1", "a"),
+        ("again", "1", "a"),
+        ("a2", "2", "a"),
+        ("b1", "3", "b"),
+    ] {
+        publish(
+            &channel,
+            "jobs",
+            body,
+            table([("x-dedup-id", text(id)), ("x-group", text(group))]),
+        )
+        .await?;
+    }
+    let mut consumer = consume(&channel, "jobs").await?;
+    let (a1, b1) = (next(&mut consumer).await?, next(&mut consumer).await?);
+    assert_eq!([&a1.data, &b1.data], [b"a1", b"b1"]);
+    a1.ack(Default::default()).await?;
+    assert_eq!(next(&mut consumer).await?.data, b"a2");
+    b1.nack(BasicNackOptions {
+        requeue: true,
+        multiple: false,
+    })
+    .await?;
+
+    declare(&channel, "jobs", backoff).await?;
+    let counts = client.describe_queue("jobs").await?.counts;
+    assert_eq!((counts.delayed, counts.duplicates, counts.leased), (2, 1, 1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_past_its_delivery_limit_is_browsed_redriven_and_traced() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    let limit = table([("x-delivery-limit", AMQPValue::LongInt(0))]);
+    let run = |arguments: &[&str]| anyhow::Ok(program::run(&cluster.nodes, arguments)?.exits(0)?.output);
+    declare(&channel, "jobs", limit.clone()).await?;
+    publish(
+        &channel,
+        "jobs",
+        "42 chairs",
+        table([("x-dedup-id", text("order-1"))]),
+    )
+    .await?;
+    assert!(run(&["explain", "jobs"])?.contains("consumer"));
+
+    let mut consumer = consume(&channel, "jobs").await?;
+    next(&mut consumer)
+        .await?
+        .reject(BasicRejectOptions { requeue: true })
+        .await?;
+    declare(&channel, "jobs", limit.clone()).await?;
+    assert!(run(&["browse", "jobs", "--state", "dead"])?.contains("42 chairs"));
+
+    run(&["redrive", "jobs"])?;
+    let redriven = next(&mut consumer).await?;
+    assert!(run(&["browse", "jobs", "--state", "leased"])?.contains("without a timeout"));
+    assert!(run(&["explain", "jobs"])?.contains("its connection closes"));
+    redriven.ack(Default::default()).await?;
+    declare(&channel, "jobs", limit).await?;
+    let trace = run(&["trace", "--dedup-id", "order-1"])?;
+    assert!(trace.contains("redriven") && trace.contains("acked"), "{trace}");
+    Ok(())
+}
