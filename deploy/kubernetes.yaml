@@ -34,6 +34,7 @@ spec:
     app.kubernetes.io/name: quorate
   ports:
     - { name: client, port: 7400, targetPort: client }
+    - { name: amqp, port: 5672, targetPort: amqp }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -116,6 +117,7 @@ spec:
             - { name: QUORATE_LOG_FORMAT, value: json }
           ports:
             - { name: client, containerPort: 7400 }
+            - { name: amqp, containerPort: 5672 }
             - { name: peer, containerPort: 7401 }
             - { name: http, containerPort: 7480 }
           # /healthz answers only after the node has loaded its data. This allows 30 minutes.
