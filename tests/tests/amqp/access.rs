@@ -34,7 +34,11 @@ async fn a_user_works_in_a_vhost_until_it_is_deleted() -> Result<()> {
     declare(&channel, "jobs", table([])).await?;
     publish(&channel, "jobs", "of the shop", FieldTable::default()).await?;
     run(1, "queue show jobs")?;
-    assert!(run(0, "browse jobs --vhost shop")?.output.contains("of the shop"));
+    assert!(
+        run(0, "browse jobs --vhost shop --body")?
+            .output
+            .contains("of the shop")
+    );
     run(1, "vhost delete shop")?;
     let (_, metrics) = cluster
         .nodes

@@ -115,7 +115,7 @@ async fn a_message_past_its_delivery_limit_is_browsed_redriven_and_traced() -> R
         table([("x-dedup-id", text("order-1"))]),
     )
     .await?;
-    assert!(run(&["explain", "jobs"])?.contains("consumer"));
+    assert!(run(&["queue", "explain", "jobs"])?.contains("consumer"));
 
     let mut consumer = consume(&channel, "jobs").await?;
     next(&mut consumer)
@@ -123,12 +123,12 @@ async fn a_message_past_its_delivery_limit_is_browsed_redriven_and_traced() -> R
         .reject(BasicRejectOptions { requeue: true })
         .await?;
     declare(&channel, "jobs", limit.clone()).await?;
-    assert!(run(&["browse", "jobs", "--state", "dead"])?.contains("42 chairs"));
+    assert!(run(&["browse", "jobs", "--state", "dead", "--body"])?.contains("42 chairs"));
 
     run(&["redrive", "jobs"])?;
     let redriven = next(&mut consumer).await?;
     assert!(run(&["browse", "jobs", "--state", "leased"])?.contains("without a timeout"));
-    assert!(run(&["explain", "jobs"])?.contains("its connection closes"));
+    assert!(run(&["queue", "explain", "jobs"])?.contains("its connection closes"));
     redriven.ack(Default::default()).await?;
     declare(&channel, "jobs", limit).await?;
     let trace = run(&["trace", "--dedup-id", "order-1"])?;
