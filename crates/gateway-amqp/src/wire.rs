@@ -247,6 +247,7 @@ impl Wire {
     /// Ends the connection, telling the client why where that is possible.
     pub(crate) async fn close(mut self, fault: Fault) {
         let (client, awaits_answer) = (self.address, matches!(fault, Fault::Refused(_)));
+        let is_closed_by_client = matches!(fault, Fault::ClosedByClient);
         match fault {
             Fault::Broken(why) => tracing::debug!(%client, "an AMQP connection ended: {why}"),
             Fault::ClosedByClient => self.send(0, connection::AMQPMethod::CloseOk(connection::CloseOk {})),
@@ -268,6 +269,10 @@ impl Wire {
             // A socket that is closed with unread input is reset, and the client may never see the reason.
             if awaits_answer {
                 let _ = self.read_until_close().await;
+            }
+            // As with RabbitMQ, the client closes the socket: some report an error if the broker is first.
+            while is_closed_by_client && self.step(true).await.is_ok() {
+                self.input.clear();
             }
             let _ = self.writer.write_all(&self.output[self.written..]).await;
             let _ = self.writer.shutdown().await;
