@@ -22,7 +22,7 @@ use crate::topology::{REPLY_TO, count, random_name};
 const NO_ACK_CREDIT: u32 = 1_000;
 /// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
 const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
-/// The group of consumers that no global prefetch limits. Other groups are channels, and none has this number.
+/// The group of the consumers of direct replies, which no global prefetch limits. Other groups are channels, and none has this number.
 const UNLIMITED_GROUP: u16 = 0;
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
 const UNACKED_MAX: usize = 1 << 20;
@@ -100,8 +100,12 @@ impl Connection {
         } else {
             channel.prefetch = qos.prefetch_count;
             if self.peer.qos_changes_consumers {
-                let of_channel = self.consumers.keys().filter(|consumer| consumer.group() == id);
-                of_channel.for_each(|consumer| self.handle.set_credit(*consumer, credit(qos.prefetch_count)));
+                let of_channel = self
+                    .consumers
+                    .iter()
+                    .filter(|(_, consumer)| consumer.channel == id && !consumer.no_ack);
+                of_channel
+                    .for_each(|(consumer, _)| self.handle.set_credit(*consumer, credit(qos.prefetch_count)));
             }
         }
         self.wire.send(id, Basic::QosOk(basic::QosOk {}));
@@ -121,7 +125,11 @@ impl Connection {
             return Err(Code::NotAllowed.because(format_args!("attempt to reuse consumer tag '{tag}'")));
         }
         let (priority, timeout) = arguments::consumer(&consume.arguments)?;
-        let consumer = self.unused_consumer_id(if no_ack { UNLIMITED_GROUP } else { id });
+        let consumer = self.unused_consumer_id(if consume.queue.as_str() == REPLY_TO {
+            UNLIMITED_GROUP
+        } else {
+            id
+        });
         let queue = match consume.queue.as_str() {
             REPLY_TO => self.declare_reply_queue(id, consumer, no_ack).await?,
             _ => self.usable_queue(id, &consume.queue).await?,

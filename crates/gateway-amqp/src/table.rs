@@ -38,7 +38,9 @@ pub(crate) fn as_integer(value: &AMQPValue) -> Option<i64> {
         AMQPValue::LongInt(number) => Some(number.into()),
         AMQPValue::LongUInt(number) => Some(number.into()),
         AMQPValue::LongLongInt(number) => Some(number),
-        AMQPValue::Double(number) if number.fract() == 0.0 => Some(number as i64),
+        AMQPValue::Double(number) if number.fract() == 0.0 && number.abs() > f64::from(i32::MAX) => {
+            Some(number as i64)
+        }
         _ => None,
     }
 }

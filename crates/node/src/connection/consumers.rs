@@ -136,8 +136,9 @@ impl Connection {
             return Ok(Vec::new());
         };
         let (session, last_grant) = (attached.id, attached.last_grant);
+        let mut queues = Vec::new();
         for consumer in consumers {
-            attached.consumers.remove(consumer);
+            queues.extend(attached.consumers.remove(consumer));
             let consumer = *consumer;
             drop(
                 self.broker
@@ -146,9 +147,28 @@ impl Connection {
             );
         }
         self.catch_up().await?;
+        self.finish_auto_deletes(&queues).await?;
         let mut leases = self.look(|state| state.outstanding(session));
         leases.retain(|(consumer, leased)| leased.token.grant > last_grant && consumers.contains(consumer));
         Ok(leases)
+    }
+
+    /// An auto-delete queue ends with the entry after the one in which its last consumer left. This writes that entry.
+    pub(super) async fn finish_auto_deletes(&self, left: &[QueueName]) -> Result<(), BrokerError> {
+        if left
+            .iter()
+            .any(|queue| self.queue_settings(queue, |settings| settings.auto_delete) == Some(true))
+        {
+            self.wait_applied(Some(Command::Tick)).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn consumed_queues(&self) -> Vec<QueueName> {
+        self.session
+            .iter()
+            .flat_map(|session| session.consumers.values().cloned())
+            .collect()
     }
 
     /// Sets a consumer's credit, if the consumer is still there.

@@ -243,11 +243,13 @@ impl Connection {
         self.broker.content(leased).await
     }
 
-    /// An orderly close: when it returns, what the connection held is released and its exclusive queues are deleted.
+    /// An orderly close: when it returns, what the connection held is released and its exclusive and auto-delete queues are deleted.
     pub async fn close(&mut self) {
+        let queues = self.consumed_queues();
         if let Some(closed) = self.end_session(Ending::Close) {
             // If it fails, this node ends the session later, as one that is abandoned.
             let _ = closed.await;
+            let _ = self.finish_auto_deletes(&queues).await;
         }
     }
 
