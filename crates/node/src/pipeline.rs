@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, Request};
+use quorate_core::command::{Command, Request, Verdict};
 use quorate_core::ids::{ClientId, RequestId};
 use quorate_core::limits::CLIENT_TTL;
 use quorate_core::outcome::{Outcome, Rejection, Reply};
@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use crate::batcher::Proposal;
 use crate::broker::Broker;
 use crate::budget::{Budget, Reservation};
+use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::{forward, work};
 
@@ -175,7 +176,7 @@ impl Commands {
                     || weight + item.weight <= broker.limits().entry_bytes && batch.len() < BATCH_COMMANDS_MAX
             }) {
                 weight += item.weight;
-                batch.push(item);
+                add(&mut batch, item);
                 next = self.0.try_recv().ok();
             }
             if batch.is_empty() {
@@ -185,6 +186,24 @@ impl Commands {
             send(&broker, client.get_or_insert_with(Client::new), batch).await;
         }
     }
+}
+
+/// Acks that nobody waits for join an earlier `Settle` if only publishes stand between: one request costs every node less
+/// than many.
+fn add(batch: &mut Vec<Item>, mut item: Item) {
+    let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_)));
+    if let Some(Command::Settle { settlements }) = &mut item.command
+        && item.reply.is_closed()
+        && settlements
+            .iter()
+            .all(|settlement| settlement.verdict == Verdict::Ack)
+        && let Some(earlier) = batch.iter_mut().rev().find(|earlier| !is_publish(earlier))
+        && let Some(Command::Settle { settlements: earlier }) = &mut earlier.command
+        && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
+    {
+        return earlier.append(settlements);
+    }
+    batch.push(item);
 }
 
 /// Answers every item of a batch.
