@@ -20,6 +20,7 @@ use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Queue, State, check_lease};
+use crate::quota::QuotaOwner;
 use crate::requests::{Admission, Executed, Requests};
 use crate::session::{Asked, Sessions, check_credit};
 use crate::table::Table;
@@ -109,6 +110,8 @@ pub struct Broker {
     /// Messages that dead-letter exchanges brought into several queues in the
     /// entry under way.
     pub(crate) copies: usize,
+    /// Bytes of each owner of a byte quota, once a publish of the entry under way has needed them.
+    pub(crate) quota_bytes: Option<BTreeMap<QuotaOwner, u64>>,
     /// Lives that ended in the entry under way before their deadline came up.
     pub(crate) ended_early: usize,
     /// Queues in which something may be assigned; empty between commands.
@@ -152,6 +155,7 @@ impl Broker {
         }
         self.now = now;
         self.copies = 0;
+        self.quota_bytes = None;
         self.ended_early = 0;
         self.events.reserve(self.events_before);
         self.effects.reserve(contents.len());
@@ -356,12 +360,7 @@ impl Broker {
             } => self.set_shared_credit(*session, *group, *credit),
             Command::DeclareVhost { name } => self.declare_vhost(name),
             Command::DeleteVhost { name, if_empty } => self.delete_vhost(name, *if_empty),
-            Command::PutUser {
-                name,
-                password_hash,
-                exists,
-            } => self.put_user(name, password_hash, *exists),
-            Command::DeleteUser { name } => self.delete_user(name),
+            Command::ChangeAccess(change) => self.change_access(change),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
             Command::SetCredit {
                 session,

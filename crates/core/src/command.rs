@@ -5,9 +5,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::AccessChange;
 use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
-    Timestamp, Token, UserName, VhostName,
+    Timestamp, Token, VhostName,
 };
 pub use crate::settings::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
 use crate::version::MachineVersion;
@@ -282,20 +283,8 @@ pub enum Command {
         /// Refuse if one of its queues holds a message.
         if_empty: bool,
     },
-    /// Adds a user, or changes a password.
-    PutUser {
-        /// The user.
-        name: UserName,
-        /// A PHC string.
-        password_hash: String,
-        /// True: the user must exist. False: it must not.
-        exists: bool,
-    },
-    /// Deletes a user.
-    DeleteUser {
-        /// The user.
-        name: UserName,
-    },
+    /// Changes users, permissions, tokens, quotas or their enforcement.
+    ChangeAccess(Box<AccessChange>),
 }
 
 impl Command {

@@ -105,6 +105,7 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::UserExists(_) => 21,
         Rejection::QueueLocked(_) => 22,
         Rejection::ExclusiveConsumer(_) => 23,
+        Rejection::AdminRequired => 24,
     }
 }
 

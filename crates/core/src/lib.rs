@@ -104,7 +104,7 @@
 
 #![forbid(unsafe_code)]
 
-mod access;
+pub mod access;
 mod assign;
 pub mod batch;
 mod broker;
@@ -137,6 +137,7 @@ mod publish;
 mod quantum;
 mod queue;
 mod queues;
+pub mod quota;
 mod requests;
 mod room;
 mod session;

@@ -81,6 +81,12 @@ pub const ARGUMENT_BYTES_MAX: usize = 4 * 1024;
 pub const VHOSTS_MAX: usize = 1_000;
 /// Most users.
 pub const USERS_MAX: usize = 10_000;
+/// Most API tokens of all users.
+pub const API_TOKENS_MAX: usize = 5_000;
+/// Most pairs of a user and a vhost that have permissions.
+pub const PERMISSIONS_MAX: usize = 10_000;
+/// Most bytes of one permission pattern.
+pub const PATTERN_BYTES_MAX: usize = 1_024;
 /// Most bytes of a password hash.
 pub const PASSWORD_HASH_BYTES_MAX: usize = 255;
 /// Most sessions.

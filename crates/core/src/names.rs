@@ -143,6 +143,11 @@ name! {
 }
 
 name! {
+    /// Name of an API token; the same rules as for queues.
+    TokenName, "a token name", new
+}
+
+name! {
     /// Name of a user; the same rules as for queues.
     UserName, "a user name", new
 }

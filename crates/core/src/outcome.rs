@@ -263,6 +263,9 @@ pub enum Rejection {
     /// The queue has an exclusive consumer, or one was asked for and it has others.
     #[error("queue {0} is in exclusive use")]
     ExclusiveConsumer(QueueName),
+    /// Authentication would be enabled with nobody to administer the cluster.
+    #[error("authentication needs a user other than guest with the role admin and a password; add one first")]
+    AdminRequired,
 }
 
 impl MessageState {

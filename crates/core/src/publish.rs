@@ -66,6 +66,7 @@ struct Copies {
 impl Broker {
     /// `first` is the number of the first message's content in the entry.
     pub(crate) fn publish(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
+        self.measure_quotas();
         let plan = self.plan_publish(publish, first, contents, &mut Account::default())?;
         let mut displacing = Displacing::default();
         if let Routes::Many(_) = plan.routes {
@@ -108,6 +109,7 @@ impl Broker {
         self.deduplicate(&mut plan, &mut account.drafts);
         plan.needs()
             .try_for_each(|(queue, more)| self.check_room(queue, more, account))?;
+        self.check_byte_quotas(plan.needs(), account)?;
         Ok(plan)
     }
 
@@ -182,6 +184,7 @@ impl Broker {
         }
         self.make_room(queue, more, displacing);
         displacing.redeem(queue, more);
+        self.count_for_quotas(queue, more.bytes);
         let addressed = self.held(queue).head.settings.dead_letter_exchange.is_some();
         for place in places {
             let mut record = self.new_record(queue, plan, place);

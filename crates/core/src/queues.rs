@@ -40,6 +40,7 @@ impl Broker {
         if self.queues.len() >= limits::QUEUES_MAX {
             return Err(Rejection::LimitExceeded(format!("{} queues", limits::QUEUES_MAX)));
         }
+        self.check_queue_quotas(name, &settings)?;
         let id = QueueId(self.index << 16 | ordinal as u64);
         if let Some(owner) = settings.owner {
             self.sessions.get_mut(owner)?.owned.insert(id);

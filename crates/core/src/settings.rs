@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::codec::tagged::tagged;
 use crate::command::Overflow;
-use crate::ids::{ExchangeName, Millis, QueueName, SessionId};
+use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName};
 use crate::limits::PRIORITY_MAX;
 
 macro_rules! settings {
@@ -125,6 +125,8 @@ settings! {
         /// What its client declared it with. A declare that sets this is compared by it, `transient` and `auto_delete` alone,
         /// so that it still succeeds after an operator has changed other settings.
         27 arguments "arguments": BTreeMap<String, String> = BTreeMap::new(),
+        /// The user whose quota it counts for. A later declare by another user does not conflict.
+        28 declared_by "declared_by": Option<UserName> = None,
     }
 }
 
@@ -163,7 +165,7 @@ macro_rules! displayed {
     )*};
 }
 
-displayed!(u8, u32, u64, bool, String, QueueName, ExchangeName);
+displayed!(UserName, u8, u32, u64, bool, String, QueueName, ExchangeName);
 
 impl Value for Millis {
     fn text(&self) -> String {

@@ -32,6 +32,7 @@ impl Broker {
         contents: Contents<'_>,
     ) -> Outcome {
         check_sizes(settlements, publishes)?;
+        self.measure_quotas();
         let mut planned = Planned {
             settlements: Vec::with_capacity(settlements.len()),
             publishes: Vec::with_capacity(publishes.len()),

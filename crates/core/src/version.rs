@@ -121,8 +121,7 @@ impl Command {
             | Self::SetSharedCredit { .. }
             | Self::DeclareVhost { .. }
             | Self::DeleteVhost { .. }
-            | Self::PutUser { .. }
-            | Self::DeleteUser { .. } => MachineVersion::V2,
+            | Self::ChangeAccess(_) => MachineVersion::V2,
             Self::Upgrade { to } => MachineVersion::V2.max(*to),
         }
     }

@@ -270,6 +270,12 @@ impl Broker {
         names.take(limit).map(|(_, id)| self.queue_view(*id)).collect()
     }
 
+    /// The name of a queue, if it still exists.
+    #[must_use]
+    pub fn name_of_queue(&self, id: QueueId) -> Option<&QueueName> {
+        self.queues.get(&id).map(|queue| &queue.head.name)
+    }
+
     /// Bytes of the contents of all messages, dead ones included. One that is in several queues counts once in each. Walks
     /// through the queues.
     #[must_use]

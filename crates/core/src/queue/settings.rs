@@ -57,7 +57,11 @@ impl Settings {
     /// `name: is X, asked Y` for each difference to what a declare asks for.
     pub(crate) fn conflicts(&self, patch: &SettingsPatch) -> Vec<String> {
         let Some(asked) = &patch.arguments else {
-            return self.differing(&self.patched(patch));
+            let declared_by = self.declared_by.clone();
+            return self.differing(&Self {
+                declared_by,
+                ..self.patched(patch)
+            });
         };
         let flags = SettingsPatch {
             transient: patch.transient,

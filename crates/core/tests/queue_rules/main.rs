@@ -4,6 +4,7 @@ mod log;
 mod random;
 
 use quorate_core::MachineVersion;
+use quorate_core::access::AccessChange;
 use quorate_core::command::{
     Command, ExchangeSettingsPatch, Overflow, Publish, SettingsPatch, Settlement, Target, Verdict,
 };
@@ -77,13 +78,15 @@ fn no_name_can_be_typed_that_is_in_another_vhost() {
 fn guest_is_there_at_first_and_stays_deleted() {
     let mut log = Log::new();
     let name = UserName::new("guest").unwrap();
-    assert!(log.broker.password_hash(&name).unwrap().starts_with("$argon2id$"));
-    log.run(Command::DeleteUser { name: name.clone() });
-    let change = Command::PutUser {
+    assert!(log.broker.users()[&name].password_hash.is_some());
+    log.run(Command::ChangeAccess(Box::new(AccessChange::DeleteUser(
+        name.clone(),
+    ))));
+    let change = Command::ChangeAccess(Box::new(AccessChange::UpdateUser {
         name: name.clone(),
-        password_hash: "hash".to_owned(),
-        exists: true,
-    };
+        password_hash: None,
+        role: None,
+    }));
     assert_eq!(log.outcome(change), Err(Rejection::UserNotFound(name)));
 }
 

@@ -544,8 +544,7 @@ impl Model {
             | Command::SetSharedCredit { .. }
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
-            | Command::PutUser { .. }
-            | Command::DeleteUser { .. } => unreachable!("random logs have none"),
+            | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
                 self.queues[q].paused = *paused;

@@ -1,0 +1,175 @@
+//! Limits on what a vhost or a user may take.
+//!
+//! Queues and bytes are checked here, so they are exact. A queue counts for its vhost and for the user who declared it.
+//! Connections and channels are not replicated: each node checks its own.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::Broker;
+use crate::command::Settings;
+use crate::ids::{QueueId, QueueName, UserName, VhostName};
+use crate::outcome::Rejection;
+use crate::queue::Tally;
+use crate::room::Account;
+
+/// None = no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Quota {
+    /// On each node.
+    pub connections: Option<u64>,
+    /// Of all those connections.
+    pub channels: Option<u64>,
+    /// In the cluster.
+    pub queues: Option<u64>,
+    /// Of the messages in those queues, dead ones included.
+    pub bytes: Option<u64>,
+}
+
+/// Whose a quota is.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum QuotaOwner {
+    /// A vhost's.
+    Vhost(VhostName),
+    /// A user's, over all vhosts.
+    User(UserName),
+}
+
+impl QuotaOwner {
+    fn of_queue(name: &QueueName, settings: &Settings) -> impl Iterator<Item = Self> + use<> {
+        let vhost = VhostName::new(name.vhost()).expect("it was checked with its name");
+        [
+            Some(Self::Vhost(vhost)),
+            settings.declared_by.clone().map(Self::User),
+        ]
+        .into_iter()
+        .flatten()
+    }
+
+    fn owns(&self, name: &QueueName, settings: &Settings) -> bool {
+        match self {
+            Self::Vhost(vhost) => name.vhost() == vhost.as_str(),
+            Self::User(user) => settings.declared_by.as_ref() == Some(user),
+        }
+    }
+
+    /// The refusal of one more of something.
+    #[must_use]
+    pub fn exceeded(&self, max: u64, what: &str) -> Rejection {
+        Rejection::LimitExceeded(format!("{max} {what}, the quota of {self}"))
+    }
+}
+
+impl fmt::Display for QuotaOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Vhost(vhost) => write!(f, "vhost {vhost}"),
+            Self::User(user) => write!(f, "user {user}"),
+        }
+    }
+}
+
+impl Broker {
+    /// All quotas that have a limit.
+    #[must_use]
+    pub fn quotas(&self) -> &BTreeMap<QuotaOwner, Quota> {
+        &self.access.quotas
+    }
+
+    /// One more queue is allowed.
+    pub(crate) fn check_queue_quotas(&self, name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
+        for owner in QuotaOwner::of_queue(name, settings) {
+            if let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.queues) {
+                let owned = self
+                    .queues
+                    .values()
+                    .filter(|queue| owner.owns(&queue.head.name, &queue.head.settings));
+                if owned.count() as u64 >= max {
+                    return Err(owner.exceeded(max, "queues"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the bytes of each owner of a byte quota, once in an entry. What leaves later in that entry still counts.
+    pub(crate) fn measure_quotas(&mut self) {
+        if self.quota_bytes.is_some() || self.quotas().is_empty() {
+            return;
+        }
+        let limited = self.quotas().iter().filter(|(_, quota)| quota.bytes.is_some());
+        let mut used: BTreeMap<QuotaOwner, u64> = limited.map(|(owner, _)| (owner.clone(), 0)).collect();
+        if !used.is_empty() {
+            for queue in self.queues.values().filter(|queue| queue.tallies.all().bytes > 0) {
+                add(
+                    &mut used,
+                    &queue.head.name,
+                    &queue.head.settings,
+                    queue.tallies.all().bytes,
+                );
+            }
+        }
+        self.quota_bytes = Some(used);
+    }
+
+    /// The byte quotas allow what these queues are to get, beside what `account` has.
+    pub(crate) fn check_byte_quotas(
+        &self,
+        needs: impl Iterator<Item = (QueueId, Tally)>,
+        account: &Account,
+    ) -> Result<(), Rejection> {
+        let Some(used) = self.quota_bytes.as_ref().filter(|used| !used.is_empty()) else {
+            return Ok(());
+        };
+        let mut totals = BTreeMap::new();
+        for (queue, more) in needs.filter(|(_, more)| more.count > 0) {
+            let head = &self.held(queue).head;
+            for owner in QuotaOwner::of_queue(&head.name, &head.settings) {
+                let (Some(used), Some(max)) = (
+                    used.get(&owner),
+                    self.quotas().get(&owner).and_then(|quota| quota.bytes),
+                ) else {
+                    continue;
+                };
+                let total = totals.entry(owner.clone()).or_insert_with(|| {
+                    (used + self.bytes_of(&owner, &account.more))
+                        .saturating_sub(self.bytes_of(&owner, &account.freed))
+                });
+                *total += more.bytes;
+                if *total > max {
+                    let limit = format!("the quota of {owner} is {max} bytes");
+                    return Err(Rejection::QueueFull {
+                        queue: head.name.clone(),
+                        limit,
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A publish has put bytes into a queue.
+    pub(crate) fn count_for_quotas(&mut self, queue: QueueId, bytes: u64) {
+        if let Some(used) = &mut self.quota_bytes
+            && let Some(queue) = self.queues.get(&queue)
+        {
+            add(used, &queue.head.name, &queue.head.settings, bytes);
+        }
+    }
+
+    fn bytes_of(&self, owner: &QuotaOwner, tallies: &BTreeMap<QueueId, Tally>) -> u64 {
+        let owned = tallies.iter().filter(|(queue, _)| {
+            let head = &self.held(**queue).head;
+            owner.owns(&head.name, &head.settings)
+        });
+        owned.map(|(_, tally)| tally.bytes).sum()
+    }
+}
+
+fn add(used: &mut BTreeMap<QuotaOwner, u64>, name: &QueueName, settings: &Settings, bytes: u64) {
+    for owner in QuotaOwner::of_queue(name, settings) {
+        used.entry(owner).and_modify(|used| *used += bytes);
+    }
+}
