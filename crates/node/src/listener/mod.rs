@@ -1,0 +1,221 @@
+//! The TCP listener of every port. It limits open connections, so that clients cannot use up the node's file descriptors,
+//! and hands a connection on only after its TLS handshake and its first bytes.
+
+mod peers;
+mod stream;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use self::peers::PeerTransport;
+pub use self::stream::Accepted;
+use crate::tls::{Port, Tls};
+
+/// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
+const WARN_EVERY: Duration = Duration::from_secs(10);
+const WARNINGS_MAX: usize = 16;
+/// The pause after `accept` failed, which it may go on doing.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// For the TLS handshake and the opening of the protocol together.
+const OPEN_WITHIN: Duration = Duration::from_secs(10);
+/// The content type of a TLS record with a handshake. No protocol here begins with it.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// How the connections of a protocol begin.
+#[derive(Clone, Copy, Debug)]
+pub struct Opening {
+    /// Whether the gateway can take over after these bytes. It must hold after a few KiB at most.
+    pub is_complete: fn(&[u8]) -> bool,
+    /// Tells a client, in the protocol, that it must use TLS.
+    pub needs_tls: &'static [u8],
+}
+
+impl Opening {
+    /// The connection preface (RFC 9113 §3.4). The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
+    pub const HTTP2: Self = Self {
+        is_complete: |bytes| bytes.len() >= 24 || !b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".starts_with(bytes),
+        needs_tls: b"\0\0\0\x04\0\0\0\0\0\0\0\x1b\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port needs TLS",
+    };
+}
+
+/// Accepts connections up to a limit, and closes further ones at once.
+#[derive(Debug)]
+pub struct Listener {
+    tcp: TcpListener,
+    connections_max: usize,
+    free: Arc<Semaphore>,
+    tls: Option<(Tls, Port)>,
+    opening: Opening,
+    handshakes: JoinSet<(SocketAddr, Result<Option<Accepted>, String>)>,
+    warnings: Warnings,
+}
+
+/// Keeps a client that retries from filling the log.
+#[derive(Debug, Default)]
+struct Warnings(Vec<(Instant, String)>);
+
+impl Listener {
+    /// Keeps at most `connections_max` connections of `tcp` open. They speak HTTP/2 in plain text.
+    #[must_use]
+    pub fn new(tcp: TcpListener, connections_max: usize) -> Self {
+        Self {
+            tcp,
+            connections_max,
+            free: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))),
+            tls: None,
+            opening: Opening::HTTP2,
+            handshakes: JoinSet::new(),
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// A listener on another port whose connections count against the same limit.
+    #[must_use]
+    pub fn sharing_limit(&self, tcp: TcpListener) -> Self {
+        Self {
+            free: Arc::clone(&self.free),
+            ..Self::new(tcp, self.connections_max)
+        }
+    }
+
+    /// With TLS as that kind of port has it, if the node has certificates.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<&Tls>, port: Port) -> Self {
+        Self {
+            tls: tls.map(|tls| (tls.clone(), port)),
+            ..self
+        }
+    }
+
+    /// For another protocol.
+    #[must_use]
+    pub fn with_opening(self, opening: Opening) -> Self {
+        Self { opening, ..self }
+    }
+
+    /// Where it is bound.
+    ///
+    /// # Errors
+    ///
+    /// If the system cannot tell.
+    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.tcp.local_addr()
+    }
+
+    /// How many connections count against its limit, not counting its own that are still opening.
+    #[must_use]
+    pub fn open(&self) -> usize {
+        let taken = self.connections_max.min(Semaphore::MAX_PERMITS) - self.free.available_permits();
+        taken.saturating_sub(self.handshakes.len())
+    }
+
+    /// The next connection that has opened, and where it comes from. Cancel-safe.
+    pub async fn accept(&mut self) -> (Accepted, SocketAddr) {
+        loop {
+            tokio::select! {
+                biased;
+                Some(Ok((from, opened))) = self.handshakes.join_next() => match opened {
+                    Ok(Some(accepted)) => {
+                        if self.tls.is_none() && accepted.unread().first() == Some(&TLS_HANDSHAKE) {
+                            // The gateway answers in its protocol, which tells the client the same.
+                            self.warn(Some(from), "received a TLS handshake on a plain-text port; give this node --tls-cert, or connect without TLS".to_owned());
+                        }
+                        return (accepted, from);
+                    }
+                    Ok(None) => {}
+                    Err(why) => self.warn(Some(from), format!("closed a connection: {why}")),
+                },
+                accepted = self.tcp.accept() => match accepted {
+                    Ok((stream, from)) => self.start_handshake(stream, from),
+                    Err(error) => {
+                        self.warn(None, format!("cannot accept a connection: {error}"));
+                        tokio::time::sleep(RETRY_AFTER).await;
+                    }
+                },
+            }
+        }
+    }
+
+    fn start_handshake(&mut self, stream: TcpStream, from: SocketAddr) {
+        let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
+            let max = self.connections_max;
+            return self.warn(None, format!("closing new connections: {max} are open, which is the limit; raise the limit of open files (ulimit -n)"));
+        };
+        // It fails only on a connection that has ended, which the first read shows.
+        let _ = stream.set_nodelay(true);
+        let opened = open(Accepted::new(stream, permit), self.tls.clone(), self.opening);
+        self.handshakes.spawn(async move {
+            let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
+            (
+                from,
+                opened.unwrap_or_else(|_| Err(format!("its handshake took more than {OPEN_WITHIN:?}"))),
+            )
+        });
+    }
+
+    fn warn(&mut self, from: Option<SocketAddr>, what: String) {
+        if self.warnings.is_new(&what) {
+            let port = self.local_addr().ok().map(|address| address.port());
+            tracing::warn!(port, from = from.map(tracing::field::display), "{what}");
+        }
+    }
+}
+
+/// None: the client went without a word, as a probe of the port does.
+async fn open(
+    mut connection: Accepted,
+    tls: Option<(Tls, Port)>,
+    opening: Opening,
+) -> Result<Option<Accepted>, String> {
+    if !connection.read_ahead().await {
+        return Ok(None);
+    }
+    let is_tls = connection.unread().first() == Some(&TLS_HANDSHAKE);
+    match tls {
+        Some((tls, port)) if is_tls => {
+            connection = connection
+                .accept_tls(&tls, port)
+                .await
+                .map_err(|why| format!("TLS failed: {why}"))?;
+        }
+        Some((tls, port)) if !tls.is_optional(port) => {
+            // Input that is left unread would reset the connection before the client has the answer.
+            let told = async {
+                connection.write_all(opening.needs_tls).await?;
+                connection.shutdown().await?;
+                tokio::io::copy(&mut (&mut connection).take(1 << 16), &mut tokio::io::sink()).await
+            };
+            let _ = tokio::time::timeout(Duration::from_secs(1), told).await;
+            return Err("it sent plain text, and this port needs TLS (see --tls-optional)".to_owned());
+        }
+        None if is_tls => return Ok(Some(connection)),
+        _ => {}
+    }
+    while connection.unread().is_empty() || !(opening.is_complete)(connection.unread()) {
+        if !connection.read_ahead().await {
+            return Ok(None);
+        }
+    }
+    Ok(Some(connection))
+}
+
+impl Warnings {
+    fn is_new(&mut self, what: &str) -> bool {
+        self.0.retain(|(at, _)| at.elapsed() < WARN_EVERY);
+        // The details in brackets may have the time in them.
+        let gist = what.split_once(" (").map_or(what, |(gist, _)| gist);
+        let is_new = self.0.len() < WARNINGS_MAX && self.0.iter().all(|(_, known)| known != gist);
+        if is_new {
+            self.0.push((Instant::now(), gist.to_owned()));
+        }
+        is_new
+    }
+}

@@ -1,0 +1,105 @@
+//! An accepted connection, in plain text or in TLS.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use quorate_raft::transport::Connection;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::tls::{Port, Tls};
+
+/// It counts against its listener's limit until it is dropped.
+pub struct Accepted {
+    stream: Connection,
+    /// Was read to see how the connection begins, and is read again first.
+    unread: Vec<u8>,
+    certificate_name: Option<String>,
+    _permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Accepted {
+    pub(super) fn new(stream: TcpStream, permit: OwnedSemaphorePermit) -> Self {
+        Self {
+            stream: Connection::new(stream),
+            unread: Vec::new(),
+            certificate_name: None,
+            _permit: Some(permit),
+        }
+    }
+
+    /// The common name of the client's certificate, which was verified.
+    #[must_use]
+    pub fn certificate_name(&self) -> Option<&str> {
+        self.certificate_name.as_deref()
+    }
+
+    pub(super) fn unread(&self) -> &[u8] {
+        &self.unread
+    }
+
+    /// False: the connection has ended.
+    pub(super) async fn read_ahead(&mut self) -> bool {
+        self.unread.reserve(512);
+        matches!(self.stream.read_buf(&mut self.unread).await, Ok(1..))
+    }
+
+    pub(super) async fn accept_tls(self, tls: &Tls, port: Port) -> Result<Self, String> {
+        let (stream, certificate_name) = Box::pin(tls.accept(port, self)).await?;
+        // The permit is with the connection inside.
+        Ok(Self {
+            stream: Connection::new(stream),
+            unread: Vec::new(),
+            certificate_name,
+            _permit: None,
+        })
+    }
+}
+
+impl AsyncRead for Accepted {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            return Pin::new(&mut self.stream).poll_read(context, buffer);
+        }
+        let count = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..count]);
+        self.unread = self.unread.split_off(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Accepted {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
