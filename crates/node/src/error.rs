@@ -67,9 +67,12 @@ pub enum BrokerError {
     /// The consumer was cancelled, because its queue was deleted.
     #[error("the consumer was cancelled: its queue {0} was deleted")]
     ConsumerCancelled(QueueName),
-    /// There is no such user, or the password is wrong.
-    #[error("the user name or the password is wrong")]
-    LoginRefused,
+    /// The caller's credentials are missing or wrong, or do not hold any more.
+    #[error("{0}")]
+    LoginRefused(&'static str),
+    /// The caller lacks a permission or a role.
+    #[error("{0}")]
+    AccessRefused(String),
     /// The command was handed to consensus and its fate is not known.
     #[error("the outcome is unknown: {0}; repeat the request with the same request id")]
     Unknown(String),
@@ -88,7 +91,8 @@ impl BrokerError {
             | Self::MessageTooLarge { .. }
             | Self::HeadersTooLarge { .. }
             | Self::SessionLost
-            | Self::LoginRefused
+            | Self::LoginRefused(_)
+            | Self::AccessRefused(_)
             | Self::ConsumerCancelled(_) => false,
             Self::NotLeader(_)
             | Self::NoLeader

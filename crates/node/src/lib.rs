@@ -10,7 +10,8 @@
 //! | [`broker`] | the handle: one method per intent of a client |
 //! | [`connection`] | the handle of one client of a protocol that every node serves |
 //! | `pipeline` | takes the commands of those clients to the leader, in order and once |
-//! | `logins` | hashes and verifies passwords |
+//! | [`access`] | logins, and what each caller may do |
+//! | [`listener`], [`tls`] | accept connections, within a limit and with TLS |
 //! | `batcher` | merges the requests of all clients into entries, several in flight |
 //! | `work`, `budget` | what a command counts for, and how many bytes may wait |
 //! | `watermarks` | raises an alarm when disk or memory run short |
@@ -41,8 +42,9 @@
 //!   addressed to, and not after its lease has run out;
 //! - every queue is bounded: see [`Limits`](config::Limits).
 //!
-//! What it leaves out: protocols, sockets of clients, the rules of queues.
+//! What it leaves out: protocols, and the rules of queues.
 
+pub mod access;
 pub mod audit;
 pub mod broker;
 pub mod config;
@@ -53,6 +55,7 @@ pub mod journal;
 pub mod listener;
 pub mod metrics;
 pub mod session;
+pub mod tls;
 
 mod balance;
 mod batcher;
@@ -63,7 +66,6 @@ mod forward;
 mod guess;
 mod leadership;
 mod lease_ids;
-mod logins;
 mod node;
 mod nodes;
 mod observers;
@@ -95,6 +97,7 @@ pub mod environment {
 
 /// The value types of the state machine, for gateways.
 pub mod types {
+    pub use quorate_core::access::{ApiToken, Permissions, Role, Secret, User};
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
         Binding, Command, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch,
@@ -105,10 +108,11 @@ pub mod types {
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
-        SessionId, Timestamp, Token, UserName, VhostName,
+        SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, SPAN_MAX};
     pub use quorate_core::outcome::{Duplicate, Exit, MessageState, Rejection, Reply, Settled};
+    pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_core::ids::UserName;
 use quorate_raft::Consensus;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -11,6 +12,7 @@ use tracing::{info, warn};
 use crate::broker::Broker;
 use crate::config::Config;
 use crate::dispatch::Dispatch;
+use crate::error::BrokerError;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::watermarks::Watermarks;
@@ -99,10 +101,21 @@ impl Node {
         Ok(Self { broker, tasks })
     }
 
-    /// The handle for gateways.
+    /// The handle for gateways. It acts for an anonymous caller.
     #[must_use]
     pub fn broker(&self) -> Broker {
         self.broker.clone()
+    }
+
+    /// Makes a user an administrator with this password, for an operator who is locked out. It takes effect once the
+    /// cluster has a leader.
+    pub fn reset_admin(
+        &self,
+        name: UserName,
+        password: Vec<u8>,
+    ) -> impl Future<Output = Result<(), BrokerError>> + use<> {
+        let broker = self.broker();
+        async move { broker.reset_admin(name, &password).await }
     }
 
     /// Where the peer listener is bound.
@@ -125,7 +138,7 @@ impl Node {
         let leading = self.broker.consensus().leadership().borrow().leading;
         if leading {
             let mut leadership = self.broker.consensus().leadership();
-            match self.broker.transfer_leader(None).await {
+            match self.broker.consensus().transfer_leader(None).await {
                 Ok(()) => {
                     let handed_over = leadership.wait_for(|now| !now.leading);
                     if tokio::time::timeout_at(until, handed_over).await.is_err() {

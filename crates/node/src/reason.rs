@@ -68,6 +68,8 @@ reasons! {
     QueueLocked "QUEUE_LOCKED",
     ExclusiveConsumer "EXCLUSIVE_CONSUMER",
     LoginRefused "LOGIN_REFUSED",
+    AccessRefused "ACCESS_REFUSED",
+    AdminRequired "ADMIN_REQUIRED",
 }
 
 impl Reason {
@@ -96,6 +98,7 @@ impl Reason {
             Rejection::UserExists(_) => Self::UserExists,
             Rejection::QueueLocked(_) => Self::QueueLocked,
             Rejection::ExclusiveConsumer(_) => Self::ExclusiveConsumer,
+            Rejection::AdminRequired => Self::AdminRequired,
         }
     }
 }
@@ -119,7 +122,8 @@ impl BrokerError {
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,
             Self::Unknown(_) => Reason::UnknownOutcome,
             Self::Internal(_) => Reason::Internal,
-            Self::LoginRefused => Reason::LoginRefused,
+            Self::LoginRefused(_) => Reason::LoginRefused,
+            Self::AccessRefused(_) => Reason::AccessRefused,
         }
     }
 
@@ -159,7 +163,10 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         Rejection::QueueFull { queue, limit } => vec![pair("queue", queue), pair("limit", limit)],
         Rejection::InvalidArgument { field, .. } => vec![pair("field", field)],
         Rejection::LimitExceeded(limit) => vec![pair("limit", limit)],
-        Rejection::StaleLease | Rejection::RequestForgotten | Rejection::SessionNotFound => vec![],
+        Rejection::StaleLease
+        | Rejection::RequestForgotten
+        | Rejection::SessionNotFound
+        | Rejection::AdminRequired => vec![],
         Rejection::ExchangeNotFound(exchange) => vec![pair("exchange", exchange)],
         Rejection::ExchangeConflict { exchange, differing } => {
             vec![

@@ -245,12 +245,9 @@ pub enum Command {
     DeleteVhost {
         vhost: String,
     },
-    /// A user is added, or given another password.
-    PutUser {
-        user: String,
-    },
-    DeleteUser {
-        user: String,
+    /// Users, permissions, tokens or quotas are changed.
+    ChangeAccess {
+        change: String,
     },
 }
 

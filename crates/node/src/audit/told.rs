@@ -274,11 +274,8 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
         Command::DeleteVhost { name, .. } => Told::DeleteVhost {
             vhost: name.to_string(),
         },
-        Command::PutUser { name, .. } => Told::PutUser {
-            user: name.to_string(),
-        },
-        Command::DeleteUser { name } => Told::DeleteUser {
-            user: name.to_string(),
+        Command::ChangeAccess(change) => Told::ChangeAccess {
+            change: change.to_string(),
         },
         Command::Upgrade { to } => Told::Upgrade {
             machine_version: to.0,

@@ -1,19 +1,40 @@
-//! Vhosts, users and logins.
+//! Vhosts, users, permissions, tokens and quotas.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::access::{AccessChange, ApiToken, GUEST, Permissions, Role, Secret, User};
 use quorate_core::command::Command;
-use quorate_core::ids::{RequestId, UserName, VhostName};
+use quorate_core::ids::{Millis, RequestId, TokenName, UserName, VhostName};
 use quorate_core::outcome::Reply;
+use quorate_core::quota::{Quota, QuotaOwner};
 
 use super::{Answered, Broker, unexpected};
+use crate::access::{Patterns, new_api_token};
 use crate::error::BrokerError;
 
 /// Most bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
+/// Who may do what, as of one log index.
+#[derive(Clone, Debug)]
+pub struct AccessView {
+    /// Logins and permissions are enforced.
+    pub is_enabled: bool,
+    /// All users.
+    pub users: BTreeMap<UserName, Arc<User>>,
+    /// By user and name.
+    pub tokens: Vec<ApiToken>,
+    /// Those that have a limit.
+    pub quotas: BTreeMap<QuotaOwner, Quota>,
+}
+
 impl Broker {
     /// Ensures a vhost. True: it was created.
     pub async fn declare_vhost(&self, id: Option<RequestId>, name: VhostName) -> Answered<bool> {
-        self.created(id, Command::DeclareVhost { name }).await
+        let change = format!("add vhost {name}");
+        self.audited(&change, self.created(id, Command::DeclareVhost { name }))
+            .await
     }
 
     /// Deletes a vhost with its queues and exchanges; how many messages went with it.
@@ -23,53 +44,88 @@ impl Broker {
         name: VhostName,
         if_empty: bool,
     ) -> Answered<u64> {
-        match self.one(id, Command::DeleteVhost { name, if_empty }).await? {
+        let change = format!("delete vhost {name}");
+        match self
+            .audited(&change, self.one(id, Command::DeleteVhost { name, if_empty }))
+            .await?
+        {
             (position, Reply::Deleted { count }) => Ok((position, count)),
             (_, other) => Err(unexpected(&other)),
         }
     }
 
-    /// Ok if the vhost exists. A gateway calls this before it proposes a name in another vhost than `/`, which a node
-    /// at machine version 1 could not decode.
+    /// Ok if the caller may use the vhost, and it exists. A gateway calls this before it proposes a name in another vhost
+    /// than `/`, which a node at machine version 1 could not decode.
     ///
-    /// A vhost that this node knows needs no leader. That one is unknown is decided on a consistent read.
+    /// What this node can allow needs no leader. A refusal is decided on a consistent read.
     pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
-        let check = || self.0.consensus.with_state(|state| state.check_vhost(vhost));
+        let check = || {
+            self.rights()?.vhost(vhost)?;
+            Ok::<_, BrokerError>(self.0.consensus.with_state(|state| state.check_vhost(vhost))?)
+        };
         if check().is_err() {
             self.check_not_diverged()?;
-            self.catch_up().await?;
+            Box::pin(self.catch_up()).await?;
             check()?;
         }
         Ok(())
     }
 
-    /// All vhosts, and the log index that the answer contains. Linearizable.
+    /// The vhosts that the caller may use, and the log index that the answer contains. Linearizable.
     pub async fn vhosts(&self) -> Result<(u64, Vec<VhostName>), BrokerError> {
-        self.look(false, |state| state.vhosts().cloned().collect()).await
+        let rights = self.rights()?;
+        self.look(false, |state| {
+            state
+                .vhosts()
+                .filter(|vhost| rights.vhost(vhost).is_ok())
+                .cloned()
+                .collect()
+        })
+        .await
     }
 
-    /// Adds a user or, with `exists`, changes the password of one.
-    pub async fn put_user(
+    /// Adds a user. Without a password it logs in with a token or a certificate.
+    pub async fn add_user(
         &self,
         id: Option<RequestId>,
         name: UserName,
-        password: &[u8],
-        exists: bool,
+        password: Option<&[u8]>,
+        role: Role,
     ) -> Answered<()> {
-        if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
-            let problem = format!("1 to {PASSWORD_BYTES_MAX} bytes, not {}", password.len());
-            return Err(BrokerError::Invalid {
-                field: "password",
-                problem,
-            });
+        if name.as_str().contains(':') {
+            return Err(invalid(
+                "user",
+                "has no colon, which ends the name in a URL or a login".to_owned(),
+            ));
         }
-        let password_hash = self.0.logins.hash(password).await?;
-        self.done(
+        let password_hash = self.hash_for_admin(password).await?;
+        self.change_access(
             id,
-            Command::PutUser {
+            AccessChange::AddUser {
+                name,
+                key: Secret(rand::random()),
+                password_hash,
+                role,
+            },
+        )
+        .await
+    }
+
+    /// Changes the password of a user, its role, or both.
+    pub async fn update_user(
+        &self,
+        id: Option<RequestId>,
+        name: UserName,
+        password: Option<&[u8]>,
+        role: Option<Role>,
+    ) -> Answered<()> {
+        let password_hash = self.hash_for_admin(password).await?;
+        self.change_access(
+            id,
+            AccessChange::UpdateUser {
                 name,
                 password_hash,
-                exists,
+                role,
             },
         )
         .await
@@ -77,32 +133,171 @@ impl Broker {
 
     /// Deletes a user. Every node closes that user's connections.
     pub async fn delete_user(&self, id: Option<RequestId>, name: UserName) -> Answered<()> {
-        self.done(id, Command::DeleteUser { name }).await
+        self.change_access(id, AccessChange::DeleteUser(name)).await
     }
 
-    /// All users, and the log index that the answer contains. Linearizable.
-    pub async fn users(&self) -> Result<(u64, Vec<UserName>), BrokerError> {
-        self.look(false, |state| state.users().cloned().collect()).await
-    }
-
-    /// Checks a password. A login that this node has verified before costs neither a hash nor a question to the leader.
-    pub async fn login(&self, user: &str, password: &[u8]) -> Result<UserName, BrokerError> {
-        let user = UserName::new(user).map_err(|_| BrokerError::LoginRefused)?;
-        let stored = || {
-            self.0
-                .consensus
-                .with_state(|state| state.password_hash(&user).map(str::to_owned))
-        };
-        let logins = &self.0.logins;
-        if stored().is_some_and(|hash| logins.is_verified(&user, &hash, password)) {
-            return Ok(user);
+    /// Sets what a user may do in a vhost. None closes the vhost to the user.
+    pub async fn set_permissions(
+        &self,
+        id: Option<RequestId>,
+        user: UserName,
+        vhost: VhostName,
+        permissions: Option<Permissions>,
+    ) -> Answered<()> {
+        for (field, pattern) in permissions.iter().flat_map(Permissions::patterns) {
+            let problem = |error| format!("is not a regular expression: {error}; `.*` matches every name");
+            Patterns::compile(pattern).map_err(|error| invalid(field, problem(error)))?;
         }
-        self.catch_up().await?;
-        let is_right = match stored() {
-            Some(hash) => logins.verify(&user, &hash, password).await?,
-            // As slow as a wrong password, so that the time does not tell which users exist.
-            None => logins.hash(password).await.map(|_| false)?,
-        };
-        is_right.then_some(user).ok_or(BrokerError::LoginRefused)
+        self.change_access(
+            id,
+            AccessChange::SetPermissions {
+                user,
+                vhost,
+                permissions,
+            },
+        )
+        .await
     }
+
+    /// Makes an API token. Only its digest is stored, so the call has no request id: a repeat could not be given the token.
+    pub async fn add_token(
+        &self,
+        user: UserName,
+        name: TokenName,
+        ttl: Option<Millis>,
+    ) -> Answered<Secret<String>> {
+        let (token, digest) = new_api_token();
+        let (position, ()) = self
+            .change_access(
+                None,
+                AccessChange::AddToken {
+                    user,
+                    name,
+                    digest,
+                    ttl,
+                },
+            )
+            .await?;
+        Ok((position, token))
+    }
+
+    /// Deletes an API token. Every node closes the connections that logged in with it.
+    pub async fn revoke_token(&self, id: Option<RequestId>, user: UserName, name: TokenName) -> Answered<()> {
+        self.change_access(id, AccessChange::RevokeToken { user, name })
+            .await
+    }
+
+    /// Replaces a quota. What is above it already stays.
+    pub async fn set_quota(&self, id: Option<RequestId>, owner: QuotaOwner, quota: Quota) -> Answered<()> {
+        self.change_access(id, AccessChange::SetQuota(owner, quota)).await
+    }
+
+    /// Turns the enforcement of logins and permissions on or off.
+    pub async fn set_auth_enabled(&self, id: Option<RequestId>, is_enabled: bool) -> Answered<()> {
+        self.change_access(id, AccessChange::SetEnabled(is_enabled)).await
+    }
+
+    /// Who may do what, and the log index that the answer contains. Linearizable.
+    pub async fn access(&self) -> Result<(u64, AccessView), BrokerError> {
+        self.require_role(Role::Admin)?;
+        let (index, mut view) = self
+            .look(false, |state| AccessView {
+                is_enabled: state.is_auth_enabled(),
+                users: state.users().clone(),
+                tokens: state.api_tokens().values().cloned().collect(),
+                quotas: state.quotas().clone(),
+            })
+            .await?;
+        view.tokens
+            .sort_by(|one, other| (&one.user, &one.name).cmp(&(&other.user, &other.name)));
+        Ok((index, view))
+    }
+
+    /// Whether logins are enforced. Waits until this node has caught up with a cluster.
+    pub async fn is_auth_enabled(&self) -> bool {
+        while self.announced().await.is_err() {}
+        self.0.consensus.with_state(quorate_core::Broker::is_auth_enabled)
+    }
+
+    /// Makes a user an administrator with this password, on this node's authority. Waits for a cluster with a leader.
+    pub(crate) async fn reset_admin(&self, name: UserName, password: &[u8]) -> Result<(), BrokerError> {
+        if name.as_str() == GUEST || name.as_str().contains(':') {
+            return Err(invalid("user", "is not guest, and has no colon".to_owned()));
+        }
+        let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
+        while self.announced().await.is_err() {}
+        let change = if self
+            .0
+            .consensus
+            .with_state(|state| state.users().contains_key(&name))
+        {
+            AccessChange::UpdateUser {
+                name,
+                password_hash,
+                role: Some(role),
+            }
+        } else {
+            AccessChange::AddUser {
+                name,
+                key: Secret(rand::random()),
+                password_hash,
+                role,
+            }
+        };
+        self.check_version()?;
+        let text = format!("{change}, by --reset-admin");
+        let done = self
+            .pipeline()
+            .submit(Some(Command::ChangeAccess(Box::new(change))))
+            .await;
+        self.audit(&text, &done);
+        done.map(drop)
+    }
+
+    async fn change_access(&self, id: Option<RequestId>, change: AccessChange) -> Answered<()> {
+        self.audited(
+            &change.to_string(),
+            self.done(id, Command::ChangeAccess(Box::new(change))),
+        )
+        .await
+    }
+
+    /// Logs the outcome, unless it only sends the caller elsewhere.
+    pub(super) async fn audited<T>(
+        &self,
+        change: &str,
+        call: impl Future<Output = Result<T, BrokerError>>,
+    ) -> Result<T, BrokerError> {
+        let result = call.await;
+        if !result
+            .as_ref()
+            .is_err_and(|error| error.is_retryable() && !error.may_have_applied())
+        {
+            self.audit(change, &result);
+        }
+        result
+    }
+
+    /// For anyone else the change is refused, and nothing is hashed.
+    async fn hash_for_admin(&self, password: Option<&[u8]>) -> Result<Option<Secret<String>>, BrokerError> {
+        match (password, self.require_role(Role::Admin)) {
+            (None, _) => Ok(None),
+            (Some(password), Ok(())) => self.hash(password).await.map(Some),
+            (Some(_), Err(refused)) => self.audited("set a password", async { Err(refused) }).await,
+        }
+    }
+
+    async fn hash(&self, password: &[u8]) -> Result<Secret<String>, BrokerError> {
+        if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+            return Err(invalid(
+                "password",
+                format!("1 to {PASSWORD_BYTES_MAX} bytes, not {}", password.len()),
+            ));
+        }
+        self.checks().passwords.hash(password).await
+    }
+}
+
+fn invalid(field: &'static str, problem: String) -> BrokerError {
+    BrokerError::Invalid { field, problem }
 }

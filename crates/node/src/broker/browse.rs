@@ -13,6 +13,7 @@ use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 
 use super::Broker;
+use crate::access::Action;
 use crate::content::Content;
 use crate::error::BrokerError;
 
@@ -77,6 +78,7 @@ impl Broker {
         with_content: bool,
         local: bool,
     ) -> Result<(u64, Seen), BrokerError> {
+        self.rights()?.check(Action::Read, queue)?;
         let find = |state: &quorate_core::Broker| {
             state
                 .settings(queue)
@@ -99,6 +101,7 @@ impl Broker {
 
     /// A page in this node's state.
     pub(super) async fn scan(&self, browse: &Browse) -> Result<Page, BrokerError> {
+        self.rights()?.check(Action::Read, &browse.queue)?;
         let reads = browse.with_content || !browse.headers.is_empty();
         let mut page = Page::default();
         let mut budget = Budget::default();

@@ -2,14 +2,18 @@
 
 use futures_util::StreamExt as _;
 use quorate_core::Broker as State;
+use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, Timestamp};
 use quorate_core::outcome::Rejection;
-use quorate_raft::{Backup, MembershipError, Role, Status};
+use quorate_raft::{Backup, MembershipError, Status};
 
 use super::Broker;
 use crate::budget::Reservation;
 use crate::config::Limits;
 use crate::error::BrokerError;
+
+/// The outer error says that the caller may not; the inner one is that of the change.
+pub type MembershipChange<T> = Result<Result<T, MembershipError>, BrokerError>;
 
 impl Broker {
     /// What this node knows of itself and the cluster.
@@ -60,7 +64,7 @@ impl Broker {
         }
         if !self.0.consensus.hears_leader() {
             return Err(match status.role {
-                Role::Leader => "is elected, but no majority of the voters answers it",
+                quorate_raft::Role::Leader => "is elected, but no majority of the voters answers it",
                 _ => "does not hear from a leader",
             }
             .to_owned());
@@ -75,32 +79,65 @@ impl Broker {
     }
 
     /// Brings in a node that waits at a peer address.
-    pub async fn add_node(&self, peer_address: &str) -> Result<NodeId, MembershipError> {
-        self.0.consensus.add_node(peer_address).await
+    pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
+        self.change_members(
+            &format!("add the node at {peer_address}"),
+            self.0.consensus.add_node(peer_address),
+        )
+        .await
     }
 
     /// Removes a member.
-    pub async fn remove_node(&self, node: NodeId) -> Result<(), MembershipError> {
-        self.0.consensus.remove_node(node).await
+    pub async fn remove_node(&self, node: NodeId) -> MembershipChange<()> {
+        self.change_members(
+            &format!("remove node {}", node.0),
+            self.0.consensus.remove_node(node),
+        )
+        .await
     }
 
     /// Hands leadership over.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
-        self.0.consensus.transfer_leader(to).await
+    pub async fn transfer_leader(&self, to: Option<NodeId>) -> MembershipChange<()> {
+        self.change_members("transfer the leadership", self.0.consensus.transfer_leader(to))
+            .await
+    }
+
+    async fn change_members<T>(
+        &self,
+        what: &str,
+        change: impl Future<Output = Result<T, MembershipError>>,
+    ) -> MembershipChange<T> {
+        if let Err(refused) = self.require_role(Role::Admin) {
+            return self.audited(what, async { Err(refused) }).await;
+        }
+        let result = change.await;
+        if !matches!(result, Err(MembershipError::NotLeader { .. })) {
+            self.audit(what, &result);
+        }
+        Ok(result)
     }
 
     /// Writes a snapshot on this node; the index it covers.
     pub async fn snapshot(&self) -> Result<u64, BrokerError> {
-        self.0
-            .consensus
-            .snapshot()
-            .await
-            .map_err(|error| BrokerError::Internal(error.to_string()))
+        self.audited("write a snapshot", async {
+            self.require_role(Role::Admin)?;
+            self.0
+                .consensus
+                .snapshot()
+                .await
+                .map_err(|error| BrokerError::Internal(error.to_string()))
+        })
+        .await
     }
 
     /// A backup that holds everything that was confirmed before this call. Leader only, and one at a time: until it is
     /// dropped, the disk keeps the files that it reads.
     pub async fn backup(&self) -> Result<Backup, BrokerError> {
+        self.audited("start a backup", self.start_backup()).await
+    }
+
+    async fn start_backup(&self) -> Result<Backup, BrokerError> {
+        self.require_role(Role::Admin)?;
         let turn = self.0.backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
         self.read_barrier().await?;

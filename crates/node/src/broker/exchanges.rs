@@ -6,6 +6,7 @@ use quorate_core::ids::{ExchangeName, RequestId, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Answered, Broker, unexpected};
+use crate::access::Action;
 use crate::error::BrokerError;
 
 impl Broker {
@@ -53,6 +54,7 @@ impl Broker {
 
     /// One exchange, and the log index that the answer contains. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
+        self.rights()?.check(Action::Inspect, name)?;
         match self.look(false, |state| state.exchange(name)).await? {
             (index, Some(exchange)) => Ok((index, exchange)),
             (_, None) => Err(Rejection::ExchangeNotFound(name.clone()).into()),
@@ -66,8 +68,12 @@ impl Broker {
         after: Option<&ExchangeName>,
         count_max: usize,
     ) -> Result<(u64, Vec<ExchangeView>), BrokerError> {
+        let rights = self.rights()?;
         self.look(false, |state| {
-            let names = state.exchange_names_in(vhost, after).take(count_max);
+            let names = state
+                .exchange_names_in(vhost, after)
+                .filter(|name| rights.allows(Action::Inspect, *name))
+                .take(count_max);
             names.filter_map(|name| state.exchange(name)).collect()
         })
         .await

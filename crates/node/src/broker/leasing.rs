@@ -68,7 +68,7 @@ impl Broker {
     }
 
     async fn lease_as(&self, id: RequestId, command: Command, wait: Duration) -> Answered<Leases> {
-        let mut waiter = self.dispatch().wait_for_lease(id);
+        let mut waiter = self.dispatch().wait_for_lease(self.scoped_request(id));
         let (position, reply) = match self.one(Some(id), command).await {
             Ok(answered) => answered,
             Err(error) => {
@@ -78,7 +78,7 @@ impl Broker {
                 return Err(error);
             }
         };
-        self.dispatch().forget_given_up(id);
+        self.dispatch().forget_given_up(self.scoped_request(id));
         match reply {
             Reply::Leased(leased) => {
                 waiter.settled();
@@ -125,10 +125,7 @@ impl Broker {
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
         self.check_serving()?;
-        let requests = vec![Request {
-            id,
-            command: Command::Settle { settlements },
-        }];
+        let requests = vec![self.rights()?.request(id, Command::Settle { settlements })?];
         let proposal = Proposal {
             requests,
             contents: Vec::new(),

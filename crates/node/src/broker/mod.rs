@@ -11,7 +11,7 @@
 //! | `sessions` | sessions, their consumers and credit |
 //! | `browse` | messages and their contents, without touching them |
 //! | `operate` | what an operator does with single messages; redrive and its undo |
-//! | `access` | vhosts, users and logins |
+//! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `cluster` | status, membership, readiness, backup |
 
 mod access;
@@ -39,7 +39,9 @@ use quorate_raft::{Consensus, ReadError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use self::access::AccessView;
 pub use self::browse::{Browse, Page, Seen};
+pub use self::cluster::MembershipChange;
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
@@ -48,6 +50,7 @@ pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
 pub use self::sessions::ConsumerOptions;
 pub use self::transact::Transacted;
+use crate::access::{Checks, Login};
 use crate::batcher::{Batcher, Committed, Proposal};
 use crate::budget::Budget;
 use crate::clock::ClusterClock;
@@ -58,15 +61,14 @@ use crate::error::BrokerError;
 use crate::forward;
 use crate::journal::Journal;
 use crate::lease_ids::LeaseIds;
-use crate::logins::Logins;
 use crate::metrics::{Counters, Flow};
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::stalls::Stalls;
 
-/// A node's broker; a cheap clone.
+/// A node's broker, acting for [one caller](crate::access); a cheap clone.
 #[derive(Clone)]
-pub struct Broker(Arc<Inner>);
+pub struct Broker(Arc<Inner>, Option<Arc<Login>>);
 
 struct Inner {
     consensus: Consensus,
@@ -84,7 +86,7 @@ struct Inner {
     stalls: Stalls,
     pipeline: Pipeline,
     connections: Registry,
-    logins: Logins,
+    checks: Checks,
     /// See [`Limits::receive_bytes`].
     receiving: Budget,
     /// Held while a backup is read.
@@ -117,24 +119,27 @@ impl Broker {
         let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
         let counters = Arc::new(Counters::default());
         let batcher = Batcher::start(consensus.clone(), clock.clone(), counters.clone(), limits.clone());
-        Self(Arc::new(Inner {
-            consensus,
-            batcher,
-            clock,
-            observers,
-            counters,
-            receiving: Budget::new(limits.receive_bytes),
-            limits,
-            draining: AtomicBool::new(false),
-            closing: watch::Sender::new(false),
-            announced: watch::Sender::new(false),
-            lease_ids: LeaseIds::new(),
-            stalls: Stalls::new(),
-            pipeline,
-            connections: Registry::default(),
-            logins: Logins::default(),
-            backup: Arc::default(),
-        }))
+        Self(
+            Arc::new(Inner {
+                consensus,
+                batcher,
+                clock,
+                observers,
+                counters,
+                receiving: Budget::new(limits.receive_bytes),
+                limits,
+                draining: AtomicBool::new(false),
+                closing: watch::Sender::new(false),
+                announced: watch::Sender::new(false),
+                lease_ids: LeaseIds::new(),
+                stalls: Stalls::new(),
+                pipeline,
+                connections: Registry::default(),
+                checks: Checks::default(),
+                backup: Arc::default(),
+            }),
+            None,
+        )
     }
 
     /// Proposes on this node; refused with a redirect if it does not lead.
@@ -176,7 +181,7 @@ impl Broker {
         id: Option<RequestId>,
         command: Command,
     ) -> Result<(Position, bool, Reply), BrokerError> {
-        let request = Request { id, command };
+        let request = self.rights()?.request(id, command)?;
         let committed = self
             .propose_here(vec![request], Vec::new(), self.deadline())
             .await?;
@@ -336,6 +341,18 @@ impl Broker {
         known.map_or(consensus.incarnation(), |known| {
             known.max(consensus.incarnation())
         })
+    }
+
+    pub(crate) fn acting_for(&self, login: Login) -> Self {
+        Self(self.0.clone(), Some(Arc::new(login)))
+    }
+
+    pub(crate) fn caller(&self) -> Option<&Login> {
+        self.1.as_deref()
+    }
+
+    pub(crate) fn checks(&self) -> &Checks {
+        &self.0.checks
     }
 
     pub(crate) fn stalls(&self) -> &Stalls {

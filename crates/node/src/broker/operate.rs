@@ -106,6 +106,9 @@ impl Broker {
             with_content: false,
             local: false,
         };
+        if let Some(to) = &redrive.to {
+            self.rights()?.write_to_queue(to.vhost(), to.as_str())?;
+        }
         let (_, page) = self.browse(&choice).await?;
         let chosen: Vec<MessageId> = page.messages.iter().map(|seen| seen.view.id).collect();
         let Redrive {

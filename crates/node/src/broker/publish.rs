@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, Command, Labels, NewMessage, Request, Target};
+use quorate_core::command::{self, Command, Labels, NewMessage, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Duplicate, Reply};
 
@@ -98,6 +98,7 @@ impl Broker {
         order: &Order,
     ) -> Result<SubmittedPublishes, BrokerError> {
         let alarm = self.alarm().await?;
+        let rights = self.rights()?;
         let routed = self.queues_that_route(publishes.as_slice());
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
@@ -110,14 +111,14 @@ impl Broker {
             let id = publish.id;
             let mut encoder = Encoder::new(&routed);
             let checked = self.check_alarm(alarm.as_deref(), id).and_then(|()| {
-                let command = Command::Publish(encoder.publish(publish)?);
-                work += work::weight(&self.0.consensus, &command)
+                let request = rights.request(id, Command::Publish(encoder.publish(publish)?))?;
+                work += work::weight(&self.0.consensus, &request.command)
                     .inspect_err(|_| work_refused = self.0.limits.entry_bytes)?;
-                Ok(command)
+                Ok(request)
             });
             match checked {
-                Ok(command) => {
-                    requests.push(Request { id, command });
+                Ok(request) => {
+                    requests.push(request);
                     contents.extend(encoder.contents);
                     refused.push(None);
                 }
@@ -154,7 +155,11 @@ impl Broker {
 
     /// Under an alarm only a repeat passes: its first outcome is its answer.
     pub(super) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
-        let is_repeat = |id| self.0.consensus.with_state(|state| state.knows_request(id));
+        let is_repeat = |id| {
+            self.0
+                .consensus
+                .with_state(|state| state.knows_request(self.scoped_request(id)))
+        };
         match alarm {
             Some(alarm) if !id.is_some_and(is_repeat) => Err(BrokerError::ResourcesLow(alarm.to_owned())),
             _ => Ok(()),

@@ -9,6 +9,7 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{ConsumerView, QueueView};
 
 use super::{Answered, Broker, unexpected};
+use crate::access::Action;
 use crate::error::BrokerError;
 
 /// A quorum that does not answer a read for so long makes no leader: whoever
@@ -91,6 +92,7 @@ impl Broker {
 
     /// One queue, and the log index that the answer contains. Linearizable.
     pub async fn queue(&self, name: &QueueName) -> Result<(u64, QueueView), BrokerError> {
+        self.rights()?.check(Action::Inspect, name)?;
         match self.look(false, |state| state.queue(name)).await? {
             (index, Some(queue)) => Ok((index, queue)),
             (_, None) => Err(Rejection::QueueNotFound(name.clone()).into()),
@@ -101,6 +103,7 @@ impl Broker {
     /// that the answer contains. Linearizable while there is a leader; else it
     /// is what this node knows.
     pub async fn explain_queue(&self, name: &QueueName) -> Result<(u64, Explanation), BrokerError> {
+        self.rights()?.check(Action::Inspect, name)?;
         let read = match self.read_barrier_within(LEADER_PATIENCE).await {
             // It is slow, not gone.
             Err(BrokerError::NoLeader) if self.consensus().hears_leader() => self.read_barrier().await,
@@ -128,6 +131,7 @@ impl Broker {
         &self,
         name: &QueueName,
     ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
+        self.rights()?.check(Action::Inspect, name)?;
         let (index, consumers) = self.look(false, |state| state.consumers(name)).await?;
         Ok((
             index,
@@ -142,8 +146,12 @@ impl Broker {
         after: Option<&QueueName>,
         count_max: usize,
     ) -> Result<(u64, Vec<QueueView>), BrokerError> {
+        let rights = self.rights()?;
         self.look(false, |state| {
-            let names = state.queue_names_in(vhost, after).take(count_max);
+            let names = state
+                .queue_names_in(vhost, after)
+                .filter(|name| rights.allows(Action::Inspect, *name))
+                .take(count_max);
             names.filter_map(|name| state.queue(name)).collect()
         })
         .await

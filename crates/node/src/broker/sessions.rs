@@ -30,6 +30,7 @@ pub struct ConsumerOptions {
 impl Broker {
     /// Attaches a session to this node: a new one, or one that is resumed.
     pub async fn attach(&self, session: SessionId) -> Answered<Session> {
+        let session = self.scoped_session(session);
         let outbox = self.dispatch().register(session);
         let command = Command::AttachSession {
             session,

@@ -1,6 +1,6 @@
 //! Settlements and publishes as one.
 
-use quorate_core::command::{Command, Request, Settlement, Verdict};
+use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
@@ -64,9 +64,10 @@ impl Broker {
             settlements,
             publishes,
         };
-        work::weight(&self.0.consensus, &command)?;
+        let request = self.rights()?.request(id, command)?;
+        work::weight(&self.0.consensus, &request.command)?;
         let committed = self
-            .propose_here(vec![Request { id, command }], encoder.contents, self.deadline())
+            .propose_here(vec![request], encoder.contents, self.deadline())
             .await?;
         let (position, outcome) = committed.into_answer();
         match outcome? {

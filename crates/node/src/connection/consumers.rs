@@ -83,7 +83,9 @@ impl Connection {
         let session = self.session.as_mut().ok_or(BrokerError::SessionLost)?;
         session.events.clear();
         session.outbox = self.broker.dispatch().register(session.id);
-        self.entry.set_session(Some((session.id, session.outbox.clone())));
+        self.entry
+            .0
+            .set_session(Some((session.id, session.outbox.clone())));
         let command = Command::AttachSession {
             session: session.id,
             node: self.broker.consensus().node_id(),
@@ -285,7 +287,7 @@ impl Connection {
             outbox,
             ..
         } = self.session.take()?;
-        self.entry.set_session(None);
+        self.entry.0.set_session(None);
         self.broker.dispatch().unregister(session, &outbox);
         let command = match ending {
             Ending::Abort => Command::AbortSession { session, epoch },

@@ -12,25 +12,25 @@
 mod consumers;
 mod registry;
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::command::{Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement};
+use quorate_core::command::{
+    Command, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch, Settlement,
+};
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{ExchangeName, QueueName, Token, UserName, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::watch;
 
 pub use self::consumers::Subscription;
-pub use self::registry::{Availability, ConnectionInfo};
+pub use self::registry::{Availability, Client, ConnectionInfo, Registration};
 pub(crate) use self::registry::{Registry, supervise};
 pub use crate::pipeline::Pending;
 
 use self::consumers::Attachment;
-use self::registry::Entry;
+use crate::access::Action;
 use crate::broker::{Broker, Encoder, Publish};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
@@ -40,51 +40,29 @@ use crate::session::Ending;
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
-/// Who connects.
-#[derive(Clone, Debug)]
-pub struct Client {
-    /// As listings show it, such as `amqp`.
-    pub protocol: &'static str,
-    /// Where from.
-    pub address: SocketAddr,
-    /// What it calls itself; may be empty.
-    pub name: String,
-    /// From [`Broker::login`].
-    pub user: UserName,
-    /// Where its queues and exchanges are.
-    pub vhost: VhostName,
-}
-
 /// See the [module](self). Dropping it counts as a broken connection.
 pub struct Connection {
     broker: Broker,
-    entry: Arc<Entry>,
+    entry: Registration,
     /// It gets a session with its first consumer, lease or exclusive queue.
     session: Option<Attachment>,
 }
 
 impl Broker {
-    /// Opens a connection. It writes nothing to the log.
-    pub async fn connect(&self, client: Client) -> Result<Connection, BrokerError> {
+    /// Opens a connection for this handle's user. It writes nothing to the log. `name` is what the client calls itself.
+    pub async fn connect(&self, vhost: VhostName, name: String) -> Result<Connection, BrokerError> {
         self.check_serving().map_err(|error| match error {
             BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
             error => error,
         })?;
-        let check = || {
-            self.check_version()?;
-            Ok(self
-                .consensus()
-                .with_state(|state| state.check_vhost(&client.vhost))?)
-        };
-        let checked: Result<(), BrokerError> = check();
-        if checked.is_err() {
+        if self.check_version().is_err() {
             self.catch_up().await?;
-            check()?;
+            self.check_version()?;
         }
-        let entry = self.registry().add(client, self);
+        self.check_vhost(&vhost).await?;
         Ok(Connection {
             broker: self.clone(),
-            entry,
+            entry: self.register(vhost, name)?,
             session: None,
         })
     }
@@ -94,18 +72,33 @@ impl Connection {
     /// Who it is.
     #[must_use]
     pub fn client(&self) -> &Client {
-        &self.entry.client
+        &self.entry.0.client
     }
 
     /// Whether it may publish, and whether it must close: now and at each change.
     #[must_use]
     pub fn availability(&self) -> watch::Receiver<Availability> {
-        self.entry.availability.subscribe()
+        self.entry.0.availability.subscribe()
     }
 
-    /// Sets how many channels listings show.
-    pub fn set_channels(&self, count: usize) {
-        self.entry.set_channels(count);
+    /// Counts a new channel, if the quotas allow one.
+    pub fn open_channel(&self) -> Result<(), BrokerError> {
+        self.broker.registry().open_channel(&self.entry.0)
+    }
+
+    /// Counts a channel less.
+    pub fn close_channel(&self) {
+        self.entry.0.close_channel();
+    }
+
+    /// Ok if its user may know of the queue.
+    pub fn check_may_inspect_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
+        self.broker.rights()?.check(Action::Inspect, name)
+    }
+
+    /// Ok if its user may know of the exchange.
+    pub fn check_may_inspect_exchange(&self, name: &ExchangeName) -> Result<(), BrokerError> {
+        self.broker.rights()?.check(Action::Inspect, name)
     }
 
     /// A name in its vhost.
@@ -120,7 +113,27 @@ impl Connection {
 
     /// Runs a command that publishes nothing, and waits until this node has applied it.
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
-        self.wait_applied(Some(command)).await
+        self.wait_applied(Some(self.authorize(command).await?)).await
+    }
+
+    /// Declares an exchange that the protocol promises to every client. It needs no permission.
+    pub async fn declare_builtin_exchange(
+        &self,
+        name: ExchangeName,
+        kind: ExchangeKind,
+        settings: ExchangeSettingsPatch,
+    ) -> Result<Reply, BrokerError> {
+        self.wait_applied(Some(Command::DeclareExchange { name, kind, settings }))
+            .await
+    }
+
+    /// This node may lag, so a refusal counts only if it stands after catching up.
+    async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
+        if self.broker.rights()?.command(&command).is_err() {
+            Box::pin(self.broker.catch_up_if_possible()).await;
+            self.broker.rights()?.command(&command)?;
+        }
+        Ok(self.broker.with_declarer(command))
     }
 
     /// Declares a queue. If it is exclusive to a connection whose node has failed, this waits until that connection's
@@ -163,7 +176,9 @@ impl Connection {
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed);
-        let command = Command::Publish(encoder.publish(publish)?);
+        let command = self
+            .authorize(Command::Publish(encoder.publish(publish)?))
+            .await?;
         self.broker
             .pipeline()
             .submit_with(&self.broker, command, encoder.contents)
@@ -204,6 +219,7 @@ impl Connection {
             settlements,
             publishes: publishes.collect::<Result<_, _>>()?,
         };
+        let command = self.authorize(command).await?;
         self.broker
             .pipeline()
             .submit_with(&self.broker, command, encoder.contents)
@@ -267,7 +283,6 @@ impl Drop for Connection {
             Ending::Abort
         };
         drop(self.end_session(ending));
-        self.broker.registry().remove(&self.entry);
     }
 }
 

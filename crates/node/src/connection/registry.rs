@@ -1,23 +1,43 @@
 //! The connections of this node, and the task that tells each whether it may publish and whether it must close.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
-use quorate_core::ids::{SessionId, Timestamp};
+use quorate_core::access::Role;
+use quorate_core::ids::{SessionId, Timestamp, UserName, VhostName};
+use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::Client;
 use crate::broker::Broker;
+use crate::error::BrokerError;
 use crate::session::Outbox;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Longer than an election takes, so that publishers are not told of each.
 const BLOCK_WITHOUT_LEADER_AFTER: Duration = Duration::from_secs(2);
+
+/// Who is connected.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// As listings show it, such as `amqp`.
+    pub protocol: &'static str,
+    /// Where from.
+    pub address: SocketAddr,
+    /// What it calls itself; may be empty.
+    pub name: String,
+    /// Who has logged in.
+    pub user: UserName,
+    /// Where its queues and exchanges are.
+    pub vhost: VhostName,
+}
+
+/// A connection is listed, and counts against quotas, until this is dropped.
+pub struct Registration(pub(super) Arc<Entry>);
 
 /// What a connection may do. The texts are for its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +74,8 @@ pub(crate) struct Registry {
 
 pub(super) struct Entry {
     id: u64,
+    /// It acts for the connection's user.
+    broker: Broker,
     pub(super) client: Client,
     connected_at: Timestamp,
     channels: AtomicUsize,
@@ -62,9 +84,48 @@ pub(super) struct Entry {
 }
 
 impl Broker {
-    /// The [connections](super::Connection) of this node, oldest first.
-    #[must_use]
-    pub fn local_connections(&self) -> Vec<ConnectionInfo> {
+    /// Counts a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect) does it by itself.
+    pub fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
+        let (Some(origin), Some(user)) = (self.origin(), self.user()) else {
+            return Err(BrokerError::LoginRefused(
+                "no user has the common name of the client certificate",
+            ));
+        };
+        let (registry, alarm) = (self.registry(), self.consensus().alarm());
+        let entry = Arc::new(Entry {
+            id: registry.next_id.fetch_add(1, Ordering::Relaxed),
+            broker: self.clone(),
+            client: Client {
+                protocol: origin.protocol,
+                address: origin.address,
+                name,
+                user: user.clone(),
+                vhost,
+            },
+            connected_at: Timestamp(self.consensus().clock().wall_ms()),
+            channels: AtomicUsize::new(0),
+            session: Mutex::new(None),
+            availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
+        });
+        let limits = entry.limits(|quota| quota.connections);
+        let mut entries = registry.entries.lock();
+        for (owner, max) in limits {
+            // One socket may be registered for several vhosts.
+            let sockets: BTreeSet<_> = owned(&entries, &owner)
+                .map(|other| (other.client.protocol, other.client.address))
+                .collect();
+            if sockets.len() as u64 >= max && !sockets.contains(&(origin.protocol, origin.address)) {
+                return Err(owner.exceeded(max, "connections to one node").into());
+            }
+        }
+        entries.insert(entry.id, entry.clone());
+        registry.added.notify_one();
+        Ok(Registration(entry))
+    }
+
+    /// The registered connections of this node, oldest first. Without the role `monitor`, those of the caller's user.
+    pub fn local_connections(&self) -> Result<Vec<ConnectionInfo>, BrokerError> {
+        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
         let info = |entry: Arc<Entry>| ConnectionInfo {
             client: entry.client.clone(),
             connected_at: entry.connected_at,
@@ -72,28 +133,48 @@ impl Broker {
             session: entry.session.lock().as_ref().map(|(id, _)| *id),
             availability: entry.availability.borrow().clone(),
         };
-        self.registry().entries().into_iter().map(info).collect()
+        let entries = self.registry().entries().into_iter();
+        Ok(entries
+            .filter(|entry| sees_all || Some(&entry.client.user) == self.user())
+            .map(info)
+            .collect())
     }
 }
 
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.broker.registry().entries.lock().remove(&self.0.id);
+    }
+}
+
+fn owned<'a>(
+    entries: &'a BTreeMap<u64, Arc<Entry>>,
+    owner: &'a QuotaOwner,
+) -> impl Iterator<Item = &'a Arc<Entry>> {
+    entries.values().filter(move |entry| match owner {
+        QuotaOwner::Vhost(vhost) => entry.client.vhost == *vhost,
+        QuotaOwner::User(user) => entry.client.user == *user,
+    })
+}
+
 impl Registry {
-    pub(super) fn add(&self, client: Client, broker: &Broker) -> Arc<Entry> {
-        let alarm = broker.consensus().alarm();
-        let entry = Arc::new(Entry {
-            id: self.next_id.fetch_add(1, Ordering::Relaxed),
-            client,
-            connected_at: Timestamp(broker.consensus().clock().wall_ms()),
-            channels: AtomicUsize::new(0),
-            session: Mutex::new(None),
-            availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
-        });
-        self.entries.lock().insert(entry.id, entry.clone());
-        self.added.notify_one();
-        entry
+    pub(crate) fn count(&self) -> usize {
+        self.entries.lock().len()
     }
 
-    pub(super) fn remove(&self, entry: &Entry) {
-        self.entries.lock().remove(&entry.id);
+    pub(super) fn open_channel(&self, entry: &Entry) -> Result<(), BrokerError> {
+        let limits = entry.limits(|quota| quota.channels);
+        let entries = self.entries.lock();
+        for (owner, max) in limits {
+            let open: usize = owned(&entries, &owner)
+                .map(|other| other.channels.load(Ordering::Relaxed))
+                .sum();
+            if open as u64 >= max {
+                return Err(owner.exceeded(max, "channels on one node").into());
+            }
+        }
+        entry.channels.fetch_add(1, Ordering::Relaxed);
+        Ok(())
     }
 
     fn entries(&self) -> Vec<Arc<Entry>> {
@@ -102,8 +183,24 @@ impl Registry {
 }
 
 impl Entry {
-    pub(super) fn set_channels(&self, count: usize) {
-        self.channels.store(count, Ordering::Relaxed);
+    pub(super) fn close_channel(&self) {
+        self.channels.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// One limit of the quotas of its vhost and its user.
+    fn limits(&self, limit: fn(&Quota) -> Option<u64>) -> Vec<(QuotaOwner, u64)> {
+        let owners = [
+            QuotaOwner::Vhost(self.client.vhost.clone()),
+            QuotaOwner::User(self.client.user.clone()),
+        ];
+        self.broker.consensus().with_state(|state| {
+            let limited = |owner| Some((limit(state.quotas().get(&owner)?)?, owner));
+            owners
+                .into_iter()
+                .filter_map(limited)
+                .map(|(max, owner)| (owner, max))
+                .collect()
+        })
     }
 
     pub(super) fn set_session(&self, session: Option<(SessionId, Arc<Outbox>)>) {
@@ -111,20 +208,35 @@ impl Entry {
     }
 
     /// Why this one must close, if it must. Wakes it if its session was detached.
-    fn check(&self, state: &State, is_cut_off: bool) -> Option<String> {
-        let Client { user, vhost, .. } = &self.client;
-        if state.password_hash(user).is_none() {
-            return Some(format!("user {user} was deleted"));
-        }
-        if state.check_vhost(vhost).is_err() {
+    fn check(&self, is_cut_off: bool) -> Option<String> {
+        let (consensus, vhost) = (self.broker.consensus(), &self.client.vhost);
+        if consensus.with_state(|state| state.check_vhost(vhost)).is_err() {
             return Some(format!("vhost {vhost} was deleted"));
         }
-        let session = self.session.lock();
-        let (id, outbox) = session.as_ref()?;
-        if let Some(epoch) = state.detached_epoch(*id) {
+        let session = self.session.lock().clone();
+        if let Err(refused) = self.check_rights(session.as_ref().map(|(id, _)| *id)) {
+            return Some(format!(
+                "the access of user {} has ended: {refused}",
+                self.client.user
+            ));
+        }
+        let (id, outbox) = session?;
+        if let Some(epoch) = consensus.with_state(|state| state.detached_epoch(id)) {
             outbox.lose_epoch(epoch);
         }
         is_cut_off.then(|| "this node has lost contact with the cluster; connect to another one".to_owned())
+    }
+
+    /// Its user may still use its vhost, and read what it consumes.
+    fn check_rights(&self, session: Option<SessionId>) -> Result<(), BrokerError> {
+        let rights = self.broker.rights()?;
+        rights.vhost(&self.client.vhost)?;
+        let session = session.filter(|_| rights.is_limited());
+        let session = session.and_then(|id| self.broker.consensus().with_state(|state| state.session(id)));
+        session
+            .iter()
+            .flat_map(|session| &session.consumers)
+            .try_for_each(|consumer| rights.subscriber(&consumer.queue))
     }
 }
 
@@ -156,9 +268,7 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         };
         let is_cut_off = silence > down_after * 4 / 5;
         for entry in entries {
-            let closed = consensus
-                .with_state(|state| entry.check(state, is_cut_off))
-                .map(Availability::Closed);
+            let closed = entry.check(is_cut_off).map(Availability::Closed);
             let now = closed.as_ref().unwrap_or(&of_node);
             entry.availability.send_if_modified(|before| {
                 let is_changed = before != now && !matches!(before, Availability::Closed(_));

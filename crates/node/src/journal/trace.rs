@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::codec::{Malformed, Reader, Recorded};
 use super::{Journal, View};
+use crate::access::Action;
 use crate::broker::{Broker, Browse};
 use crate::error::BrokerError;
 
@@ -81,8 +82,8 @@ struct Search {
 }
 
 impl Broker {
-    /// What happened to messages of a vhost, as far as this node's journal reaches. Any
-    /// node answers.
+    /// What happened to messages of a vhost, as far as this node's journal reaches, in the queues that the caller
+    /// may read. Any node answers.
     ///
     /// # Errors
     ///
@@ -115,12 +116,17 @@ impl Broker {
             let _turn = turn;
             journal.trace(search)
         };
-        if !on_disk {
-            return Ok(search());
-        }
-        tokio::task::spawn_blocking(search)
-            .await
-            .map_err(|error| BrokerError::Internal(format!("search the journal: {error}")))
+        let mut trace = if on_disk {
+            let found = tokio::task::spawn_blocking(search).await;
+            found.map_err(|error| BrokerError::Internal(format!("search the journal: {error}")))?
+        } else {
+            search()
+        };
+        let rights = self.rights()?;
+        trace
+            .events
+            .retain(|traced| rights.allows(Action::Read, &traced.event.queue_name));
+        Ok(trace)
     }
 
     /// The node that answers.
@@ -178,8 +184,11 @@ impl Broker {
                     };
                     let page = match self.browse(&browse).await {
                         Ok((_, page)) => page,
-                        // It was deleted meanwhile.
-                        Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => break,
+                        // It was deleted meanwhile, or the caller may not read it.
+                        Err(
+                            BrokerError::Rejected(Rejection::QueueNotFound(_))
+                            | BrokerError::AccessRefused(_),
+                        ) => break,
                         Err(error) => return Err(error),
                     };
                     found.extend(page.messages.iter().map(|seen| seen.view.id));

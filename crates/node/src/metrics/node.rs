@@ -38,7 +38,7 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     families.count(metric::ENTRIES, &[], load(&counters.entries));
     families.count(metric::REQUESTS, &[], load(&counters.requests));
     families.count(metric::CONTENT_BYTES, &[], load(&counters.content_bytes));
-    families.count(metric::CONNECTIONS, &[], broker.local_connections().len() as u64);
+    families.count(metric::CONNECTIONS, &[], broker.registry().count() as u64);
     families.count(
         metric::SESSIONS_ATTACHED,
         &[],

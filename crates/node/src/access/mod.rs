@@ -1,0 +1,57 @@
+//! Who a caller is, and what that caller may do.
+//!
+//! A [`Broker`] handle acts for one caller. That of [`Node::broker`](crate::Node::broker) is anonymous, and
+//! [`Broker::login`] returns one that acts for a user. Every call on a handle is checked against the state as it is at
+//! that moment, so a gateway checks nothing itself. Until authentication is enabled every caller may do everything.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `login` | credentials, and whether a login still holds |
+//! | `passwords` | argon2id, off the runtime, with a cache |
+//! | `throttle` | slows down the guessing of passwords |
+//! | `rights` | what each command and each look needs |
+//! | `scope` | makes lease tokens, request ids and sessions useless to other users |
+
+mod login;
+mod passwords;
+mod rights;
+mod scope;
+mod throttle;
+
+use std::fmt::Display;
+
+pub use self::login::{Credentials, Origin};
+pub(crate) use self::login::{Login, new_api_token};
+pub(crate) use self::rights::{Action, Patterns};
+pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
+use crate::broker::Broker;
+
+/// The `tracing` target of the lines about failed logins and administrative changes.
+pub const AUDIT_TARGET: &str = "quorate::audit";
+
+/// What a node keeps to check its callers.
+#[derive(Default)]
+pub(crate) struct Checks {
+    pub(crate) passwords: passwords::Passwords,
+    throttle: throttle::Throttle,
+    pub(crate) patterns: Patterns,
+}
+
+impl Broker {
+    /// Logs an administrative change that this handle's caller asked for.
+    pub(crate) fn audit<T, E: Display>(&self, change: &str, result: &Result<T, E>) {
+        let origin = self.origin();
+        let outcome = result
+            .as_ref()
+            .map_or_else(ToString::to_string, |_| "done".to_owned());
+        tracing::info!(
+            target: AUDIT_TARGET,
+            user = self.user().map(quorate_core::ids::UserName::as_str),
+            protocol = origin.map(|origin| origin.protocol),
+            from = origin.map(|origin| tracing::field::display(origin.address)),
+            change,
+            outcome,
+            "administrative change"
+        );
+    }
+}

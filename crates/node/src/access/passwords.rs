@@ -1,0 +1,100 @@
+//! Hashes and verifies passwords with argon2id, off the runtime and one at a time.
+//!
+//! A hash takes tens of milliseconds and 19 MiB. Clients open many connections, so the last password that was right is
+//! remembered for each user, as a keyed digest of the password and the stored hash. A changed hash matches no digest.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use argon2::Argon2;
+use argon2::password_hash::phc::PasswordHash;
+use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
+use parking_lot::Mutex;
+use quorate_core::access::Secret;
+use quorate_core::limits::USERS_MAX;
+use ring::hmac;
+
+use crate::error::BrokerError;
+
+/// Stands for a password and the hash that it is tried against.
+pub(super) type Guess = [u8; 32];
+
+pub(crate) struct Passwords {
+    /// It never leaves this process.
+    key: hmac::Key,
+    /// By user.
+    verified: Arc<Mutex<BTreeMap<String, Guess>>>,
+    hashing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Default for Passwords {
+    fn default() -> Self {
+        Self {
+            key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
+            verified: Arc::default(),
+            hashing: Arc::default(),
+        }
+    }
+}
+
+impl Passwords {
+    /// A PHC string with a new salt.
+    pub(crate) async fn hash(&self, password: &[u8]) -> Result<Secret<String>, BrokerError> {
+        let (turn, password) = (self.hashing.clone().lock_owned().await, password.to_vec());
+        let (_turn, hash) = blocking(move || (turn, Argon2::default().hash_password(&password))).await?;
+        hash.map(|hash| Secret(hash.to_string()))
+            .map_err(|error| BrokerError::Internal(format!("hash a password: {error}")))
+    }
+
+    pub(super) fn guess(&self, hash: Option<&str>, password: &[u8]) -> Guess {
+        let tag = hmac::sign(
+            &self.key,
+            &[hash.unwrap_or_default().as_bytes(), b"\0", password].concat(),
+        );
+        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+
+    pub(super) fn is_verified(&self, user: &str, guess: Guess) -> bool {
+        self.verified.lock().get(user) == Some(&guess)
+    }
+
+    /// Without a hash it takes as long and fails, so that the time does not tell which users exist.
+    pub(super) async fn verify(
+        &self,
+        user: &str,
+        hash: Option<&str>,
+        password: &[u8],
+    ) -> Result<bool, BrokerError> {
+        let guess = self.guess(hash, password);
+        let turn = self.hashing.clone().lock_owned().await;
+        // Many connections of one client come at once, and the first has done the work.
+        if self.is_verified(user, guess) {
+            return Ok(true);
+        }
+        let (user, hash, password) = (user.to_owned(), hash.map(PasswordHash::new), password.to_vec());
+        let verified = self.verified.clone();
+        // The result is kept even if the caller has given up: its next attempt finds it.
+        blocking(move || {
+            let (_turn, argon2) = (turn, Argon2::default());
+            let Some(Ok(hash)) = hash else {
+                drop(std::hint::black_box(argon2.hash_password(&password)));
+                return false;
+            };
+            let is_right = argon2.verify_password(&password, &hash).is_ok();
+            if is_right {
+                let mut verified = verified.lock();
+                if verified.len() >= USERS_MAX {
+                    verified.clear();
+                }
+                verified.insert(user, guess);
+            }
+            is_right
+        })
+        .await
+    }
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BrokerError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(|_| BrokerError::ShuttingDown)
+}

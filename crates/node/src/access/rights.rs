@@ -1,0 +1,419 @@
+//! What each command and each look needs. `docs/security.md` has the same table for users.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_core::Broker as State;
+use quorate_core::access::{GUEST, Permissions, Role, User};
+use quorate_core::command::{
+    Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
+};
+use quorate_core::ids::{ExchangeName, QueueName, RequestId, UserName, VhostName};
+use regex_lite::{Regex, RegexBuilder};
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+/// The exchange that routes by queue name. Whoever may write to it may write to every queue of its vhost.
+pub const DEFAULT_EXCHANGE: &str = "amq.default";
+/// The queues of direct replies have this name, a dot and a random suffix. They need no permission.
+pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
+/// How often a stream looks whether its caller may go on.
+const RECHECK_EVERY: Duration = Duration::from_millis(200);
+/// Most compiled patterns that are kept, and most bytes of one.
+const PATTERNS_MAX: usize = 1_024;
+const COMPILED_BYTES_MAX: usize = 64 * 1024;
+
+type Checked = Result<(), BrokerError>;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Action {
+    Configure,
+    Write,
+    Read,
+    /// To see settings and counts. Any of the others allows it, and so does the role `monitor`.
+    Inspect,
+}
+
+/// A queue or an exchange.
+pub(crate) trait Resource {
+    const KIND: &'static str;
+    fn vhost_and_name(&self) -> (&str, &str);
+}
+
+/// What a caller may do, as of one moment.
+pub(crate) struct Rights<'a> {
+    broker: &'a Broker,
+    /// None: everything.
+    limited: Option<Arc<User>>,
+}
+
+/// Compiled permission patterns, by their texts.
+#[derive(Default)]
+pub(crate) struct Patterns(Mutex<BTreeMap<String, Option<Arc<Regex>>>>);
+
+impl Broker {
+    /// Ok if this handle's caller has the role. Gateways ask before they show the status or the metrics.
+    ///
+    /// # Errors
+    ///
+    /// If it has not, or its login does not hold.
+    pub fn require_role(&self, role: Role) -> Checked {
+        self.rights()?.role(role)
+    }
+
+    /// Resolves with the reason when the caller may not use a vhost any more, or not read a queue of it.
+    pub async fn revoked(&self, vhost: &VhostName, queue: Option<&QueueName>) -> BrokerError {
+        loop {
+            tokio::time::sleep(RECHECK_EVERY).await;
+            let checked = self.rights().and_then(|rights| {
+                rights.vhost(vhost)?;
+                queue.map_or(Ok(()), |queue| rights.check(Action::Read, queue))
+            });
+            if let Err(error) = checked {
+                return error;
+            }
+        }
+    }
+
+    /// A queue counts for the quota of the user who declares it.
+    pub(crate) fn with_declarer(&self, mut command: Command) -> Command {
+        if let Command::DeclareQueue { settings, .. } = &mut command {
+            settings.declared_by = self
+                .user()
+                .filter(|user| user.as_str() != GUEST)
+                .cloned()
+                .map(Some);
+        }
+        command
+    }
+
+    pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {
+        self.consensus().with_state(|state| {
+            let user = self.user_in(state)?;
+            let limited = user
+                .filter(|user| state.is_auth_enabled() && user.role != Role::Admin)
+                .cloned();
+            Ok(Rights {
+                broker: self,
+                limited,
+            })
+        })
+    }
+}
+
+impl Rights<'_> {
+    /// A command that the caller may run, as it goes into the log.
+    pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
+        self.command(&command)?;
+        let command = self.broker.with_declarer(command);
+        Ok(Request {
+            id: id.map(|id| self.broker.scoped_request(id)),
+            command,
+        })
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.limited.is_some()
+    }
+
+    pub(crate) fn role(&self, role: Role) -> Checked {
+        match &self.limited {
+            Some(user) if user.role < role => {
+                Err(self.refused(format_args!("does not have the role {}", role.name())))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn vhost(&self, vhost: &VhostName) -> Checked {
+        match &self.limited {
+            Some(user) if user.role < Role::Monitor && !user.permissions.contains_key(vhost) => {
+                Err(self.refused(format_args!("has no permissions in vhost '{vhost}'")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn check<R: Resource>(&self, action: Action, resource: &R) -> Checked {
+        let (vhost, name) = resource.vhost_and_name();
+        self.check_name(action, R::KIND, vhost, name)
+    }
+
+    pub(crate) fn allows(&self, action: Action, resource: &impl Resource) -> bool {
+        let (vhost, name) = resource.vhost_and_name();
+        self.allows_name(action, vhost, name)
+    }
+
+    /// A consumer of a connection. Its gateway has checked that a queue of direct replies is that connection's.
+    pub(crate) fn subscriber(&self, queue: &QueueName) -> Checked {
+        if is_for_replies(queue.as_str()) {
+            Ok(())
+        } else {
+            self.check(Action::Read, queue)
+        }
+    }
+
+    // No wildcard: a new command must say what it needs.
+    pub(crate) fn command(&self, command: &Command) -> Checked {
+        use Action::{Configure, Inspect, Read, Write};
+        if !self.is_limited() {
+            return Ok(());
+        }
+        match command {
+            Command::DeclareQueue { name, settings }
+                if is_for_replies(name.as_str()) && matches!(settings.owner, Some(Some(_))) =>
+            {
+                self.dead_letter_targets(name, settings)
+            }
+            // It changes nothing, and keeps the queue from expiring.
+            Command::UpdateQueue { name, settings } if *settings == SettingsPatch::default() => {
+                self.check(Inspect, name)
+            }
+            Command::DeclareQueue { name, settings } | Command::UpdateQueue { name, settings } => {
+                self.check(Configure, name)?;
+                self.dead_letter_targets(name, settings)
+            }
+            Command::DeleteQueue { name, .. } | Command::PauseQueue { name, .. } => {
+                self.check(Configure, name)
+            }
+            Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
+                self.check(Configure, name)?;
+                settings.alternate.iter().flatten().try_for_each(|alternate| {
+                    self.check(Read, name)?;
+                    self.check(Write, alternate)
+                })
+            }
+            Command::DeleteExchange { name, .. } => self.check(Configure, name),
+            Command::Bind(binding) | Command::Unbind(binding) => self.binding(binding),
+            Command::Publish(publish) => self.publish(publish),
+            Command::PurgeQueue { name: queue, .. }
+            | Command::Lease { queue, .. }
+            | Command::Consume { queue, .. }
+            | Command::Get { queue, .. } => self.check(Read, queue),
+            Command::Subscribe { queue, .. } => self.subscriber(queue),
+            Command::Settle { settlements } => self.settlements(settlements),
+            Command::Transact {
+                settlements,
+                publishes,
+            } => {
+                self.settlements(settlements)?;
+                publishes.iter().try_for_each(|publish| self.publish(publish))
+            }
+            Command::Operate {
+                queue,
+                messages,
+                operation,
+            } => self.operation(queue, messages, operation),
+            // A caller can name no session but its own.
+            Command::AttachSession { .. }
+            | Command::CloseSession { .. }
+            | Command::DetachSession { .. }
+            | Command::AbortSession { .. }
+            | Command::CancelConsumer { .. }
+            | Command::SetCredit { .. }
+            | Command::SetSharedCredit { .. }
+            | Command::Tick => Ok(()),
+            Command::DeclareVhost { .. }
+            | Command::DeleteVhost { .. }
+            | Command::ChangeAccess(_)
+            | Command::NodeUp { .. }
+            | Command::NodeDown { .. }
+            | Command::NodeSilent { .. }
+            | Command::Upgrade { .. }
+            | Command::BeginLeadership => self.role(Role::Admin),
+        }
+    }
+
+    fn binding(&self, binding: &Binding) -> Checked {
+        self.check(Action::Read, &binding.source)?;
+        match &binding.destination {
+            Destination::Queue(queue) => self.check(Action::Write, queue),
+            Destination::Exchange(exchange) => self.check(Action::Write, exchange),
+        }
+    }
+
+    fn publish(&self, publish: &Publish) -> Checked {
+        let keys = publish
+            .messages
+            .iter()
+            .map(|message| message.labels.as_ref().map_or("", |labels| &labels.routing_key));
+        match &publish.target {
+            Target::Queue(queue) => self.write_to_queue(queue.vhost(), queue.as_str()),
+            Target::Exchange { name, .. } => self.write_to_exchange(name, keys),
+            Target::ExchangeWithKeys { name, extra_keys } => {
+                self.write_to_exchange(name, keys.chain(extra_keys.iter().map(String::as_str)))
+            }
+        }
+    }
+
+    pub(crate) fn write_to_queue(&self, vhost: &str, queue: &str) -> Checked {
+        if is_for_replies(queue) || self.allows_name(Action::Write, vhost, DEFAULT_EXCHANGE) {
+            return Ok(());
+        }
+        self.check_name(Action::Write, QueueName::KIND, vhost, queue)
+    }
+
+    fn write_to_exchange<'k>(
+        &self,
+        exchange: &ExchangeName,
+        mut keys: impl Iterator<Item = &'k str>,
+    ) -> Checked {
+        if exchange.as_str() == DEFAULT_EXCHANGE {
+            return keys.try_for_each(|queue| self.write_to_queue(exchange.vhost(), queue));
+        }
+        self.check(Action::Write, exchange)
+    }
+
+    /// Dead letters leave one queue and enter others, on the word of whoever sets the target.
+    fn dead_letter_targets(&self, queue: &QueueName, patch: &SettingsPatch) -> Checked {
+        let sets_target = matches!(patch.dead_letter_queue, Some(Some(_)))
+            || matches!(patch.dead_letter_exchange, Some(Some(_)));
+        if !sets_target && patch.dead_letter_routing_key.is_none() {
+            return Ok(());
+        }
+        let settings = self
+            .look(|state| state.settings(queue).cloned())
+            .unwrap_or_default()
+            .patched(patch);
+        if let Some(target) = &settings.dead_letter_queue {
+            self.check(Action::Read, queue)?;
+            self.write_to_queue(target.vhost(), target.as_str())?;
+        }
+        if let Some(exchange) = &settings.dead_letter_exchange {
+            self.check(Action::Read, queue)?;
+            match &settings.dead_letter_routing_key {
+                Some(key) => self.write_to_exchange(exchange, [key.as_str()].into_iter())?,
+                None => self.check(Action::Write, exchange)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn settlements(&self, settlements: &[Settlement]) -> Checked {
+        let ids: BTreeSet<_> = settlements
+            .iter()
+            .map(|settlement| settlement.token.queue)
+            .collect();
+        let queues: Vec<QueueName> = self.look(|state| {
+            ids.iter()
+                .filter_map(|id| state.name_of_queue(*id).cloned())
+                .collect()
+        });
+        queues.iter().try_for_each(|queue| self.subscriber(queue))
+    }
+
+    fn operation(&self, queue: &QueueName, messages: &[Selector], operation: &Operation) -> Checked {
+        self.check(Action::Read, queue)?;
+        let targets: BTreeSet<QueueName> = match operation {
+            Operation::Delete | Operation::Reschedule { .. } | Operation::UndoRedrive { .. } => return Ok(()),
+            Operation::Move { to } | Operation::Redrive { to: Some(to), .. } => [to.clone()].into(),
+            // One of the dead set stays in its queue; any other goes back to where it died.
+            Operation::Redrive { to: None, .. } => self.look(|state| {
+                let found = messages.iter().filter_map(|message| state.find(queue, message));
+                found
+                    .filter(|message| message.dead.is_none())
+                    .filter_map(|message| Some(message.dead_letter?.origin))
+                    .collect()
+            }),
+        };
+        targets
+            .iter()
+            .try_for_each(|target| self.write_to_queue(target.vhost(), target.as_str()))
+    }
+
+    fn check_name(&self, action: Action, kind: &str, vhost: &str, name: &str) -> Checked {
+        if self.allows_name(action, vhost, name) {
+            return Ok(());
+        }
+        let permission = match action {
+            Action::Configure => "configure ",
+            Action::Write => "write ",
+            Action::Read => "read ",
+            Action::Inspect => "",
+        };
+        Err(self.refused(format_args!(
+            "has no {permission}permission for {kind} '{name}' in vhost '{vhost}'"
+        )))
+    }
+
+    fn allows_name(&self, action: Action, vhost: &str, name: &str) -> bool {
+        let Some(user) = &self.limited else {
+            return true;
+        };
+        let none = Permissions::default();
+        let mut granted = user.permissions.iter();
+        let granted = granted
+            .find(|(known, _)| known.as_str() == vhost)
+            .map_or(&none, |(_, granted)| granted);
+        let matches = |pattern: &str| self.broker.checks().patterns.matches(pattern, name);
+        match action {
+            Action::Configure => matches(&granted.configure),
+            Action::Write => matches(&granted.write),
+            Action::Read => matches(&granted.read),
+            Action::Inspect => {
+                user.role >= Role::Monitor || granted.patterns().iter().any(|(_, pattern)| matches(pattern))
+            }
+        }
+    }
+
+    fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
+        BrokerError::AccessRefused(format!(
+            "user '{}' {lack}",
+            self.broker.user().map_or("", UserName::as_str)
+        ))
+    }
+
+    fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        self.broker.consensus().with_state(look)
+    }
+}
+
+fn is_for_replies(queue: &str) -> bool {
+    queue
+        .strip_prefix(REPLY_TO)
+        .is_some_and(|suffix| suffix.starts_with('.'))
+}
+
+impl Patterns {
+    pub(crate) fn compile(pattern: &str) -> Result<Regex, regex_lite::Error> {
+        RegexBuilder::new(pattern).size_limit(COMPILED_BYTES_MAX).build()
+    }
+
+    /// As in RabbitMQ, a pattern is not anchored, and an empty one matches nothing.
+    fn matches(&self, pattern: &str, name: &str) -> bool {
+        if matches!(pattern, "" | ".*") {
+            return !pattern.is_empty();
+        }
+        let mut compiled = self.0.lock();
+        let regex = compiled.get(pattern).cloned().unwrap_or_else(|| {
+            if compiled.len() >= PATTERNS_MAX {
+                compiled.clear();
+            }
+            compiled
+                .entry(pattern.to_owned())
+                .or_insert(Self::compile(pattern).ok().map(Arc::new))
+                .clone()
+        });
+        drop(compiled);
+        regex.is_some_and(|regex| regex.is_match(name))
+    }
+}
+
+impl Resource for QueueName {
+    const KIND: &'static str = "queue";
+
+    fn vhost_and_name(&self) -> (&str, &str) {
+        (self.vhost(), self.as_str())
+    }
+}
+
+impl Resource for ExchangeName {
+    const KIND: &'static str = "exchange";
+
+    fn vhost_and_name(&self) -> (&str, &str) {
+        (self.vhost(), self.as_str())
+    }
+}

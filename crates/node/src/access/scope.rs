@@ -1,0 +1,89 @@
+//! Makes lease tokens, request ids and sessions useless to other users.
+//!
+//! Each user has a secret key in the state. A lease token carries a MAC under that key, and the client ids and session
+//! numbers that a user chooses are replaced by their MACs. That starts with the login and not with `auth enable`, so leases
+//! and retries survive it. An anonymous caller's are left as they are.
+
+use std::fmt::Write as _;
+
+use quorate_core::access::GUEST;
+use quorate_core::ids::{ClientId, RequestId, SessionId, Token};
+use ring::hmac;
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+/// Keeps the MACs of different things apart.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Lease,
+    Client,
+    Session,
+}
+
+impl Broker {
+    /// The text of a lease token, for this handle's caller.
+    #[must_use]
+    pub fn token_text(&self, token: Token) -> String {
+        // One allocation: `to_string` would grow to this size in several.
+        let mut text = String::with_capacity(64);
+        let written = match self.mac_of_lease(token) {
+            Some(mac) => write!(text, "{token}.{mac:016x}"),
+            None => write!(text, "{token}"),
+        };
+        written.expect("memory takes all that is written");
+        text
+    }
+
+    /// Reads what [`token_text`](Self::token_text) wrote.
+    ///
+    /// # Errors
+    ///
+    /// If it is malformed or, while authentication is enabled, was written for another user.
+    pub fn parse_token(&self, text: &str) -> Result<Token, BrokerError> {
+        let (plain, mac) = match text.match_indices('.').nth(3) {
+            Some((dot, _)) if text.len() - dot == 17 => {
+                (&text[..dot], u64::from_str_radix(&text[dot + 1..], 16).ok())
+            }
+            _ => (text, None),
+        };
+        let token = plain.parse().map_err(|error| BrokerError::Invalid {
+            field: "token",
+            problem: format!("{error}"),
+        })?;
+        if self.mac_of_lease(token) != mac
+            && self.consensus().with_state(quorate_core::Broker::is_auth_enabled)
+        {
+            return Err(BrokerError::AccessRefused(
+                "the lease token was not issued to this user".to_owned(),
+            ));
+        }
+        Ok(token)
+    }
+
+    pub(crate) fn scoped_request(&self, id: RequestId) -> RequestId {
+        let client = self
+            .mac(Purpose::Client, [id.client.0, 0])
+            .map_or(id.client, ClientId);
+        RequestId { client, ..id }
+    }
+
+    pub(crate) fn scoped_session(&self, id: SessionId) -> SessionId {
+        self.mac(Purpose::Session, [id.0, 0]).map_or(id, SessionId)
+    }
+
+    /// The grant alone names a lease. The queue is signed too, because permissions are checked by it.
+    fn mac_of_lease(&self, token: Token) -> Option<u64> {
+        self.mac(Purpose::Lease, [token.grant, token.queue.0])
+    }
+
+    /// Never zero.
+    fn mac(&self, purpose: Purpose, numbers: [u64; 2]) -> Option<u64> {
+        let identity = self
+            .identity()
+            .filter(|identity| identity.name.as_str() != GUEST)?;
+        let bytes = [purpose as u64, numbers[0], numbers[1]].map(u64::to_le_bytes);
+        let tag = hmac::sign(&identity.key, bytes.as_flattened());
+        Some(u64::from_le_bytes(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes")).max(1))
+    }
+}

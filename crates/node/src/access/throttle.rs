@@ -1,0 +1,187 @@
+//! Slows down the guessing of passwords, without locking out those who know theirs.
+//!
+//! Guesses are counted for each pair of a client address and a user name, and a repeat of the last guess is not counted.
+//! So a client with an outdated password does not hold up others behind the same address.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::passwords::Guess;
+
+/// After so many guesses or failures, the pauses begin.
+const FREE_ATTEMPTS: u32 = 5;
+/// Between two further guesses of one pair.
+const GUESS_EVERY: Duration = Duration::from_millis(500);
+/// A guess that would wait longer is refused untried.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Before a further failure of one address is answered. It is shorter than the Rust client's wait for a node's status.
+const FAILURE_PAUSE: Duration = Duration::from_millis(250);
+/// An address that has not guessed or failed for this long is forgotten.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+/// Most addresses, and most unknown user names of one. Beyond, the others share one entry.
+const ADDRESSES_MAX: usize = 1_024;
+const USERS_MAX: usize = 64;
+
+#[derive(Default)]
+pub(super) struct Throttle(Mutex<BTreeMap<Option<IpAddr>, Arc<Source>>>);
+
+/// What one address has tried.
+pub(super) struct Source {
+    /// Held while one of its passwords is hashed, so that it takes one place in the queue for that.
+    pub(super) hashing: tokio::sync::Mutex<()>,
+    state: Mutex<Attempts>,
+}
+
+struct Attempts {
+    last_at: Instant,
+    failures: u32,
+    users: BTreeMap<String, Guesses>,
+}
+
+struct Guesses {
+    count: u32,
+    last: Option<Guess>,
+    is_last_wrong: bool,
+    next_at: Instant,
+}
+
+impl Throttle {
+    pub(super) fn of(&self, address: IpAddr) -> Arc<Source> {
+        let mut sources = self.0.lock();
+        sources.retain(|_, source| source.state.lock().last_at.elapsed() < FORGET_AFTER);
+        let key = Some(address)
+            .filter(|address| sources.len() < ADDRESSES_MAX || sources.contains_key(&Some(*address)));
+        let new = || Source {
+            hashing: tokio::sync::Mutex::default(),
+            state: Mutex::new(Attempts {
+                last_at: Instant::now(),
+                failures: 0,
+                users: BTreeMap::new(),
+            }),
+        };
+        sources.entry(key).or_insert_with(|| Arc::new(new())).clone()
+    }
+}
+
+impl Guesses {
+    fn new() -> Self {
+        Self {
+            count: 0,
+            last: None,
+            is_last_wrong: false,
+            next_at: Instant::now(),
+        }
+    }
+}
+
+impl Source {
+    /// A user who exists never shares an entry, so that made-up names do not hold that user up.
+    pub(super) fn count_apart(&self, user: &str) {
+        self.state
+            .lock()
+            .users
+            .entry(user.to_owned())
+            .or_insert_with(Guesses::new);
+    }
+
+    /// Waits until a password may be looked at, even in the cache. False: too many wait.
+    pub(super) async fn wait_for_turn(&self, user: &str, guess: Guess) -> bool {
+        let now = Instant::now();
+        let turn = self.with(user, |guesses| {
+            if guesses.count < FREE_ATTEMPTS || guesses.last == Some(guess) {
+                return Some(now);
+            }
+            let at = Some(guesses.next_at.max(now)).filter(|at| *at <= now + WAIT_MAX)?;
+            guesses.next_at = at + GUESS_EVERY;
+            Some(at)
+        });
+        if let Some(at) = turn.filter(|at| *at > now) {
+            tokio::time::sleep_until(at).await;
+        }
+        turn.is_some()
+    }
+
+    /// Counts a password that is not in the cache, before it is hashed.
+    pub(super) fn count(&self, user: &str, guess: Guess) {
+        self.state.lock().last_at = Instant::now();
+        self.with(user, |guesses| {
+            if guesses.last.replace(guess) != Some(guess) {
+                (guesses.count, guesses.is_last_wrong) = (guesses.count.saturating_add(1), false);
+            }
+        });
+    }
+
+    pub(super) fn is_known_wrong(&self, user: &str, guess: Guess) -> bool {
+        self.with(user, |guesses| {
+            guesses.is_last_wrong && guesses.last == Some(guess)
+        })
+    }
+
+    pub(super) fn set_wrong(&self, user: &str, guess: Guess) {
+        self.with(user, |guesses| {
+            guesses.is_last_wrong |= guesses.last == Some(guess);
+        });
+    }
+
+    /// Counts a failed login of any kind, and waits until it may be answered.
+    pub(super) async fn fail(&self) {
+        let failures = {
+            let mut state = self.state.lock();
+            (state.last_at, state.failures) = (Instant::now(), state.failures.saturating_add(1));
+            state.failures
+        };
+        if failures > FREE_ATTEMPTS {
+            tokio::time::sleep(FAILURE_PAUSE).await;
+        }
+    }
+
+    fn with<T>(&self, user: &str, look: impl FnOnce(&mut Guesses) -> T) -> T {
+        let users = &mut self.state.lock().users;
+        let user = if users.len() < USERS_MAX || users.contains_key(user) {
+            user
+        } else {
+            ""
+        };
+        look(users.entry(user.to_owned()).or_insert_with(Guesses::new))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    async fn attempt(source: &Source, user: &str, guess: u8) -> Option<Duration> {
+        let start = Instant::now();
+        source.wait_for_turn(user, [guess; 32]).await.then(|| {
+            source.count(user, [guess; 32]);
+            start.elapsed()
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn guesses_wait_in_line_and_repeats_and_other_users_do_not() {
+        let throttle = Throttle::default();
+        let source = throttle.of([10, 0, 0, 1].into());
+        for _ in 0..100 {
+            assert_eq!(attempt(&source, "ann", 0).await, Some(Duration::ZERO));
+        }
+        let waits = join_all((1..100).map(|guess| attempt(&source, "ann", guess))).await;
+        assert_eq!(waits.iter().flatten().count(), 4 + 11);
+        assert_eq!(waits.iter().flatten().max(), Some(&WAIT_MAX));
+        assert_eq!(attempt(&source, "bob", 1).await, Some(Duration::ZERO));
+        assert_eq!(
+            attempt(&throttle.of([10, 0, 0, 2].into()), "ann", 1).await,
+            Some(Duration::ZERO)
+        );
+
+        tokio::time::sleep(FORGET_AFTER).await;
+        assert!(!Arc::ptr_eq(&source, &throttle.of([10, 0, 0, 1].into())));
+    }
+}
