@@ -33,7 +33,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .btree_map(".")
-        .skip_debug([".quorate.v1.PutUserRequest"])
+        .skip_debug([".quorate.v1.PutUserRequest", ".quorate.v1.CreateTokenResponse"])
         .compile_fds(all)?;
     Ok(())
 }

@@ -181,8 +181,10 @@ impl Connection {
         if self.channels.contains_key(&id) {
             return Err(Code::ChannelError.because("second 'channel.open' seen"));
         }
+        self.handle
+            .open_channel()
+            .map_err(|error| Code::NotAllowed.because(error))?;
         self.channels.insert(id, Channel::default());
-        self.handle.set_channels(self.channels.len());
         self.wire
             .send(id, channel::AMQPMethod::OpenOk(channel::OpenOk {}));
         Ok(())
@@ -218,8 +220,9 @@ impl Connection {
     }
 
     fn remove_channel(&mut self, id: u16) {
-        self.channels.remove(&id);
-        self.handle.set_channels(self.channels.len());
+        if self.channels.remove(&id).is_some() {
+            self.handle.close_channel();
+        }
     }
 
     /// Passes on what ends the connection. Any other refusal closes the channel, after the confirms that it is owed.

@@ -60,7 +60,7 @@ impl Code {
             | Why::MessageNotFound
             | Why::UserNotFound
             | Why::ConsumerCancelled => Self::NotFound,
-            Why::ExclusiveConsumer | Why::LoginRefused => Self::AccessRefused,
+            Why::ExclusiveConsumer | Why::LoginRefused | Why::AccessRefused => Self::AccessRefused,
             Why::QueueLocked | Why::SingleActiveConsumer => Self::ResourceLocked,
             Why::InvalidArgument
             | Why::MessageTooLarge
@@ -76,7 +76,8 @@ impl Code {
             | Why::Unroutable
             | Why::WrongState
             | Why::TransactionRefused
-            | Why::UserExists => Self::PreconditionFailed,
+            | Why::UserExists
+            | Why::AdminRequired => Self::PreconditionFailed,
             Why::VhostNotFound | Why::UpgradePending => Self::NotAllowed,
             Why::ShuttingDown
             | Why::SessionLost

@@ -6,8 +6,9 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tune, TuneOk};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Buf as _;
-use quorate_node::connection::{Client, Connection as Handle};
-use quorate_node::types::{UserName, VhostName};
+use quorate_node::access::{Credentials, Origin};
+use quorate_node::connection::Connection as Handle;
+use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
 
 use crate::error::{Code, Fault, Result};
@@ -51,18 +52,22 @@ pub(crate) struct Peer {
     pub(crate) qos_changes_consumers: bool,
 }
 
-pub(crate) async fn run(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
-    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker)).await;
+pub(crate) async fn run(
+    wire: &mut Wire,
+    broker: &Broker,
+    certificate_name: Option<String>,
+) -> Result<Opened> {
+    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker, certificate_name)).await;
     opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
 }
 
-async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
+async fn open(wire: &mut Wire, broker: &Broker, certificate_name: Option<String>) -> Result<Opened> {
     read_protocol_header(wire).await?;
-    wire.send(0, AMQPMethod::Start(start()));
+    wire.send(0, AMQPMethod::Start(start(certificate_name.is_some())));
     let AMQPMethod::StartOk(start_ok) = next_method(wire).await? else {
         return Err(unexpected("start-ok"));
     };
-    let user = login(wire, broker, &start_ok).await?;
+    let broker = login(wire, broker, &start_ok, certificate_name).await?;
 
     wire.send(
         0,
@@ -90,14 +95,12 @@ async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
             name => VhostName::new(name).map_err(|error| Code::NotAllowed.because(error))?,
         };
         let name = short(text("connection_name").or(text("product")).unwrap_or_default()).into();
-        let client = Client {
-            protocol: "amqp",
-            address: wire.address,
-            name,
-            user,
-            vhost,
+        let handle = match wire.during(broker.connect(vhost, name)).await? {
+            Err(
+                error @ (BrokerError::AccessRefused(_) | BrokerError::Rejected(Rejection::LimitExceeded(_))),
+            ) => return Err(Code::NotAllowed.because(error)),
+            connected => connected?,
         };
-        let handle = wire.during(broker.connect(client)).await??;
         wire.during(topology::declare_standard_exchanges(&handle))
             .await??;
         Ok(handle)
@@ -140,7 +143,7 @@ async fn read_protocol_header(wire: &mut Wire) -> Result<()> {
     Err(Fault::Broken("the protocol header is wrong"))
 }
 
-fn start() -> Start {
+fn start(has_certificate: bool) -> Start {
     let capabilities = table(CAPABILITIES.map(|name| (name, AMQPValue::Boolean(true))));
     Start {
         version_major: 0,
@@ -152,35 +155,56 @@ fn start() -> Start {
             ("rabbitmq_compatibility", string("4.2")),
             ("capabilities", AMQPValue::FieldTable(capabilities)),
         ]),
-        mechanisms: "PLAIN AMQPLAIN".into(),
+        mechanisms: if has_certificate {
+            "PLAIN AMQPLAIN EXTERNAL"
+        } else {
+            "PLAIN AMQPLAIN"
+        }
+        .into(),
         locales: "en_US".into(),
     }
 }
 
-async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<UserName> {
+/// The handle of the user who logs in.
+async fn login(
+    wire: &mut Wire,
+    broker: &Broker,
+    start_ok: &StartOk,
+    certificate_name: Option<String>,
+) -> Result<Broker> {
     let (mechanism, response) = (start_ok.mechanism.as_str(), start_ok.response.as_bytes());
-    let credentials = match mechanism {
-        "PLAIN" => plain(response),
-        "AMQPLAIN" => amqplain(response),
+    let password = |parsed: Option<(String, Vec<u8>)>| {
+        let (user, password) = parsed.ok_or_else(|| {
+            Code::SyntaxError.because(format_args!("the {mechanism} response is malformed"))
+        })?;
+        Ok::<_, Fault>(Credentials::Password(user, Secret(password)))
+    };
+    let credentials = match (mechanism, certificate_name) {
+        ("PLAIN", _) => password(plain(response))?,
+        ("AMQPLAIN", _) => password(amqplain(response))?,
+        ("EXTERNAL", Some(name)) => Credentials::Certificate(name),
+        ("EXTERNAL", None) => {
+            return Err(Code::AccessRefused.because("EXTERNAL needs a client certificate with a common name"));
+        }
         _ => {
             return Err(
                 Code::CommandInvalid.because(format_args!("there is no mechanism {mechanism:?}; use PLAIN"))
             );
         }
     };
-    let (user, password) = credentials
-        .ok_or_else(|| Code::SyntaxError.because(format_args!("the {mechanism} response is malformed")))?;
-    match wire.during(broker.login(&user, &password)).await? {
-        Err(BrokerError::LoginRefused) => {
-            tracing::warn!(client = %wire.address, user = ?short(&user).as_str(), "an AMQP login was refused");
-            Err(
-                if has_capability(&start_ok.client_properties, "authentication_failure_close") {
-                    Code::AccessRefused.because(format_args!("Login was refused using authentication mechanism {mechanism}: the user name or the password is wrong"))
-                } else {
-                    Fault::Broken("the login was refused")
-                },
-            )
+    let origin = Origin {
+        protocol: "amqp",
+        address: wire.address,
+    };
+    match wire.during(broker.login(&credentials, origin)).await? {
+        Err(BrokerError::LoginRefused(why))
+            if has_capability(&start_ok.client_properties, "authentication_failure_close") =>
+        {
+            Err(Code::AccessRefused.because(format_args!(
+                "Login was refused using authentication mechanism {mechanism}: {why}"
+            )))
         }
+        Err(BrokerError::LoginRefused(_)) => Err(Fault::Broken("the login was refused")),
         result => Ok(result?),
     }
 }

@@ -39,12 +39,10 @@ mod topology;
 mod wire;
 
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::time::Duration;
 
 use quorate_node::Broker;
-use quorate_node::listener::Listener;
-use tokio::io::{AsyncRead, AsyncWrite};
+use quorate_node::listener::{Accepted, Listener, Opening};
 use tokio::task::JoinSet;
 
 use crate::connection::Connection;
@@ -53,10 +51,25 @@ use crate::wire::Wire;
 /// When the node shuts down, its connections have this long to release what they hold and to tell their clients.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
+/// The handshake has a time limit of its own. The refusal is `connection.close` with 530.
+const OPENING: Opening = Opening {
+    is_complete: |_| true,
+    needs_tls: b"\x01\0\0\0\0\0\x3a\0\x0a\0\x32\x02\x12\x2fNOT_ALLOWED - this port needs TLS; use amqps://\0\0\0\0\xce",
+};
+
 /// Serves clients until `shutdown` resolves and their connections are closed.
-pub async fn serve(mut listener: Listener, broker: Broker, shutdown: impl Future<Output = ()>) {
+// Boxed, so that the code of connections is compiled here and not in the caller.
+#[inline(never)]
+pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
+    Box::pin(run(listener, broker, shutdown))
+}
+
+/// A boxed future.
+pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
+
+async fn run(listener: Listener, broker: Broker, mut shutdown: Task) {
+    let mut listener = listener.with_opening(OPENING);
     let mut connections = JoinSet::new();
-    tokio::pin!(shutdown);
     loop {
         tokio::select! {
             () = &mut shutdown => break,
@@ -73,25 +86,11 @@ pub async fn serve(mut listener: Listener, broker: Broker, shutdown: impl Future
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
 }
 
-/// Serves one client, over whatever its connection is made of.
-pub fn serve_connection(
-    socket: impl AsyncRead + AsyncWrite + Send + Sync + 'static,
-    address: SocketAddr,
-    broker: Broker,
-) -> Served {
-    let (reader, writer) = tokio::io::split(socket);
-    run(Wire::new(Box::new(reader), Box::new(writer), address), broker)
-}
-
-/// Ends with its connection. Boxed, so that the connection's code is compiled here and not in each caller.
-pub type Served = Pin<Box<dyn Future<Output = ()> + Send>>;
-
-#[inline(never)]
-fn run(mut wire: Wire, broker: Broker) -> Served {
-    Box::pin(async move {
-        match Box::pin(handshake::run(&mut wire, &broker)).await {
-            Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
-            Err(fault) => wire.close(fault).await,
-        }
-    })
+async fn serve_connection(socket: Accepted, address: SocketAddr, broker: Broker) {
+    let certificate_name = socket.certificate_name().map(str::to_owned);
+    let mut wire = Wire::new(socket, address);
+    match Box::pin(handshake::run(&mut wire, &broker, certificate_name)).await {
+        Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
+        Err(fault) => wire.close(fault).await,
+    }
 }

@@ -3,6 +3,7 @@
 use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::BrokerError;
+pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
     Binding, Command, Destination, ExchangeKind, ExchangeName, ExchangeSettingsPatch, Millis, PurgeStates,
@@ -15,10 +16,6 @@ use crate::error::{Code, Fault, Result};
 use crate::table::short;
 use crate::wire::Method;
 
-/// The broker's name for the exchange whose AMQP name is empty.
-pub(crate) const DEFAULT_EXCHANGE: &str = "amq.default";
-/// The pseudo-queue of direct reply-to. The queue behind it has this name, a dot and a random suffix.
-pub(crate) const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 const RESERVED_PREFIX: &str = "amq.";
 const STANDARD_EXCHANGES: [(&str, ExchangeKind); 6] = [
     (DEFAULT_EXCHANGE, ExchangeKind::Direct),
@@ -38,10 +35,7 @@ pub(crate) async fn declare_standard_exchanges(handle: &Handle) -> Result<()> {
                 by_queue_name: Some(text == DEFAULT_EXCHANGE),
                 ..ExchangeSettingsPatch::default()
             };
-            match handle
-                .execute(Command::DeclareExchange { name, kind, settings })
-                .await
-            {
+            match handle.declare_builtin_exchange(name, kind, settings).await {
                 Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -141,6 +135,7 @@ impl Connection {
         let name = self.named_exchange(&declare.exchange)?;
         if declare.passive {
             self.catch_up().await?;
+            self.handle.check_may_inspect_exchange(&name)?;
             self.handle
                 .exchange(&name)
                 .ok_or(BrokerError::from(Rejection::ExchangeNotFound(name)))?;
@@ -273,6 +268,7 @@ impl Connection {
             self.catch_up().await?;
         } else if declare.passive {
             self.catch_up().await?;
+            self.handle.check_may_inspect_queue(&name)?;
             self.check_owner(&name).await?;
             if self
                 .handle

@@ -9,7 +9,8 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
 use bytes::BytesMut;
 use quorate_node::connection::Availability;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use quorate_node::listener::Accepted;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -36,8 +37,10 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 pub(crate) struct Wire {
     pub(crate) address: SocketAddr,
     pub(crate) input: BytesMut,
-    reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
-    writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
+    reader: ReadHalf<Accepted>,
+    writer: WriteHalf<Accepted>,
+    /// TLS may hold back what was written.
+    needs_flush: bool,
     output: Vec<u8>,
     /// How much of the output is written.
     written: usize,
@@ -72,16 +75,14 @@ macro_rules! methods {
 methods!(access Access, basic Basic, channel Channel, confirm Confirm, connection Connection, exchange Exchange, queue Queue, tx Tx);
 
 impl Wire {
-    pub(crate) fn new(
-        reader: Box<dyn AsyncRead + Send + Sync + Unpin>,
-        writer: Box<dyn AsyncWrite + Send + Sync + Unpin>,
-        address: SocketAddr,
-    ) -> Self {
+    pub(crate) fn new(socket: Accepted, address: SocketAddr) -> Self {
+        let (reader, writer) = tokio::io::split(socket);
         Self {
             address,
             input: BytesMut::new(),
             reader,
             writer,
+            needs_flush: false,
             output: Vec::new(),
             written: 0,
             is_write_closed: false,
@@ -176,8 +177,17 @@ impl Wire {
             self.input.reserve(self.read_bytes);
         }
         let (heartbeat, availability) = (&mut self.heartbeat, &mut self.availability);
+        let write = async {
+            match &self.output[self.written..] {
+                [] => self.writer.flush().await.map(|()| None),
+                unwritten => self.writer.write(unwritten).await.map(Some),
+            }
+        };
         tokio::select! {
-            written = self.writer.write(&self.output[self.written..]), if !self.output.is_empty() => self.wrote(written.ok()),
+            written = write, if !self.output.is_empty() || self.needs_flush => match written {
+                Ok(None) => self.needs_flush = false,
+                written => self.wrote(written.ok().flatten()),
+            },
             read = self.reader.read_buf(&mut self.input), if may_read => match read {
                 Ok(0) | Err(_) => return Err(Fault::Broken("the socket was closed")),
                 Ok(bytes) => {
@@ -196,7 +206,7 @@ impl Wire {
     }
 
     fn wrote(&mut self, bytes: Option<usize>) {
-        self.has_written = true;
+        (self.has_written, self.needs_flush) = (true, matches!(bytes, Some(1..)));
         match bytes {
             Some(bytes @ 1..) => self.written += bytes,
             _ => (self.is_write_closed, self.written) = (true, self.output.len()),

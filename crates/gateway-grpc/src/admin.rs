@@ -1,12 +1,10 @@
-//! The `Admin` service: vhosts, users, connections and consumers.
+//! The `Admin` service: vhosts, users, permissions, connections and consumers.
 
-use quorate_node::types::{UserName, VhostName};
-use quorate_node::{Broker, BrokerError};
+use quorate_node::types::TokenName;
 use quorate_proto::v1;
 use tonic::Request;
 
-use crate::addresses::Addresses;
-use crate::service::{Answer, Service, respond};
+use crate::service::{Answer, Service};
 use crate::{answer_size, convert, queues};
 
 #[tonic::async_trait]
@@ -17,7 +15,7 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::DeclareVhostResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
-            let name = convert::named("vhost", &request.name, VhostName::new)?;
+            let name = convert::vhost_name(&request.name)?;
             let (position, created) = broker.declare_vhost(id, name).await?;
             let commit = Some(convert::commit(position));
             Ok(v1::DeclareVhostResponse { commit, created })
@@ -31,7 +29,7 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::DeleteVhostResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
-            let name = convert::named("vhost", &request.name, VhostName::new)?;
+            let name = convert::vhost_name(&request.name)?;
             let (position, deleted) = broker.delete_vhost(id, name, !request.force).await?;
             let commit = Some(convert::commit(position));
             Ok(v1::DeleteVhostResponse { commit, deleted })
@@ -51,10 +49,15 @@ impl v1::admin_server::Admin for Service {
     async fn put_user(&self, request: Request<v1::PutUserRequest>) -> Answer<v1::PutUserResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
-            let name = convert::named("user", &request.name, UserName::new)?;
-            let (position, ()) = broker
-                .put_user(id, name, &request.password, request.exists)
-                .await?;
+            let (name, role) = (convert::user_name(&request.name)?, convert::role(request.role)?);
+            let password = Some(&request.password[..]).filter(|password| !password.is_empty());
+            let (position, ()) = if request.exists {
+                broker.update_user(id, name, password, role).await?
+            } else {
+                broker
+                    .add_user(id, name, password, role.unwrap_or_default())
+                    .await?
+            };
             let commit = Some(convert::commit(position));
             Ok(v1::PutUserResponse { commit })
         })
@@ -64,19 +67,96 @@ impl v1::admin_server::Admin for Service {
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> Answer<v1::DeleteUserResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
-            let name = convert::named("user", &request.name, UserName::new)?;
-            let (position, ()) = broker.delete_user(id, name).await?;
+            let (position, ()) = broker.delete_user(id, convert::user_name(&request.name)?).await?;
             let commit = Some(convert::commit(position));
             Ok(v1::DeleteUserResponse { commit })
         })
         .await
     }
 
-    async fn list_users(&self, request: Request<v1::ListUsersRequest>) -> Answer<v1::ListUsersResponse> {
+    async fn set_permissions(
+        &self,
+        request: Request<v1::SetPermissionsRequest>,
+    ) -> Answer<v1::SetPermissionsResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let (user, vhost) = (
+                convert::user_name(&request.user)?,
+                convert::vhost_name(&request.vhost)?,
+            );
+            let permissions = request.permissions.map(convert::permissions);
+            let (position, ()) = broker.set_permissions(id, user, vhost, permissions).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::SetPermissionsResponse { commit })
+        })
+        .await
+    }
+
+    async fn create_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+    ) -> Answer<v1::CreateTokenResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let (user, name) = (
+                convert::user_name(&request.user)?,
+                convert::named("name", &request.name, TokenName::new)?,
+            );
+            let (position, token) = broker
+                .add_token(user, name, convert::nonzero(request.ttl_ms))
+                .await?;
+            Ok(v1::CreateTokenResponse {
+                commit: Some(convert::commit(position)),
+                token: token.0,
+            })
+        })
+        .await
+    }
+
+    async fn revoke_token(
+        &self,
+        request: Request<v1::RevokeTokenRequest>,
+    ) -> Answer<v1::RevokeTokenResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let (user, name) = (
+                convert::user_name(&request.user)?,
+                convert::named("name", &request.name, TokenName::new)?,
+            );
+            let (position, ()) = broker.revoke_token(id, user, name).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::RevokeTokenResponse { commit })
+        })
+        .await
+    }
+
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let (owner, quota) = convert::quota(request.quota)?;
+            let (position, ()) = broker.set_quota(id, owner, quota).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::SetQuotaResponse { commit })
+        })
+        .await
+    }
+
+    async fn set_auth(&self, request: Request<v1::SetAuthRequest>) -> Answer<v1::SetAuthResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::SetAuthResponse { commit })
+        })
+        .await
+    }
+
+    async fn describe_access(
+        &self,
+        request: Request<v1::DescribeAccessRequest>,
+    ) -> Answer<v1::DescribeAccessResponse> {
         self.answer_without_vhost(request, |broker, _| async move {
-            let (read_index, names) = broker.users().await?;
-            let names = names.iter().map(ToString::to_string).collect();
-            Ok(v1::ListUsersResponse { names, read_index })
+            let (read_index, view) = broker.access().await?;
+            Ok(convert::access(read_index, view))
         })
         .await
     }
@@ -87,7 +167,7 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::ListConnectionsResponse> {
         self.answer_without_vhost(request, |broker, _| async move {
             let info = |connection| convert::connection_info(broker.node_id(), connection);
-            let mut connections = broker.local_connections().into_iter().map(info).collect();
+            let mut connections = broker.local_connections()?.into_iter().map(info).collect();
             let omitted = answer_size::split_off(&mut connections).len() as u64;
             Ok(v1::ListConnectionsResponse { connections, omitted })
         })
@@ -99,20 +179,5 @@ impl v1::admin_server::Admin for Service {
         request: Request<v1::ListConsumersRequest>,
     ) -> Answer<v1::ListConsumersResponse> {
         self.answer(request, queues::list_consumers).await
-    }
-}
-
-impl Service {
-    /// Runs a call that concerns the whole cluster.
-    async fn answer_without_vhost<'a, R, T, F>(
-        &'a self,
-        request: Request<R>,
-        call: impl FnOnce(&'a Broker, R) -> F,
-    ) -> Answer<T>
-    where
-        F: Future<Output = Result<T, BrokerError>>,
-    {
-        let addresses = Addresses::of(&request);
-        respond(call(&self.broker, request.into_inner()).await, &addresses)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use quorate_node::metrics::Usage;
-use quorate_node::types::NodeId;
+use quorate_node::types::{NodeId, Role};
 use quorate_node::{Backup, Broker, BrokerError};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
@@ -12,23 +12,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::addresses::Addresses;
+use crate::caller::Caller;
 use crate::error;
+use crate::service::{Answer, Service};
 
 const BACKUP_PART_BYTES: usize = 1024 * 1024;
 /// A client that reads nothing of a backup for this long is cut off.
 const BACKUP_STALL: Duration = Duration::from_secs(30);
 
-pub(crate) struct Service {
-    pub(crate) broker: Broker,
-}
-
-type Answer<T> = Result<Response<T>, Status>;
-
 #[tonic::async_trait]
 impl v1::cluster_server::Cluster for Service {
     async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
-        let addresses = Addresses::of(&request);
-        let status = self.broker.status();
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
+        let status = broker.status();
         let leader = status.leader.as_ref();
         let members = status
             .members
@@ -56,7 +52,7 @@ impl v1::cluster_server::Cluster for Service {
             purged_index: status.purged_index,
             state_index: status.state_index,
             state_hash: format!("{:032x}", status.state_hash),
-            cluster_time_ms: self.broker.cluster_time().0,
+            cluster_time_ms: broker.cluster_time().0,
             log_bytes: status.log_bytes,
             disk_bytes: status.disk_bytes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -64,7 +60,7 @@ impl v1::cluster_server::Cluster for Service {
             machine_version: status.machine_version.0.into(),
             machine_version_max: status.machine_version_max.0.into(),
             diverged: status.diverged.map(|found| found.to_string()),
-            not_ready: self.broker.ready().err(),
+            not_ready: broker.ready().err(),
             alarm: status.alarm,
             members,
             quorum_ack_age_ms: status
@@ -83,22 +79,23 @@ impl v1::cluster_server::Cluster for Service {
     }
 
     async fn add_node(&self, request: Request<v1::AddNodeRequest>) -> Answer<v1::AddNodeResponse> {
-        let addresses = Addresses::of(&request);
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
         let address = request.into_inner().peer_address;
-        let node = self
-            .broker
+        let node = broker
             .add_node(&address)
             .await
+            .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::AddNodeResponse { node_id: node.0 }))
     }
 
     async fn remove_node(&self, request: Request<v1::RemoveNodeRequest>) -> Answer<v1::RemoveNodeResponse> {
-        let addresses = Addresses::of(&request);
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
         let node = NodeId(request.into_inner().node_id);
-        self.broker
+        broker
             .remove_node(node)
             .await
+            .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
@@ -107,17 +104,18 @@ impl v1::cluster_server::Cluster for Service {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Answer<v1::TransferLeaderResponse> {
-        let addresses = Addresses::of(&request);
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
         let to = match request.into_inner().to {
             0 => None,
             id => Some(NodeId(id)),
         };
-        self.broker
+        broker
             .transfer_leader(to)
             .await
+            .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         // The answer names the new leader once this node has heard of it.
-        let leader = match tokio::time::timeout(Duration::from_secs(2), self.broker.gone()).await {
+        let leader = match tokio::time::timeout(Duration::from_secs(2), broker.gone()).await {
             Ok(BrokerError::NotLeader(leader)) => Some(error::address(&leader, &addresses)),
             _ => None,
         };
@@ -125,8 +123,7 @@ impl v1::cluster_server::Cluster for Service {
     }
 
     async fn snapshot(&self, request: Request<v1::SnapshotRequest>) -> Answer<v1::SnapshotResponse> {
-        let snapshot_index = self
-            .broker
+        let snapshot_index = Caller::broker(&request)?
             .snapshot()
             .await
             .map_err(|error| error::status(&error, &Addresses::of(&request)))?;
@@ -136,11 +133,12 @@ impl v1::cluster_server::Cluster for Service {
     type BackupStream = ReceiverStream<Result<v1::BackupResponse, Status>>;
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
-        let backup = self.broker.backup().await;
+        let broker = Caller::broker(&request)?;
+        let backup = broker.backup().await;
         let backup = backup.map_err(|error| error::status(&error, &Addresses::of(&request)))?;
         let (answers, stream) = mpsc::channel(2);
         tokio::spawn(async move {
-            if let Err(status) = send_backup(backup, &answers).await {
+            if let Err(status) = send_backup(&broker, backup, &answers).await {
                 // However long it takes: without it the stream would end as if the file were whole.
                 let _ = answers.send(Err(status)).await;
             }
@@ -148,7 +146,9 @@ impl v1::cluster_server::Cluster for Service {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
-    async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
+    async fn usage(&self, request: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
+        let allowed = Caller::broker(&request)?.require_role(Role::Monitor);
+        allowed.map_err(|error| error::status(&error, &Addresses::default()))?;
         let usage = Usage::read()
             .map_err(|error| Status::unimplemented(format!("this node cannot read /proc: {error}")))?;
         Ok(Response::new(v1::UsageResponse {
@@ -161,6 +161,7 @@ impl v1::cluster_server::Cluster for Service {
 }
 
 async fn send_backup(
+    broker: &Broker,
     mut backup: Backup,
     answers: &mpsc::Sender<Result<v1::BackupResponse, Status>>,
 ) -> Result<(), Status> {
@@ -168,6 +169,9 @@ async fn send_backup(
         let failed = |error| error::status(&BrokerError::Internal(format!("{error}")), &Addresses::default());
         let mut part = part.map_err(failed)?;
         while !part.is_empty() {
+            broker
+                .require_role(Role::Admin)
+                .map_err(|error| error::status(&error, &Addresses::default()))?;
             let answer = v1::BackupResponse {
                 data: part.split_to(part.len().min(BACKUP_PART_BYTES)),
                 index: backup.index,

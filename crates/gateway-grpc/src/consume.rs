@@ -98,6 +98,7 @@ async fn serve(
             "is the first request of the stream",
         )));
     };
+    let queue = convert::queue_name(vhost, &open.queue).ok();
     let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
     let result = tokio::select! {
         biased;
@@ -106,6 +107,7 @@ async fn serve(
             session.keep_for_resume();
             Err(End::Told(moved))
         }
+        refused = broker.revoked(vhost, queue.as_ref()) => Err(End::Told(refused)),
         result = deliver(broker, &session, &credit, answers) => result,
         result = take(broker, addresses, &session, &credit, &mut requests, answers) => result,
     };
@@ -219,7 +221,7 @@ async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &
                     let Some(content) = broker.content(&leased).await else {
                         continue;
                     };
-                    let delivery = convert::delivery(leased, content, position);
+                    let delivery = convert::delivery(broker, leased, content, position);
                     let delivery_bytes = delivery.encoded_len();
                     if bytes + delivery_bytes > BYTES_PER_ANSWER && !deliveries.is_empty() {
                         bytes = 0;
@@ -294,7 +296,7 @@ async fn submit<'a>(
     use v1::settled::Outcome;
     let sequence = settle.request_id.map_or(0, |id| id.sequence);
     let checked = convert::request_id(settle.request_id)
-        .and_then(|id| convert::settlements(settle.settlements).map(|settlements| (id, settlements)));
+        .and_then(|id| convert::settlements(broker, settle.settlements).map(|settlements| (id, settlements)));
     let submitted = match checked {
         Ok((id, settlements)) => broker.submit_settle(id, settlements).await,
         Err(error) => Err(error),

@@ -129,6 +129,7 @@ fn code(reason: quorate_node::Reason) -> Code {
         | Why::SingleActiveConsumer
         | Why::QueueLocked
         | Why::ExclusiveConsumer
+        | Why::AdminRequired
         | Why::TransactionRefused => Code::FailedPrecondition,
         Why::ConsumerCancelled
         | Why::QueueNotFound
@@ -139,6 +140,7 @@ fn code(reason: quorate_node::Reason) -> Code {
         Why::UnknownOutcome => Code::Unknown,
         Why::Internal => Code::Internal,
         Why::LoginRefused => Code::Unauthenticated,
+        Why::AccessRefused => Code::PermissionDenied,
         Why::UserExists | Why::QueueConflict | Why::ExchangeConflict => Code::AlreadyExists,
     }
 }

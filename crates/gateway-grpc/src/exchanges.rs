@@ -9,7 +9,7 @@ use crate::{answer_size, convert};
 type Answer<T> = Result<T, BrokerError>;
 
 pub(crate) async fn declare_exchange(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::DeclareExchangeRequest,
 ) -> Answer<v1::DeclareExchangeResponse> {
@@ -25,7 +25,7 @@ pub(crate) async fn declare_exchange(
 }
 
 pub(crate) async fn update_exchange(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::UpdateExchangeRequest,
 ) -> Answer<v1::UpdateExchangeResponse> {
@@ -39,7 +39,7 @@ pub(crate) async fn update_exchange(
 }
 
 pub(crate) async fn delete_exchange(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::DeleteExchangeRequest,
 ) -> Answer<v1::DeleteExchangeResponse> {
@@ -52,7 +52,7 @@ pub(crate) async fn delete_exchange(
 }
 
 pub(crate) async fn list_exchanges(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::ListExchangesRequest,
 ) -> Answer<v1::ListExchangesResponse> {
@@ -81,7 +81,7 @@ pub(crate) async fn list_exchanges(
 }
 
 pub(crate) async fn bind(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::BindRequest,
 ) -> Answer<v1::BindResponse> {
@@ -95,7 +95,7 @@ pub(crate) async fn bind(
 }
 
 pub(crate) async fn unbind(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::UnbindRequest,
 ) -> Answer<v1::UnbindResponse> {

@@ -16,8 +16,8 @@
 //! | `trace` | what happened to a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
-//! | `admin` | vhosts, users, connections and consumers |
-//! | `vhost` | the vhost of a call, from its metadata |
+//! | `admin` | vhosts, users, permissions, connections and consumers |
+//! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `receive` | reads publishes within the node's memory limit |
 //! | `answer_size` | keeps answers within what gRPC libraries accept |
@@ -30,6 +30,7 @@
 mod addresses;
 mod admin;
 mod answer_size;
+mod caller;
 mod cluster;
 mod consume;
 mod convert;
@@ -42,16 +43,15 @@ mod queues;
 mod receive;
 mod service;
 mod trace;
-mod vhost;
 
 use std::future::Future;
 use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 
-use quorate_http2::Cork;
 use quorate_node::Broker;
 use quorate_node::environment::Connection;
 use quorate_node::listener::Listener;
@@ -68,6 +68,7 @@ use tower::util::MapRequestLayer;
 
 use addresses::Addresses;
 pub use addresses::ClientAliases;
+use caller::Socket;
 
 /// Largest request: a message of the largest body with the largest headers, or
 /// a publish of the most bytes, and what surrounds them.
@@ -127,7 +128,9 @@ pub async fn serve(
     let ((first, serve_first), (later, serve_later)) = (start(STREAM_WINDOW), start(SMALL_STREAM_WINDOW));
     let accept = async move {
         loop {
-            let (connection, _) = listener.accept().await;
+            let (accepted, address) = listener.accept().await;
+            let certificate_name = accepted.certificate_name().map(str::to_owned);
+            let connection = Socket::new(Connection::new(accepted), address, certificate_name);
             let server = if listener.open() <= LARGE_WINDOW_CONNECTIONS {
                 &first
             } else {
@@ -162,19 +165,18 @@ pub async fn serve_with_incoming<IO>(
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
+    let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let incoming = incoming.map_ok(|io| Socket::new(Connection::new(io), nowhere, None));
     run(incoming, broker, ClientAliases::new(), STREAM_WINDOW, shutdown).await
 }
 
-async fn run<IO>(
-    incoming: impl Stream<Item = io::Result<IO>>,
+async fn run(
+    incoming: impl Stream<Item = io::Result<Socket>>,
     broker: Broker,
     aliases: ClientAliases,
     stream_window: u32,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), Error>
-where
-    IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+) -> Result<(), Error> {
     let aliases = Arc::new(aliases);
     let wrap = |error: Box<dyn std::error::Error + Send + Sync>| Error(error);
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -195,21 +197,28 @@ where
         }))
         .layer(tower::layer::layer_fn({
             let broker = broker.clone();
+            move |inner| caller::LogIn {
+                broker: broker.clone(),
+                inner,
+            }
+        }))
+        .layer(tower::layer::layer_fn({
+            let broker = broker.clone();
             move |inner| receive::Receive {
                 broker: broker.clone(),
                 inner,
             }
         }))
         .add_service(
-            BrokerServer::new(service::Service::new(broker.clone()))
+            BrokerServer::new(service::Service)
                 .max_decoding_message_size(REQUEST_BYTES_MAX)
                 .max_encoding_message_size(usize::MAX),
         )
-        .add_service(AdminServer::new(service::Service::new(broker.clone())))
-        .add_service(ClusterServer::new(cluster::Service { broker }))
+        .add_service(AdminServer::new(service::Service))
+        .add_service(ClusterServer::new(service::Service))
         .add_service(health)
         .add_service(reflection)
-        .serve_with_incoming_shutdown(incoming.map_ok(|io| Connection::new(Cork::new(io))), shutdown)
+        .serve_with_incoming_shutdown(incoming, shutdown)
         .await;
     reporting.abort();
     result.map_err(|error| wrap(error.into()))

@@ -10,7 +10,7 @@ use crate::convert;
 type Answer<T> = Result<T, BrokerError>;
 
 pub(crate) async fn publish(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::PublishRequest,
 ) -> Answer<v1::PublishResponse> {
@@ -19,7 +19,7 @@ pub(crate) async fn publish(
 }
 
 pub(crate) async fn lease(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::LeaseRequest,
 ) -> Answer<v1::LeaseResponse> {
@@ -34,7 +34,7 @@ pub(crate) async fn lease(
     let mut deliveries = Vec::with_capacity(leases.leased.len());
     for leased in leases.leased {
         if let Some(content) = broker.content(&leased).await {
-            deliveries.push(convert::delivery(leased, content, leases.granted));
+            deliveries.push(convert::delivery(&broker, leased, content, leases.granted));
         }
     }
     Ok(v1::LeaseResponse {
@@ -44,23 +44,23 @@ pub(crate) async fn lease(
 }
 
 pub(crate) async fn settle(
-    broker: &Broker,
+    broker: Broker,
     _: VhostName,
     request: v1::SettleRequest,
 ) -> Answer<v1::SettleResponse> {
     let id = convert::request_id(request.request_id)?;
-    let settlements = convert::settlements(request.settlements)?;
+    let settlements = convert::settlements(&broker, request.settlements)?;
     let (position, results) = broker.settle(id, settlements).await?;
     Ok(convert::settled(position, results))
 }
 
 pub(crate) async fn transact(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::TransactRequest,
 ) -> Answer<v1::TransactResponse> {
     let id = convert::request_id(request.request_id)?;
-    let settlements = convert::settlements(request.settlements)?;
+    let settlements = convert::settlements(&broker, request.settlements)?;
     let publishes = request
         .publishes
         .into_iter()

@@ -13,7 +13,7 @@ type Answer<T> = Result<T, BrokerError>;
 const REDRIVE_DEFAULT: usize = 1_000;
 
 pub(crate) async fn browse(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::BrowseRequest,
 ) -> Answer<v1::BrowseResponse> {
@@ -29,7 +29,7 @@ pub(crate) async fn browse(
 }
 
 pub(crate) async fn get_message(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::GetMessageRequest,
 ) -> Answer<v1::GetMessageResponse> {
@@ -45,7 +45,7 @@ pub(crate) async fn get_message(
 }
 
 pub(crate) async fn operate_messages(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::OperateMessagesRequest,
 ) -> Answer<v1::OperateMessagesResponse> {
@@ -72,7 +72,7 @@ pub(crate) async fn operate_messages(
 }
 
 pub(crate) async fn redrive(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::RedriveRequest,
 ) -> Answer<v1::RedriveResponse> {
@@ -106,7 +106,7 @@ pub(crate) async fn redrive(
 }
 
 pub(crate) async fn undo_redrive(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::UndoRedriveRequest,
 ) -> Answer<v1::UndoRedriveResponse> {

@@ -68,7 +68,13 @@ async fn serve(
     let mut entering = std::pin::pin!(Fuse::terminated());
     // Once there is one, nothing more is handed in.
     let mut end: Option<Result<(), BrokerError>> = None;
-    let mut gone = std::pin::pin!(broker.gone());
+    let mut gone = std::pin::pin!(async {
+        tokio::select! {
+            biased;
+            moved = broker.gone() => moved,
+            refused = broker.revoked(vhost, None) => refused,
+        }
+    });
     loop {
         if let Some(end) = end.take_if(|_| in_flight.is_empty()) {
             return end.map_err(|error| error::status(&error, addresses));

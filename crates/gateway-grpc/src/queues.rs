@@ -9,7 +9,7 @@ use crate::{answer_size, convert};
 type Answer<T> = Result<T, BrokerError>;
 
 pub(crate) async fn declare_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::DeclareQueueRequest,
 ) -> Answer<v1::DeclareQueueResponse> {
@@ -24,7 +24,7 @@ pub(crate) async fn declare_queue(
 }
 
 pub(crate) async fn update_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::UpdateQueueRequest,
 ) -> Answer<v1::UpdateQueueResponse> {
@@ -38,7 +38,7 @@ pub(crate) async fn update_queue(
 }
 
 pub(crate) async fn describe_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::DescribeQueueRequest,
 ) -> Answer<v1::DescribeQueueResponse> {
@@ -55,7 +55,7 @@ pub(crate) async fn describe_queue(
 }
 
 pub(crate) async fn list_consumers(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::ListConsumersRequest,
 ) -> Answer<v1::ListConsumersResponse> {
@@ -71,7 +71,7 @@ pub(crate) async fn list_consumers(
 }
 
 pub(crate) async fn list_queues(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::ListQueuesRequest,
 ) -> Answer<v1::ListQueuesResponse> {
@@ -92,7 +92,7 @@ pub(crate) async fn list_queues(
 }
 
 pub(crate) async fn purge_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::PurgeQueueRequest,
 ) -> Answer<v1::PurgeQueueResponse> {
@@ -107,7 +107,7 @@ pub(crate) async fn purge_queue(
 }
 
 pub(crate) async fn pause_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::PauseQueueRequest,
 ) -> Answer<v1::PauseQueueResponse> {
@@ -120,7 +120,7 @@ pub(crate) async fn pause_queue(
 }
 
 pub(crate) async fn explain_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::ExplainQueueRequest,
 ) -> Answer<v1::ExplainQueueResponse> {
@@ -130,7 +130,7 @@ pub(crate) async fn explain_queue(
 }
 
 pub(crate) async fn delete_queue(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::DeleteQueueRequest,
 ) -> Answer<v1::DeleteQueueResponse> {

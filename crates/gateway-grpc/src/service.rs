@@ -9,14 +9,12 @@ use quorate_proto::v1;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::addresses::Addresses;
+use crate::caller::Caller;
 use crate::receive::Messages;
 use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, trace};
 
-pub(crate) struct Service {
-    pub(crate) broker: Broker,
-    /// Kept so that a call in `/` allocates no name.
-    pub(crate) default_vhost: VhostName,
-}
+/// It has no broker of its own: each call brings the handle of its caller.
+pub(crate) struct Service;
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -156,8 +154,8 @@ impl v1::broker_server::Broker for Service {
     ) -> Answer<Self::PublishStreamStream> {
         let frames = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
         let addresses = Addresses::of(&request);
-        let vhost = self.vhost(&request.into_parts().0, &addresses).await?;
-        let stream = publish_stream::run(self.broker.clone(), vhost, addresses, frames);
+        let (broker, vhost) = Caller::in_vhost(&request).await?;
+        let stream = publish_stream::run(broker, vhost, addresses, frames);
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -165,9 +163,8 @@ impl v1::broker_server::Broker for Service {
 
     async fn consume(&self, request: Request<Streaming<v1::ConsumeRequest>>) -> Answer<Self::ConsumeStream> {
         let addresses = Addresses::of(&request);
-        let (metadata, _, requests) = request.into_parts();
-        let vhost = self.vhost(&metadata, &addresses).await?;
-        let stream = consume::run(self.broker.clone(), vhost, addresses, requests);
+        let (broker, vhost) = Caller::in_vhost(&request).await?;
+        let stream = consume::run(broker, vhost, addresses, request.into_inner());
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -177,27 +174,31 @@ impl v1::broker_server::Broker for Service {
 }
 
 impl Service {
-    pub(crate) fn new(broker: Broker) -> Self {
-        Self {
-            broker,
-            default_vhost: VhostName::default(),
-        }
-    }
-
     /// Runs a unary call in its vhost.
-    pub(crate) async fn answer<'a, R, T, F>(
-        &'a self,
+    pub(crate) async fn answer<R, T, F>(
+        &self,
         request: Request<R>,
-        call: impl FnOnce(&'a Broker, VhostName, R) -> F,
+        call: impl FnOnce(Broker, VhostName, R) -> F,
     ) -> Answer<T>
     where
         F: Future<Output = Result<T, BrokerError>>,
     {
         let addresses = Addresses::of(&request);
-        let (metadata, _, request) = request.into_parts();
-        let vhost = self.vhost(&metadata, &addresses).await?;
-        drop(metadata);
-        respond(call(&self.broker, vhost, request).await, &addresses)
+        let (broker, vhost) = Caller::in_vhost(&request).await?;
+        respond(call(broker, vhost, request.into_inner()).await, &addresses)
+    }
+
+    /// Runs a unary call that concerns the whole cluster.
+    pub(crate) async fn answer_without_vhost<R, T, F>(
+        &self,
+        request: Request<R>,
+        call: impl FnOnce(Broker, R) -> F,
+    ) -> Answer<T>
+    where
+        F: Future<Output = Result<T, BrokerError>>,
+    {
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
+        respond(call(broker, request.into_inner()).await, &addresses)
     }
 }
 

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use crate::{answer_size, convert};
 
 pub(crate) async fn trace(
-    broker: &Broker,
+    broker: Broker,
     vhost: VhostName,
     request: v1::TraceRequest,
 ) -> Result<v1::TraceResponse, BrokerError> {

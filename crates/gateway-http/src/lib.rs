@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `/healthz` | 200 while the process lives. A restart is the remedy when this fails |
 //! | `/readyz` | 200 when the node can do work for a client, else 503 with the reason |
-//! | `/metrics` | all metrics of the node in the Prometheus text format |
+//! | `/metrics` | all metrics of the node in the Prometheus text format. While authentication is enabled it needs the role `monitor` |
 //!
 //! A node that lost its majority lives but is not ready: restarting it would
 //! only make things worse, so the two are different questions.
@@ -14,13 +14,16 @@ use std::io;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
+use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use quorate_node::Broker;
-use quorate_node::listener::{Accepted, Listener};
-use quorate_node::metrics::Family;
+use axum::serve::IncomingStream;
+use quorate_node::access::{Credentials, Origin};
+use quorate_node::listener::{Accepted, Listener, Opening};
+use quorate_node::types::Role;
+use quorate_node::{Broker, BrokerError};
 
 mod exposition;
 
@@ -34,12 +37,46 @@ pub async fn serve(
     broker: Broker,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    axum::serve(Connections(listener), router(Arc::new(broker)))
-        .with_graceful_shutdown(shutdown)
-        .await
+    let service = router(Arc::new(broker.clone()))
+        .merge(Router::new().route("/metrics", get(metrics)).with_state(broker));
+    axum::serve(
+        Connections(listener.with_opening(OPENING)),
+        service.into_make_service_with_connect_info::<Client>(),
+    )
+    .with_graceful_shutdown(shutdown)
+    .await
 }
 
+/// The head of the first request.
+const OPENING: Opening = Opening {
+    is_complete: |bytes| {
+        bytes.len() >= 4096
+            || !bytes[0].is_ascii_uppercase()
+            || bytes.ends_with(b"\n\n")
+            || bytes.windows(3).any(|end| end == b"\n\r\n")
+    },
+    needs_tls: b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port needs TLS; use https://\n",
+};
+
 struct Connections(Listener);
+
+#[derive(Clone)]
+struct Client {
+    origin: Origin,
+    certificate_name: Option<String>,
+}
+
+impl Connected<IncomingStream<'_, Connections>> for Client {
+    fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
+        Self {
+            origin: Origin {
+                protocol: "http",
+                address: *stream.remote_addr(),
+            },
+            certificate_name: stream.io().certificate_name().map(str::to_owned),
+        }
+    }
+}
 
 impl axum::serve::Listener for Connections {
     type Io = Accepted;
@@ -58,17 +95,11 @@ impl axum::serve::Listener for Connections {
 trait Vitals: Send + Sync + 'static {
     /// Why the node cannot serve a client now, if it cannot.
     fn ready(&self) -> Result<(), String>;
-    /// Takes a while.
-    fn metrics(&self) -> Vec<Family>;
 }
 
 impl Vitals for Broker {
     fn ready(&self) -> Result<(), String> {
         Broker::ready(self)
-    }
-
-    fn metrics(&self) -> Vec<Family> {
-        Broker::metrics(self)
     }
 }
 
@@ -76,7 +107,6 @@ fn router(node: Arc<dyn Vitals>) -> Router {
     Router::new()
         .route("/healthz", get(|| async { "ok\n" }))
         .route("/readyz", get(ready))
-        .route("/metrics", get(metrics))
         .with_state(node)
 }
 
@@ -87,11 +117,37 @@ async fn ready(State(node): State<Arc<dyn Vitals>>) -> impl IntoResponse {
     }
 }
 
-async fn metrics(State(node): State<Arc<dyn Vitals>>) -> Result<impl IntoResponse, StatusCode> {
-    let rendered = tokio::task::spawn_blocking(move || exposition::render(&node.metrics())).await;
-    // It panicked, which the log has.
-    let text = rendered.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
-    Ok(([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text))
+async fn metrics(
+    State(broker): State<Broker>,
+    ConnectInfo(client): ConnectInfo<Client>,
+    headers: HeaderMap,
+) -> Response {
+    let allowed = async || {
+        let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+        let credentials = Credentials::from_authorization(authorization, client.certificate_name.as_deref());
+        broker
+            .login(&credentials, client.origin)
+            .await?
+            .require_role(Role::Monitor)
+    };
+    // Until it is enabled, the page is open even to a scraper that sends credentials for a proxy.
+    if broker.require_role(Role::Monitor).is_err() {
+        match allowed().await {
+            Ok(()) => {}
+            Err(error @ BrokerError::AccessRefused(_)) => {
+                return (StatusCode::FORBIDDEN, format!("{error}\n")).into_response();
+            }
+            Err(error) => {
+                let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quorate\"")];
+                return (StatusCode::UNAUTHORIZED, challenge, format!("{error}\n")).into_response();
+            }
+        }
+    }
+    match tokio::task::spawn_blocking(move || exposition::render(&broker.metrics())).await {
+        Ok(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
+        // It panicked, which the log has.
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+    }
 }
 
 #[cfg(test)]
@@ -106,10 +162,6 @@ mod tests {
     impl Vitals for Node {
         fn ready(&self) -> Result<(), String> {
             self.0.clone()
-        }
-
-        fn metrics(&self) -> Vec<Family> {
-            Vec::new()
         }
     }
 
@@ -140,12 +192,5 @@ mod tests {
         assert!(answer.ends_with("not ready: no leader\n"), "{answer}");
         assert!(ask(lost(), "/healthz").await.starts_with("HTTP/1.1 200"));
         assert!(ask(Node(Ok(())), "/readyz").await.starts_with("HTTP/1.1 200"));
-    }
-
-    #[tokio::test]
-    async fn metrics_name_their_format() {
-        let answer = ask(Node(Ok(())), "/metrics").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(answer.contains("text/plain; version=0.0.4"), "{answer}");
     }
 }

@@ -19,6 +19,13 @@ pub mod v1 {
     /// The request metadata that names the vhost of a call, percent-encoded.
     pub const VHOST_METADATA_KEY: &str = "quorate-vhost";
 
+    /// Leaves out the token.
+    impl std::fmt::Debug for CreateTokenResponse {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.debug_struct("CreateTokenResponse").finish_non_exhaustive()
+        }
+    }
+
     /// Leaves out the password.
     impl std::fmt::Debug for PutUserRequest {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -1,8 +1,17 @@
-//! Connections and consumers, for listings.
+//! Users, permissions, quotas, connections and consumers.
 
+use quorate_node::BrokerError;
+use quorate_node::broker::AccessView;
 use quorate_node::connection::{Availability, ConnectionInfo};
-use quorate_node::types::{ConsumerView, NodeId, SessionId};
+use quorate_node::types::{
+    ApiToken, ConsumerView, NodeId, Permissions, Quota, QuotaOwner, Role, SessionId, User, UserName,
+    VhostName,
+};
 use quorate_proto::v1;
+use quorate_proto::v1::quota::Owner;
+
+use super::{at_ms, named};
+use crate::error::invalid;
 
 /// Most characters of a connection's name, which its client chooses.
 const NAME_CHARS_MAX: usize = 255;
@@ -36,5 +45,132 @@ pub(crate) fn consumer_info(
         node_id: node.0,
         credit: consumer.credit,
         in_flight: consumer.in_flight,
+    }
+}
+
+pub(crate) fn user_name(name: &str) -> Result<UserName, BrokerError> {
+    named("user", name, UserName::new)
+}
+
+pub(crate) fn vhost_name(name: &str) -> Result<VhostName, BrokerError> {
+    named("vhost", name, VhostName::new)
+}
+
+pub(crate) fn role(role: i32) -> Result<Option<Role>, BrokerError> {
+    Ok(
+        match v1::Role::try_from(role).map_err(|_| invalid("role", "is user, monitor or admin"))? {
+            v1::Role::Unspecified => None,
+            v1::Role::User => Some(Role::User),
+            v1::Role::Monitor => Some(Role::Monitor),
+            v1::Role::Admin => Some(Role::Admin),
+        },
+    )
+}
+
+pub(crate) fn permissions(
+    v1::Permissions {
+        configure,
+        write,
+        read,
+    }: v1::Permissions,
+) -> Permissions {
+    Permissions {
+        configure,
+        write,
+        read,
+    }
+}
+
+pub(crate) fn quota(quota: Option<v1::Quota>) -> Result<(QuotaOwner, Quota), BrokerError> {
+    let v1::Quota {
+        owner,
+        connections,
+        channels,
+        queues,
+        bytes,
+    } = quota.unwrap_or_default();
+    let owner = match owner.ok_or_else(|| invalid("quota", "names a vhost or a user"))? {
+        Owner::Vhost(name) => QuotaOwner::Vhost(vhost_name(&name)?),
+        Owner::User(name) => QuotaOwner::User(user_name(&name)?),
+    };
+    Ok((
+        owner,
+        Quota {
+            connections,
+            channels,
+            queues,
+            bytes,
+        },
+    ))
+}
+
+pub(crate) fn access(read_index: u64, view: AccessView) -> v1::DescribeAccessResponse {
+    let token = |token: ApiToken| v1::TokenInfo {
+        user: token.user.to_string(),
+        name: token.name.to_string(),
+        expires_at_ms: at_ms(token.expires_at),
+    };
+    let quota = |(
+        owner,
+        Quota {
+            connections,
+            channels,
+            queues,
+            bytes,
+        },
+    )| {
+        let owner = Some(match owner {
+            QuotaOwner::Vhost(name) => Owner::Vhost(name.to_string()),
+            QuotaOwner::User(name) => Owner::User(name.to_string()),
+        });
+        v1::Quota {
+            owner,
+            connections,
+            channels,
+            queues,
+            bytes,
+        }
+    };
+    v1::DescribeAccessResponse {
+        auth_enabled: view.is_enabled,
+        users: view
+            .users
+            .iter()
+            .map(|(name, user)| user_info(name, user))
+            .collect(),
+        tokens: view.tokens.into_iter().map(token).collect(),
+        quotas: view.quotas.into_iter().map(quota).collect(),
+        read_index,
+    }
+}
+
+fn user_info(name: &UserName, user: &User) -> v1::UserInfo {
+    let role = match user.role {
+        Role::User => v1::Role::User,
+        Role::Monitor => v1::Role::Monitor,
+        Role::Admin => v1::Role::Admin,
+    };
+    let in_vhost = |(
+        vhost,
+        Permissions {
+            configure,
+            write,
+            read,
+        },
+    ): (VhostName, _)| {
+        (
+            vhost.to_string(),
+            v1::Permissions {
+                configure,
+                write,
+                read,
+            },
+        )
+    };
+    v1::UserInfo {
+        name: name.to_string(),
+        role: role.into(),
+        has_password: user.password_hash.is_some(),
+        permissions: user.permissions.clone().into_iter().map(in_vhost).collect(),
     }
 }

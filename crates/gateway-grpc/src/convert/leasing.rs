@@ -1,24 +1,27 @@
 //! Deliveries and settlements.
 
-use quorate_node::BrokerError;
 use quorate_node::broker::Position;
 use quorate_node::content::Content;
 use quorate_node::types::{Leased, Millis, Rejection, Settled, Settlement, Verdict};
+use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
 use super::{at_ms, commit, dead_letter, nonzero};
 use crate::error::{self, invalid};
 
-pub(crate) fn settlements(settlements: Vec<v1::Settlement>) -> Result<Vec<Settlement>, BrokerError> {
-    settlements.into_iter().map(settlement).collect()
+pub(crate) fn settlements(
+    broker: &Broker,
+    settlements: Vec<v1::Settlement>,
+) -> Result<Vec<Settlement>, BrokerError> {
+    settlements
+        .into_iter()
+        .map(|one| settlement(broker, one))
+        .collect()
 }
 
-fn settlement(settlement: v1::Settlement) -> Result<Settlement, BrokerError> {
+fn settlement(broker: &Broker, settlement: v1::Settlement) -> Result<Settlement, BrokerError> {
     use v1::settlement::Verdict as Wire;
-    let token = settlement
-        .token
-        .parse()
-        .map_err(|error| invalid("token", format!("{error}")))?;
+    let token = broker.parse_token(&settlement.token)?;
     let verdict = match settlement
         .verdict
         .ok_or_else(|| invalid("verdict", "is missing"))?
@@ -58,11 +61,16 @@ pub(crate) fn settled_result(settled: Settled) -> v1::SettleResult {
     }
 }
 
-pub(crate) fn delivery(leased: Leased, content: Content, position: Position) -> v1::Delivery {
+pub(crate) fn delivery(
+    broker: &Broker,
+    leased: Leased,
+    content: Content,
+    position: Position,
+) -> v1::Delivery {
     v1::Delivery {
         message_id: super::text(leased.message),
         queue: leased.queue.to_string(),
-        token: super::text(leased.token),
+        token: broker.token_text(leased.token),
         fence: leased.token.grant,
         attempt: leased.token.attempt,
         redelivered: leased.redelivered,

@@ -17,7 +17,9 @@ use quorate_node::types::{
 };
 use quorate_proto::v1;
 
-pub(crate) use self::admin::{connection_info, consumer_info};
+pub(crate) use self::admin::{
+    access, connection_info, consumer_info, permissions, quota, role, user_name, vhost_name,
+};
 pub(crate) use self::browse::{browse, filter, message_info, operation, selector, selectors, target_queue};
 pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange_settings_patch};
 pub(crate) use self::explain::explanation;
@@ -136,7 +138,7 @@ fn at_ms(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
 }
 
-/// An id or a token as text, in one allocation: `to_string` grows to it in several.
+/// An id as text, in one allocation: `to_string` grows to it in several.
 fn text(id: impl std::fmt::Display) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(48);
