@@ -79,6 +79,8 @@ impl Call for v1::BackupRequest {
     const EFFECT: Effect = Effect::None;
 
     async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-        ClusterClient::new(link.channel.clone()).backup(self).await
+        ClusterClient::new(link.channel.clone())
+            .backup(link.request(self))
+            .await
     }
 }

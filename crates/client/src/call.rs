@@ -129,7 +129,7 @@ impl Caller {
                 Ok(Err(status)) => Failure::from_status(&status),
                 Err(_) => Failure::lost(format!("{} did not answer in time", link.address), true),
             };
-            match failure {
+            match failure.after_attempt(course.maybe) {
                 Failure::Final(refusal) | Failure::SessionLost(refusal) => return Err(refusal.into()),
                 Failure::Forgotten(refusal) => {
                     let Some(known) = ticket.take_if(|_| !course.maybe) else {
@@ -364,7 +364,12 @@ calls! {
     ListVhostsRequest => ListVhostsResponse, list_vhosts, "list vhosts", None;
     PutUserRequest => PutUserResponse, put_user, "put user", Repeatable;
     DeleteUserRequest => DeleteUserResponse, delete_user, "delete user", Repeatable;
-    ListUsersRequest => ListUsersResponse, list_users, "list users", None;
+    SetPermissionsRequest => SetPermissionsResponse, set_permissions, "set permissions", Repeatable;
+    CreateTokenRequest => CreateTokenResponse, create_token, "create token", Once;
+    RevokeTokenRequest => RevokeTokenResponse, revoke_token, "revoke token", Repeatable;
+    SetQuotaRequest => SetQuotaResponse, set_quota, "set quota", Repeatable;
+    SetAuthRequest => SetAuthResponse, set_auth, "switch authentication", Repeatable;
+    DescribeAccessRequest => DescribeAccessResponse, describe_access, "describe access", None;
     ListConnectionsRequest => ListConnectionsResponse, list_connections, "list connections", None;
     ListConsumersRequest => ListConsumersResponse, list_consumers, "list consumers", None;
 }
@@ -376,7 +381,7 @@ macro_rules! cluster_calls {
             const ACTION: &'static str = $action;
             const EFFECT: Effect = Effect::$effect;
             async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-                ClusterClient::new(link.channel.clone()).$method(self).await
+                ClusterClient::new(link.channel.clone()).$method(link.request(self)).await
             }
         }
     )*};
@@ -407,6 +412,7 @@ mod tests {
             address: "nobody:1".to_owned(),
             channel: Endpoint::from_static("http://nobody:1").connect_lazy(),
             vhost: None,
+            authorization: None,
         };
         assert!(course.attempt_ends(&link) < limits.deadline);
         let last = (0..200).map(|_| course.attempt_ends(&link)).last();

@@ -152,7 +152,13 @@ impl Client {
         let mut backoff = Backoff::new(&self.caller.config);
         loop {
             let cause = match self.caller.links.leader().await {
-                Ok(_) => return Ok(()),
+                Ok(_) => {
+                    return self
+                        .caller
+                        .links
+                        .refusal()
+                        .map_or(Ok(()), |refusal| Err(refusal.into()));
+                }
                 Err(cause) => cause,
             };
             let pause = backoff.pause();

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::config::bare;
-use crate::error::{Error, Result, Sought};
+use crate::error::Result;
 
 /// Operations on a cluster; see [`Client::cluster`].
 #[derive(Clone, Debug)]
@@ -174,15 +174,7 @@ impl Cluster {
     ///
     /// Unreachable if the node does not answer within the probe timeout.
     pub async fn details_of(&self, endpoint: &str) -> Result<NodeDetails> {
-        let address = bare(endpoint);
-        match self.client.caller.links.status(address).await {
-            Ok(status) => Ok(status.into()),
-            Err(cause) => Err(Error::Unreachable {
-                who: Sought::Node(address.to_owned()),
-                cause,
-                request_id: None,
-            }),
-        }
+        Ok(self.client.caller.links.status(bare(endpoint)).await?.into())
     }
 
     /// What each node knows, by the address it was asked at: the given

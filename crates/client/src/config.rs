@@ -3,12 +3,17 @@
 use std::io;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use percent_encoding::{CONTROLS, utf8_percent_encode};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tonic::metadata::AsciiMetadataValue;
 
 use crate::client::Client;
 use crate::connector::Connector;
 use crate::error::{Error, Result};
 use crate::random::Random;
+use crate::tls::Tls;
 use crate::vhost::DEFAULT_VHOST;
 
 /// Collects endpoints and time limits, and makes a [`Client`].
@@ -22,6 +27,9 @@ pub(crate) struct Config {
     /// `host:port`, without a scheme, in the order given.
     pub(crate) endpoints: Vec<String>,
     pub(crate) vhost: String,
+    pub(crate) tls: Option<Tls>,
+    /// Marked as sensitive, so `Debug` does not show it.
+    pub(crate) authorization: Option<AsciiMetadataValue>,
     pub(crate) timeout: Duration,
     pub(crate) attempt_timeout: Duration,
     pub(crate) connect_timeout: Duration,
@@ -45,6 +53,8 @@ impl Default for Config {
         Self {
             endpoints: Vec::new(),
             vhost: DEFAULT_VHOST.to_owned(),
+            tls: None,
+            authorization: None,
             timeout: Duration::from_secs(30),
             attempt_timeout: Duration::from_secs(1),
             connect_timeout: Duration::from_millis(500),
@@ -74,12 +84,16 @@ impl Builder {
         }
     }
 
-    /// Adds a node, as `host:port` or `http://host:port`. One that answers is
+    /// Adds a node, as `host:port` or `http://host:port`. `https://host:port` turns on [TLS](Self::tls) for all nodes,
+    /// by default with the roots of the operating system. One that answers is
     /// enough: the others are learned from it. Several make the first contact
     /// independent of any one of them.
     #[must_use]
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Self {
         let endpoint = endpoint.into();
+        if endpoint.trim().starts_with("https://") {
+            self.config.tls.get_or_insert_with(Tls::with_system_roots);
+        }
         self.config.endpoints.push(bare(&endpoint).to_owned());
         self
     }
@@ -100,6 +114,34 @@ impl Builder {
     #[must_use]
     pub fn vhost(mut self, vhost: impl Into<String>) -> Self {
         self.config.vhost = vhost.into();
+        self
+    }
+
+    /// Speaks TLS to every node.
+    #[must_use]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.config.tls = Some(tls);
+        self
+    }
+
+    /// Logs in with a password. Without [TLS](Self::tls) it crosses the network as it is.
+    #[must_use]
+    pub fn password(self, user: &str, password: impl AsRef<[u8]>) -> Self {
+        let pair = [user.as_bytes(), b":", password.as_ref()].concat();
+        self.authorization(&format!("Basic {}", STANDARD.encode(pair)))
+    }
+
+    /// Logs in with an API token, instead of a password.
+    #[must_use]
+    pub fn api_token(self, token: &str) -> Self {
+        // No token has a character that this changes, so the broker refuses it then.
+        self.authorization(&format!("Bearer {}", utf8_percent_encode(token.trim(), CONTROLS)))
+    }
+
+    fn authorization(mut self, value: &str) -> Self {
+        let mut value: AsciiMetadataValue = value.parse().expect("it is printable ASCII");
+        value.set_sensitive(true);
+        self.config.authorization = Some(value);
         self
     }
 
@@ -196,7 +238,7 @@ impl Builder {
     /// # Errors
     ///
     /// [`Error::Invalid`] if the vhost or an endpoint is malformed, or no endpoint is given;
-    /// [`Error::Unreachable`] if no leader was found in time.
+    /// [`Error::Refused`] with `LOGIN_REFUSED`; [`Error::Unreachable`] if no leader was found in time.
     pub async fn connect(self) -> Result<Client> {
         let client = self.connect_lazy()?;
         client.find_leader().await?;
@@ -230,6 +272,7 @@ pub(crate) fn bare(endpoint: &str) -> &str {
     let endpoint = endpoint.trim();
     endpoint
         .strip_prefix("http://")
+        .or(endpoint.strip_prefix("https://"))
         .unwrap_or(endpoint)
         .trim_end_matches('/')
 }
@@ -248,6 +291,22 @@ fn check(endpoint: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn debug_shows_no_secret() {
+        for builder in [
+            Builder::new().password("ann", "s3cret"),
+            Builder::new().api_token("qrt_s3cret\n\u{7}é"),
+        ] {
+            let shown = format!("{builder:?}");
+            assert!(
+                !["s3cret", "Basic", "Bearer"]
+                    .iter()
+                    .any(|part| shown.contains(part)),
+                "{shown}"
+            );
+        }
+    }
 
     #[test]
     fn endpoints_are_host_and_port_with_or_without_a_scheme() {

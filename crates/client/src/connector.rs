@@ -20,6 +20,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
+use crate::tls::Tls;
+
 /// Bytes to a node and back.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
@@ -44,14 +46,29 @@ impl Connector {
     }
 
     /// A connection to a node, `host:port`.
-    pub(crate) async fn connect(&self, address: &str, endpoint: Endpoint) -> Result<Channel, Error> {
+    pub(crate) async fn connect(
+        &self,
+        address: &str,
+        endpoint: Endpoint,
+        tls: Option<Tls>,
+    ) -> Result<Channel, Error> {
         let (given, address) = (self.0.clone(), address.to_owned());
-        let dial = move || match &given {
-            Some(connect) => connect(address.clone()),
-            None => Box::pin(tcp(address.clone())),
+        let dial = move || {
+            let plain = match &given {
+                Some(connect) => connect(address.clone()),
+                None => Box::pin(tcp(address.clone())),
+            };
+            match &tls {
+                Some(tls) => Box::pin(start_tls(tls.clone(), address.clone(), plain)),
+                None => plain,
+            }
         };
         endpoint.connect_with_connector(Dial(Box::new(dial))).await
     }
+}
+
+async fn start_tls(tls: Tls, address: String, plain: Connecting) -> io::Result<Box<dyn Duplex>> {
+    Ok(Box::new(tls.connector.connect(&address, plain.await?).await?))
 }
 
 async fn tcp(address: String) -> io::Result<Box<dyn Duplex>> {

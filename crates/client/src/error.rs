@@ -179,8 +179,12 @@ pub enum Reason {
     QueueLocked,
     /// The queue has an exclusive consumer.
     ExclusiveConsumer,
-    /// The user name or the password is wrong.
+    /// The credentials are missing or wrong, or do not hold any more.
     LoginRefused,
+    /// The user lacks a permission or a role.
+    AccessRefused,
+    /// Authentication would be enabled without an administrator.
+    AdminRequired,
 }
 
 /// What every call returns.
@@ -334,7 +338,8 @@ impl Reason {
             Reason::QueueLocked => "QUEUE_LOCKED",
             Reason::ExclusiveConsumer => "EXCLUSIVE_CONSUMER",
             Reason::LoginRefused => "LOGIN_REFUSED",
-
+            Reason::AccessRefused => "ACCESS_REFUSED",
+            Reason::AdminRequired => "ADMIN_REQUIRED",
             Reason::TransactionRefused => "TRANSACTION_REFUSED",
             Reason::NotLeader => "NOT_LEADER",
             Reason::NoLeader => "NO_LEADER",

@@ -120,6 +120,19 @@ impl Failure {
         }
     }
 
+    /// A refusal of the caller says nothing of what an earlier attempt of the request has done.
+    pub(crate) fn after_attempt(self, may_have_applied: bool) -> Self {
+        match self {
+            Self::Final(refusal)
+                if may_have_applied
+                    && matches!(refusal.reason, Reason::LoginRefused | Reason::AccessRefused) =>
+            {
+                Self::Forgotten(refusal)
+            }
+            other => other,
+        }
+    }
+
     /// The connection is gone, or silent for too long.
     pub(crate) fn lost(cause: impl Into<String>, maybe: bool) -> Self {
         Failure::Again(Again {
@@ -157,7 +170,7 @@ fn detail_of(status: &Status) -> Option<v1::ErrorDetail> {
 
 /// The status in words, with what lies under it: tonic says `transport error`
 /// and keeps `connection refused` for those who ask.
-fn describe(status: &Status) -> String {
+pub(crate) fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = status.source();
     while let Some(error) = source {
@@ -219,6 +232,8 @@ pub(crate) fn reason(reason: v1::Reason) -> Reason {
         v1::Reason::QueueLocked => Reason::QueueLocked,
         v1::Reason::ExclusiveConsumer => Reason::ExclusiveConsumer,
         v1::Reason::LoginRefused => Reason::LoginRefused,
+        v1::Reason::AccessRefused => Reason::AccessRefused,
+        v1::Reason::AdminRequired => Reason::AdminRequired,
         v1::Reason::NotLeader => Reason::NotLeader,
         v1::Reason::NoLeader => Reason::NoLeader,
         v1::Reason::Overloaded => Reason::Overloaded,

@@ -78,8 +78,10 @@
 //! # Vhosts and users
 //!
 //! A client works in one vhost, `/` unless [`Builder::vhost`] names another.
-//! [`Client::declare_vhost`] and [`Client::add_user`] prepare a cluster for AMQP
-//! clients; [`Client::list_connections`] and [`Client::list_consumers`] show them.
+//! [`Builder::tls`] encrypts its connections, and [`Builder::password`] or
+//! [`Builder::api_token`] logs it in. [`Client::declare_vhost`] and
+//! [`Client::add_user`] create vhosts and users; [`Client::list_connections`] and
+//! [`Client::list_consumers`] show who is connected.
 //!
 //! # When a node dies or freezes
 //!
@@ -126,11 +128,13 @@ mod settle;
 mod state;
 mod steering;
 mod target;
+mod tls;
 mod trace;
 mod transaction;
 mod vhost;
+mod vhosts;
 
-pub use access::DeleteVhost;
+pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, UserInfo};
 pub use backup::{Backup, BackupPart};
 pub use binding::{Binding, Destination, HeaderMatch};
 pub use browse::{Browse, DeadInfo, GetMessage, LeaseInfo, MessageInfo, Page, Selector};
@@ -160,8 +164,10 @@ pub use request_id::RequestId;
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use state::MessageState;
 pub use target::Target;
+pub use tls::Tls;
 pub use trace::{JournalGap, Trace, TraceEvent, Traced, TracedNode};
 pub use transaction::{Held, Transacted, Transaction};
+pub use vhosts::DeleteVhost;
 
 /// The README's example compiles as it stands there.
 #[cfg(doctest)]

@@ -15,13 +15,19 @@ use quorate_mutants::mutant;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, timeout, timeout_at};
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{Config, bare};
+use crate::error::{Error, Reason, Refusal, Sought};
+use crate::failure::{Failure, describe};
 use crate::vhost::Vhost;
 
 /// How long to wait for a leader of a higher term after a first one was found.
 const GRACE: Duration = Duration::from_millis(30);
+
+/// What a node says as it closes a connection in plain text. HTTP/2 wraps it in several errors.
+const NEEDS_TLS: &str = "this port needs TLS";
 
 /// The most members that are remembered beside the given endpoints.
 const LEARNED_MAX: usize = 64;
@@ -42,6 +48,8 @@ pub(crate) struct Links {
 struct State {
     leader: Option<String>,
     learned: BTreeSet<String>,
+    /// Why the last discovery could not log in.
+    refusal: Option<Refusal>,
     connections: BTreeMap<String, Connection>,
 }
 
@@ -59,6 +67,7 @@ pub(crate) struct Link {
     pub(crate) address: String,
     pub(crate) channel: Channel,
     pub(crate) vhost: Option<Arc<Vhost>>,
+    pub(crate) authorization: Option<AsciiMetadataValue>,
 }
 
 impl Links {
@@ -127,22 +136,41 @@ impl Links {
     }
 
     /// What a node says of itself and its cluster.
-    pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, String> {
+    pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, Error> {
+        let unreachable = |cause| Error::Unreachable {
+            who: Sought::Node(address.to_owned()),
+            cause,
+            request_id: None,
+        };
         let ask = async {
-            let channel = self.connected(address).await?.channel;
-            let answer = ClusterClient::new(channel).status(v1::StatusRequest {}).await;
+            let link = self.connected(address).await.map_err(unreachable)?;
+            let answer = ClusterClient::new(link.channel.clone())
+                .status(link.request(v1::StatusRequest {}))
+                .await;
             answer
                 .map(tonic::Response::into_inner)
-                .map_err(|status| status.message().to_owned())
+                .map_err(|status| match Failure::from_status(&status) {
+                    Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
+                    _ if describe(&status).contains(NEEDS_TLS) => unreachable(NEEDS_TLS.to_owned()),
+                    _ => unreachable(describe(&status)),
+                })
         };
         let answer = match timeout(self.config.probe_timeout, ask).await {
             Ok(answer) => answer,
-            Err(_) => Err(format!("no answer within {:?}", self.config.probe_timeout)),
+            Err(_) => Err(unreachable(format!(
+                "no answer within {:?}",
+                self.config.probe_timeout
+            ))),
         };
         if answer.is_err() {
             self.lock().connections.remove(address);
         }
         answer
+    }
+
+    /// Why no node admitted this client when they were last asked who leads.
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        self.lock().refusal.clone()
     }
 
     async fn leader_address(&self) -> Result<String, String> {
@@ -190,6 +218,7 @@ impl Links {
         let mut best: Option<(u64, String)> = None;
         let mut decide_at = None;
         let mut causes = Vec::new();
+        let (mut refused, mut is_admitted) = (None, false);
         loop {
             let next = match decide_at {
                 None => probes.next().await,
@@ -198,11 +227,17 @@ impl Links {
             let Some((address, answer)) = next else { break };
             let status = match answer {
                 Ok(status) => status,
-                Err(cause) => {
+                Err(Error::Refused(refusal)) => {
+                    refused = Some((address, *refusal));
+                    continue;
+                }
+                Err(Error::Unreachable { cause, .. }) => {
                     causes.push(format!("{address}: {cause}"));
                     continue;
                 }
+                Err(other) => return Err(other.to_string()),
             };
+            is_admitted = true;
             for member in self.learn(&status.members) {
                 if asked.insert(member.clone()) {
                     probes.push(probe(member));
@@ -215,7 +250,12 @@ impl Links {
                 decide_at.get_or_insert_with(|| Instant::now() + GRACE);
             }
         }
-        best.map(|(_, address)| address).ok_or_else(|| causes.join("; "))
+        // A node that refuses the login stands in for the leader: the call that goes there is refused too, with the reason.
+        let (refusing, refusal) = refused.filter(|_| !is_admitted).unzip();
+        self.lock().refusal = refusal;
+        best.map(|(_, address)| address)
+            .or(refusing)
+            .ok_or_else(|| causes.join("; "))
     }
 
     /// Remembers members, and returns their addresses.
@@ -237,6 +277,7 @@ impl Links {
             address: address.to_owned(),
             channel: connection.channel.clone(),
             vhost: connection.vhost.clone(),
+            authorization: self.config.authorization.clone(),
         };
         if let Some(connection) = self.lock().connections.get(address) {
             return Ok(link(connection));
@@ -262,7 +303,7 @@ impl Links {
             .max_frame_size(quorate_http2::FRAME_BYTES_MAX);
         match timeout(
             config.connect_timeout,
-            config.connector.connect(address, endpoint),
+            config.connector.connect(address, endpoint, config.tls.clone()),
         )
         .await
         {

@@ -154,7 +154,7 @@ impl<T> Pipeline<T> {
         let id = self.id(sequence);
         let slot = self.slot(sequence)?;
         let waiting = self.slots.get_mut(slot)?.as_mut()?;
-        Some(match failure {
+        Some(match failure.after_attempt(waiting.maybe) {
             Failure::Final(refusal) => Fate::Tell(self.answer(sequence)?, Error::from(refusal).of(id)),
             Failure::Forgotten(refusal) if waiting.maybe => {
                 let error = Error::Unknown {
@@ -193,6 +193,11 @@ impl<T> Pipeline<T> {
     /// go out at first.
     pub(crate) fn overloaded(&mut self, window: u64) {
         self.window = window;
+        self.unsend();
+    }
+
+    /// The stream has ended, and nothing that it left unanswered was applied through it.
+    pub(crate) fn unsend(&mut self) {
         for waiting in self.slots.iter_mut().flatten() {
             waiting.sent = false;
         }

@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 
 use crate::call::broker;
 use crate::client::Client;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Reason, Refusal, Result};
 use crate::failure::{Again, Failure};
 use crate::message::{Message, Published};
 use crate::pipeline::{Fate, Pipeline};
@@ -366,7 +366,14 @@ impl Task {
                 frames,
                 confirms: answer.into_inner(),
             }),
-            Ok(Err(status)) => Err((link.address, Failure::from_status(&status))),
+            Ok(Err(status)) => {
+                let failure = Failure::from_status(&status);
+                // A node that refuses the call has read none of its frames.
+                if matches!(&failure, Failure::Final(refusal) if refusal.reason != Reason::Other) {
+                    self.pipeline.unsend();
+                }
+                Err((link.address, failure))
+            }
             Err(_) => {
                 let cause = format!("{} did not open a stream in time", link.address);
                 Err((link.address, Failure::lost(cause, true)))

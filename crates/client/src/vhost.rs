@@ -37,7 +37,10 @@ impl Vhost {
     /// Refuses a node that would ignore the metadata and act on `/`.
     async fn check_support(&self, link: &Link) -> Result<(), Status> {
         let mut cluster = ClusterClient::new(link.channel.clone());
-        let status = cluster.status(v1::StatusRequest {}).await?.into_inner();
+        let status = cluster
+            .status(link.request(v1::StatusRequest {}))
+            .await?
+            .into_inner();
         if status.machine_version_max == 0 {
             let detail = v1::ErrorDetail {
                 reason: v1::Reason::VhostNotFound.into(),
@@ -66,9 +69,14 @@ impl Link {
         }
     }
 
-    /// A request in the client's vhost.
+    /// A request with the client's login, in its vhost.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
+        if let Some(authorization) = &self.authorization {
+            request
+                .metadata_mut()
+                .insert("authorization", authorization.clone());
+        }
         if let Some(vhost) = &self.vhost {
             request
                 .metadata_mut()

@@ -82,26 +82,26 @@ pub struct BenchArgs {
     json: bool,
 }
 
-/// Puts the load on the cluster at `endpoints`, and prints the report. Says
+/// Puts the load on the cluster that `cluster` connects to, and prints the report. Says
 /// whether the cluster kept its promises.
 ///
 /// # Errors
 ///
 /// When the cluster cannot be reached, or the queue is not emptied in time.
-pub async fn run(args: &BenchArgs, endpoints: Vec<String>) -> Result<bool> {
+pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<bool> {
     // What cannot be written is better known before than after.
     let plot = args.plot.as_ref().map(|path| {
         let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         anyhow::Ok((path, file))
     });
     let plot = plot.transpose()?;
-    let client = Client::connect(endpoints.clone())
-        .await
-        .context("find the leader")?;
+    let client = cluster.clone().connect().await.context("find the leader")?;
     let mut clients = vec![client.clone()];
     for _ in 1..args.connections {
         clients.push(
-            Client::connect(endpoints.clone())
+            cluster
+                .clone()
+                .connect()
                 .await
                 .context("open another connection")?,
         );
