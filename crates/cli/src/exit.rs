@@ -208,6 +208,9 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
             "It may have been applied. Look before you repeat it: `quorate queue show`, `quorate cluster status`."
                 .to_owned(),
         ),
+        Error::Unreachable { cause, .. } if cause.contains("TLS") || cause.contains("alert") => {
+            Some("--tls-ca FILE turns TLS on, and --tls-cert with --tls-key presents a client certificate.".to_owned())
+        }
         Error::Unreachable {
             who: Sought::Node(_), ..
         } => Some("`quorate cluster status` shows who answers, and at which client addresses.".to_owned()),
@@ -243,6 +246,19 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         Reason::QueueNotEmpty if subject.is_none() => Some(
             "The vhost holds messages. Consume or purge them, or delete them with it by --force.".to_owned(),
         ),
+        Reason::LoginRefused => {
+            Some("Log in with --user and QUORATE_PASSWORD, with --api-token, or with --tls-cert.".to_owned())
+        }
+        Reason::AccessRefused => Some(
+            "An administrator grants that with `quorate permission set` or `quorate user set-role`."
+                .to_owned(),
+        ),
+        Reason::AdminRequired => Some("`quorate user add NAME --role admin` adds one.".to_owned()),
+        Reason::QueueFull | Reason::LimitExceeded
+            if named("limit").is_some_and(|limit| limit.contains("the quota of")) =>
+        {
+            Some("`quorate quota list` shows the quotas, and `quorate quota set` changes one.".to_owned())
+        }
         Reason::UserNotFound => Some("`quorate user list` shows what there is.".to_owned()),
         Reason::UserExists => Some(format!(
             "Change the password with `quorate user set-password {}`.",

@@ -17,12 +17,13 @@
 //!
 //! | file | what it is |
 //! | --- | --- |
-//! | `options` | what all commands have in common |
+//! | `options`, `login` | what all commands have in common |
 //! | `queue`, `exchange`, `binding` | what there is, and where messages go |
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | messages on their way |
 //! | `browse`, `message`, `redrive`, `trace` | messages as an operator sees them |
 //! | `cluster` | the nodes |
-//! | `vhost`, `user`, `connections` | namespaces, logins, and who is connected |
+//! | `vhost`, `connections` | namespaces, and who is connected |
+//! | `user`, `permission`, `token`, `quota`, `auth` | who may do what |
 //! | `queue_settings`, `filter` | options that several commands have |
 //! | `worker` | runs a program for a message, under its lease |
 //! | `exit`, `hint`, `interrupts` | how a command ends, and what to do next |
@@ -31,6 +32,7 @@
 
 #![allow(clippy::print_stderr, reason = "it talks to a person")]
 
+mod auth;
 mod backup;
 mod binding;
 mod body;
@@ -45,19 +47,23 @@ mod hint;
 mod interrupts;
 mod json;
 mod lease;
+mod login;
 mod message;
 mod message_text;
 mod moment;
 mod options;
 mod output;
+mod permission;
 #[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
 mod pipe;
 mod publish;
 mod queue;
 mod queue_settings;
+mod quota;
 mod redrive;
 mod settle;
 mod table;
+mod token;
 mod trace;
 mod transact;
 mod user;
@@ -70,6 +76,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use exit::Failure;
+pub use login::LoginOptions;
 use options::{Context, Options};
 
 /// The commands, to be flattened into a program's own.
@@ -115,14 +122,22 @@ pub enum Command {
     Cluster(cluster::ClusterArgs),
     /// Add, list and delete vhosts
     Vhost(vhost::VhostArgs),
-    /// Add, list and delete users, and change their passwords
+    /// Add, list and delete users, and change their passwords and roles
     User(user::UserArgs),
-    /// List the AMQP connections of all nodes, in all vhosts
+    /// Set what users may do in a vhost
+    Permission(permission::PermissionArgs),
+    /// Create, list and revoke API tokens
+    Token(token::TokenArgs),
+    /// Limit the connections, queues and bytes of a vhost or a user
+    Quota(quota::QuotaArgs),
+    /// Turn the enforcement of logins and permissions on or off
+    Auth(auth::AuthArgs),
+    /// List the connections of all nodes, in all vhosts
     Connections(connections::ConnectionsArgs),
 }
 
 /// The commands by what they are for, in the order in which to show them.
-pub const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
+pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Queues and exchanges", &["queue", "exchange", "bind", "unbind"]),
     ("Publish and work", &["publish", "consume", "lease"]),
     (
@@ -133,12 +148,16 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 5] = [
         "Look and operate",
         &["browse", "message", "schedule", "redrive", "trace"],
     ),
-    ("Cluster", &["cluster", "vhost", "user", "connections"]),
+    ("Cluster", &["cluster", "vhost", "connections"]),
+    ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
 
 /// Carries out a command, says how it went, and returns the exit code. Must be
 /// called within a Tokio runtime.
-pub async fn run(command: Command) -> ExitCode {
+pub async fn run(mut command: Command) -> ExitCode {
+    if let Command::User(args) = &mut command {
+        args.take_lone_password();
+    }
     let context = match Context::new(command.options()) {
         Ok(context) => context,
         Err(failure) => return failure.report(command.options().json, None),
@@ -174,6 +193,10 @@ impl Command {
             Command::Vhost(args) => &args.options,
             Command::User(args) => &args.options,
             Command::Connections(args) => &args.options,
+            Command::Permission(args) => &args.options,
+            Command::Token(args) => &args.options,
+            Command::Quota(args) => &args.options,
+            Command::Auth(args) => &args.options,
         }
     }
 
@@ -200,6 +223,10 @@ impl Command {
             Command::Cluster(args) => cluster::run(args, context).await,
             Command::Vhost(args) => vhost::run(args, context).await,
             Command::User(args) => user::run(args, context).await,
+            Command::Permission(args) => permission::run(args, context).await,
+            Command::Token(args) => token::run(args, context).await,
+            Command::Quota(args) => quota::run(args, context).await,
+            Command::Auth(args) => auth::run(args, context).await,
             Command::Connections(_) => connections::run(context).await,
         }
     }

@@ -7,6 +7,7 @@ use quorate_client::Client;
 
 use crate::exit::Failure;
 use crate::hint;
+use crate::login::LoginOptions;
 use crate::output::Output;
 use crate::values::duration;
 
@@ -41,6 +42,9 @@ pub(crate) struct Options {
     /// Most time for a call with all its repeats [default: 10s; for `cluster add` 5m]
     #[arg(long, value_name = "DURATION", value_parser = duration, global = true)]
     pub(crate) timeout: Option<Duration>,
+
+    #[command(flatten)]
+    pub(crate) login: LoginOptions,
 }
 
 /// What a command works with.
@@ -59,7 +63,10 @@ impl Context {
         let given = options.endpoint.clone().filter(|endpoints| !endpoints.is_empty());
         let endpoints_guessed = given.is_none();
         let endpoints = given.unwrap_or_else(|| ENDPOINTS_DEFAULT.map(str::to_owned).to_vec());
-        let client = Client::builder()
+        let client = options
+            .login
+            .apply(Client::builder())
+            .map_err(Failure::Usage)?
             .endpoints(endpoints)
             .vhost(options.vhost.as_deref().unwrap_or("/"))
             .timeout(options.timeout.unwrap_or(TIMEOUT_DEFAULT))

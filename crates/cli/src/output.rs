@@ -5,8 +5,10 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::{Value, json};
 
+use crate::body::escaped_line;
 use crate::exit::Failure;
 use crate::json;
+use crate::table::{Align, table};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Output {
@@ -59,6 +61,24 @@ impl Output {
     /// One JSON object on a line of its own.
     pub(crate) fn line(self, value: &Value) -> Result<(), Failure> {
         self.bytes((json::text(value) + "\n").as_bytes())
+    }
+
+    /// A JSON object on each line, or a table.
+    pub(crate) fn list<T, const N: usize>(
+        self,
+        items: &[T],
+        json: impl Fn(&T) -> Value,
+        columns: [(&str, Align); N],
+        row: impl Fn(&T) -> [String; N],
+    ) -> Result<(), Failure> {
+        if self.json {
+            return items.iter().try_for_each(|item| self.line(&json(item)));
+        }
+        let rows: Vec<_> = items
+            .iter()
+            .map(|item| row(item).map(|cell| escaped_line(&cell)))
+            .collect();
+        self.bytes(table(columns, &rows).as_bytes())
     }
 
     /// One name on each line.

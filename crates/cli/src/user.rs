@@ -3,15 +3,19 @@
 use std::fmt;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
+use quorate_client::{Role, UserInfo};
 use serde_json::json;
 
 use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::table::Align;
 
 /// Most bytes that are read from standard input. The broker refuses a password long before.
 const INPUT_BYTES_MAX: u64 = 64 * 1024;
+const ROLES: [Role; 3] = [Role::User, Role::Monitor, Role::Admin];
 
 /// Arguments of `user`.
 #[derive(Debug, Args)]
@@ -24,16 +28,34 @@ pub struct UserArgs {
 
 #[derive(Debug, Subcommand)]
 enum UserCommand {
-    /// Add a user who can log in over AMQP
-    #[command(after_help = "Example:\n  quorate user add alice --password s3cret")]
-    Add(Credentials),
+    /// Add a user
+    #[command(after_help = "Example:\n  quorate user add alice --role admin")]
+    Add {
+        #[command(flatten)]
+        credentials: Credentials,
+        /// A monitor sees metrics and all queues without their messages; an admin may do everything
+        #[arg(long, default_value = "user", value_parser = role(), ignore_case = true)]
+        role: Role,
+        /// The user logs in with a token or a certificate only
+        #[arg(long)]
+        no_password: bool,
+    },
     /// List all users
     #[command(after_help = "Example:\n  quorate user list")]
     List,
-    /// Change the password of a user; open connections stay
-    #[command(after_help = "Example:\n  quorate user set-password guest --password s3cret")]
+    /// Change the password of a user; open AMQP connections stay
+    #[command(after_help = "Example:\n  quorate user set-password alice")]
     SetPassword(Credentials),
-    /// Delete a user, and close that user's connections
+    /// Change the role of a user
+    #[command(after_help = "Example:\n  quorate user set-role alice monitor")]
+    SetRole {
+        /// Name of the user
+        name: String,
+        /// Its new role
+        #[arg(value_parser = role(), ignore_case = true)]
+        role: Role,
+    },
+    /// Delete a user with its tokens, and close that user's connections
     #[command(after_help = "Example:\n  quorate user delete guest")]
     Delete {
         /// Name of the user
@@ -43,31 +65,66 @@ enum UserCommand {
 
 #[derive(Args)]
 struct Credentials {
-    /// Name of the user: 1 to 255 bytes
+    /// Name of the user: 1 to 255 bytes, without a colon
     name: String,
-    /// 1 to 1,024 bytes. Other users of this machine can see a flag [default: the first line of standard input]
+    /// 1 to 1,024 bytes. Other users of this machine can see a flag [default: --password if there is no --user, or a line of standard input]
     #[arg(
         long,
         env = "QUORATE_NEW_PASSWORD",
         hide_env_values = true,
-        allow_hyphen_values = true
+        allow_hyphen_values = true,
+        value_name = "PASSWORD"
     )]
-    password: Option<String>,
+    new_password: Option<String>,
+}
+
+fn role() -> impl TypedValueParser<Value = Role> {
+    let named = |name: String| {
+        ROLES
+            .into_iter()
+            .find(|role| name.eq_ignore_ascii_case(role.as_str()))
+            .unwrap_or_default()
+    };
+    PossibleValuesParser::new(ROLES.map(Role::as_str)).map(named)
+}
+
+impl UserArgs {
+    /// Without `--user`, `--password` can only mean the new one.
+    pub(crate) fn take_lone_password(&mut self) {
+        if let UserCommand::Add { credentials, .. } | UserCommand::SetPassword(credentials) =
+            &mut self.command
+            && self.options.login.user.is_none()
+            && let Some(password) = self.options.login.password.take()
+        {
+            credentials.new_password = Some(password);
+        }
+    }
 }
 
 pub(crate) async fn run(args: UserArgs, context: &Context) -> Result<(), Failure> {
     let client = &context.client;
     let (name, commit, done) = match &args.command {
-        UserCommand::List => return context.output.names(&client.list_users().await?),
-        UserCommand::Add(user) => (
-            &user.name,
-            client.add_user(&user.name, user.password()?).await?,
-            "added",
-        ),
-        UserCommand::SetPassword(user) => {
-            let commit = client.set_password(&user.name, user.password()?).await?;
-            (&user.name, commit, "has a new password")
+        UserCommand::List => return list(&client.describe_access().await?.users, context),
+        UserCommand::Add {
+            credentials,
+            role,
+            no_password,
+        } => {
+            let password = (!no_password).then(|| credentials.password()).transpose()?;
+            (
+                &credentials.name,
+                client
+                    .add_user(&credentials.name, password.as_deref(), *role)
+                    .await?,
+                "added",
+            )
         }
+        UserCommand::SetPassword(user) => (
+            &user.name,
+            client.set_password(&user.name, &user.password()?).await?,
+            "has a new password",
+        ),
+        UserCommand::SetRole { name, role } => (name, client.set_role(name, *role).await?, "has a new role"),
         UserCommand::Delete { name } => (name, client.delete_user(name).await?, "deleted"),
     };
     context.output.show(
@@ -76,24 +133,74 @@ pub(crate) async fn run(args: UserArgs, context: &Context) -> Result<(), Failure
     )
 }
 
+fn list(users: &[UserInfo], context: &Context) -> Result<(), Failure> {
+    context.output.list(
+        users,
+        |user| json!({ "name": user.name, "role": user.role.as_str(), "has_password": user.has_password }),
+        ["NAME", "ROLE", "PASSWORD"].map(|name| (name, Align::Left)),
+        |user| {
+            [
+                user.name.as_str(),
+                user.role.as_str(),
+                if user.has_password { "yes" } else { "no" },
+            ]
+            .map(str::to_owned)
+        },
+    )
+}
+
 impl Credentials {
     fn password(&self) -> Result<String, Failure> {
-        if let Some(password) = &self.password {
+        if let Some(password) = &self.new_password {
             return Ok(password.clone());
         }
+        let _hidden = io::stdin()
+            .is_terminal()
+            .then(|| HiddenInput::ask(&self.name))
+            .transpose()?;
         let mut line = String::new();
-        // A terminal would echo the password.
-        if !io::stdin().is_terminal() {
-            let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_line(&mut line);
-            read.map_err(Failure::io("read the password from standard input"))?;
-        }
-        match line.lines().next() {
-            Some(password) if !password.is_empty() => Ok(password.to_owned()),
-            _ => Err(Failure::Usage(
-                "no password: pipe it to standard input, set QUORATE_NEW_PASSWORD, or give --password"
-                    .to_owned(),
-            )),
-        }
+        let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_line(&mut line);
+        read.map_err(Failure::io("read the password from standard input"))?;
+        let password = line.lines().next().filter(|password| !password.is_empty());
+        password.map(str::to_owned).ok_or_else(no_password)
+    }
+}
+
+fn no_password() -> Failure {
+    Failure::Usage(
+        "no password: pipe it to standard input, set QUORATE_NEW_PASSWORD, or give --new-password".to_owned(),
+    )
+}
+
+/// The terminal does not echo until this is dropped.
+struct HiddenInput(#[cfg(unix)] nix::sys::termios::Termios);
+
+#[cfg(unix)]
+impl HiddenInput {
+    fn ask(user: &str) -> Result<Self, Failure> {
+        use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+        let before = tcgetattr(io::stdin()).map_err(|_| no_password())?;
+        let mut hidden = before.clone();
+        hidden.local_flags.remove(LocalFlags::ECHO);
+        hidden.local_flags.insert(LocalFlags::ECHONL);
+        tcsetattr(io::stdin(), SetArg::TCSANOW, &hidden).map_err(|_| no_password())?;
+        eprint!("New password of {user}: ");
+        Ok(Self(before))
+    }
+}
+
+#[cfg(unix)]
+impl Drop for HiddenInput {
+    fn drop(&mut self) {
+        // Nothing can be done for a terminal that has gone.
+        let _ = nix::sys::termios::tcsetattr(io::stdin(), nix::sys::termios::SetArg::TCSANOW, &self.0);
+    }
+}
+
+#[cfg(not(unix))]
+impl HiddenInput {
+    fn ask(_: &str) -> Result<Self, Failure> {
+        Err(no_password())
     }
 }
 

@@ -3,6 +3,8 @@
 use std::path::Path;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use quorate_cli::LoginOptions;
+use quorate_client::Client;
 use quorate_load::bench::BenchArgs;
 use quorate_load::room;
 use quorate_test_cluster::Cluster;
@@ -13,6 +15,7 @@ use crate::demo::DemoArgs;
 use crate::dev::DevArgs;
 use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
+use crate::tls_init::TlsCommand;
 
 /// A message broker that keeps its promises while machines die.
 #[derive(Debug, Parser)]
@@ -36,9 +39,14 @@ pub(crate) enum Command {
         args: BenchArgs,
         #[command(flatten)]
         engine: LogEngineArgs,
+        #[command(flatten)]
+        login: Box<LoginOptions>,
     },
+    /// Write certificates for a cluster and its clients
+    #[command(subcommand)]
+    Tls(TlsCommand),
     #[command(flatten)]
-    Operator(quorate_cli::Command),
+    Operator(Box<quorate_cli::Command>),
 }
 
 impl Cli {
@@ -50,7 +58,7 @@ impl Cli {
 }
 
 /// Commands of this crate, by what they are for.
-const NODE_COMMANDS: (&str, &[&str]) = ("Run nodes", &["serve", "dev", "demo", "bench"]);
+const NODE_COMMANDS: (&str, &[&str]) = ("Run nodes", &["serve", "dev", "demo", "bench", "tls"]);
 
 /// The program with a help that shows commands by what they are for.
 fn grouped(program: clap::Command) -> clap::Command {
@@ -83,7 +91,7 @@ fn grouped(program: clap::Command) -> clap::Command {
 const BENCH_NODES: u64 = 3;
 
 /// `bench`: on the cluster that is named, or on one of its own.
-pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs) -> Result<(), Fatal> {
+pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions) -> Result<(), Fatal> {
     let kept = if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
@@ -95,12 +103,15 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs) -> Result<(), 
             .binary(this_program()?)
             .start()
             .await?;
-        quorate_load::bench::run(&args, cluster.endpoints()).await?
+        quorate_load::bench::run(&args, Client::builder().endpoints(cluster.endpoints())).await?
     } else {
         if engine.log_engine.is_some() {
             eprintln!("warning: --log-engine has no effect with --endpoint, which starts no nodes");
         }
-        quorate_load::bench::run(&args, args.endpoint.clone()).await?
+        let client = login
+            .apply(Client::builder().endpoints(&args.endpoint))
+            .map_err(Fatal::usage)?;
+        quorate_load::bench::run(&args, client).await?
     };
     if kept {
         Ok(())

@@ -22,7 +22,9 @@ use quorate_gateway_grpc::ClientAliases;
 use quorate_load::Size;
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
-use quorate_node::types::MachineVersion;
+use quorate_node::listener::PeerTransport;
+use quorate_node::tls::{Port, Tls, TlsSettings};
+use quorate_node::types::{MachineVersion, Secret, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Fatal;
@@ -51,6 +53,10 @@ pub(crate) struct ServeArgs {
     /// directory must be empty
     #[arg(long, value_name = "FILE")]
     restore: Option<PathBuf>,
+    /// For an operator who is locked out: make this user an administrator, with the
+    /// password in QUORATE_NEW_PASSWORD. Give it once, on any one node
+    #[arg(long, value_name = "USER", value_parser = UserName::new)]
+    reset_admin: Option<UserName>,
     /// End when this process ends, which must be the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) die_with_parent: Option<u32>,
@@ -79,8 +85,8 @@ pub(crate) struct Settings {
     #[serde(skip_serializing_if = "Option::is_none")]
     log_engine: Option<LogEngine>,
 
-    /// Address of all listeners. There is no authentication yet: open it to
-    /// networks you trust [default: 127.0.0.1]
+    /// Address of all listeners. Before you open it to a network, turn on TLS and
+    /// logins: see docs/security.md [default: 127.0.0.1]
     #[arg(long, env = "QUORATE_BIND", hide_env_values = true, value_name = "ADDR")]
     bind: Option<IpAddr>,
     /// Port for clients; 0 picks one [default: 7400]
@@ -103,6 +109,38 @@ pub(crate) struct Settings {
     /// A second port for AMQP, which `quorate dev` uses for 5672
     #[arg(long, value_name = "PORT", hide = true)]
     extra_amqp_port: Option<u16>,
+
+    /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
+    /// between nodes. SIGHUP reloads the files [default: none]
+    #[arg(long, env = "QUORATE_TLS_CERT", hide_env_values = true, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_cert: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, env = "QUORATE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_key: Option<PathBuf>,
+    /// The CA of the nodes. Whoever has a server certificate from it may join
+    #[arg(long, env = "QUORATE_TLS_CA", hide_env_values = true, value_name = "FILE")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_ca: Option<PathBuf>,
+    /// The CA of client certificates [default: tls-ca]
+    #[arg(
+        long,
+        env = "QUORATE_TLS_CLIENT_CA",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_client_ca: Option<PathBuf>,
+    /// Refuse TLS clients of the native and AMQP ports that have no certificate
+    /// [default: false]
+    #[arg(long, env = "QUORATE_TLS_REQUIRE_CLIENT_CERT", hide_env_values = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_require_client_cert: Option<bool>,
+    /// Ports that also accept plain text: peer, client, amqp, http [default: none]
+    #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, value_name = "PORT,…", value_delimiter = ',', value_parser = port_kind)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tls_optional: Option<Vec<Port>>,
 
     /// Host by which others reach this node [default: the bind address, or the
     /// host's name if that is 0.0.0.0 or ::]
@@ -363,6 +401,15 @@ impl ServeArgs {
         // Flags only: in a file or a variable they would act again at every start.
         let forced = self.force_new_cluster.then_some(Recovery::ForceNewCluster);
         config.node.recovery = self.restore.map(Recovery::Restore).or(forced);
+        if let Some(user) = self.reset_admin {
+            let Some(password) = std::env::var("QUORATE_NEW_PASSWORD")
+                .ok()
+                .filter(|password| !password.is_empty())
+            else {
+                return refuse("reset-admin", "needs the new password in QUORATE_NEW_PASSWORD");
+            };
+            config.reset_admin = Some((user, Secret(password)));
+        }
         Ok(config)
     }
 }
@@ -398,6 +445,12 @@ impl Settings {
             http_port: self.http_port.or(other.http_port),
             amqp_port: self.amqp_port.or(other.amqp_port),
             extra_amqp_port: self.extra_amqp_port.or(other.extra_amqp_port),
+            tls_cert: self.tls_cert.or(other.tls_cert),
+            tls_key: self.tls_key.or(other.tls_key),
+            tls_ca: self.tls_ca.or(other.tls_ca),
+            tls_client_ca: self.tls_client_ca.or(other.tls_client_ca),
+            tls_require_client_cert: self.tls_require_client_cert.or(other.tls_require_client_cert),
+            tls_optional: self.tls_optional.or(other.tls_optional),
             advertise_host: self.advertise_host.or(other.advertise_host),
             advertise_client: self.advertise_client.or(other.advertise_client),
             client_alias: self.client_alias.or(other.client_alias),
@@ -440,6 +493,12 @@ impl Settings {
             http_port: Some(7480),
             amqp_port: None,
             extra_amqp_port: None,
+            tls_cert: None,
+            tls_key: None,
+            tls_ca: None,
+            tls_client_ca: None,
+            tls_require_client_cert: None,
+            tls_optional: None,
             advertise_host: None,
             advertise_client: None,
             client_alias: Some(Vec::new()),
@@ -478,6 +537,10 @@ pub(crate) struct Config {
     pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
     pub(crate) amqp_ports: Vec<u16>,
+    tls_settings: Option<TlsSettings>,
+    /// Set by [`load_certificates`](Self::load_certificates).
+    pub(crate) tls: Option<Tls>,
+    pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
@@ -606,6 +669,9 @@ impl Config {
                 .into_iter()
                 .chain(settings.extra_amqp_port)
                 .collect(),
+            tls_settings: tls_settings(&settings)?,
+            tls: None,
+            reset_admin: None,
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),
@@ -616,6 +682,17 @@ impl Config {
             node,
             settings,
         })
+    }
+
+    /// Reads the files of TLS, if it is on.
+    pub(crate) fn load_certificates(&mut self) -> Result<(), Fatal> {
+        self.tls = self
+            .tls_settings
+            .clone()
+            .map(Tls::load)
+            .transpose()
+            .map_err(Fatal::usage)?;
+        Ok(())
     }
 
     /// For the node, once it is known where its clients reach it.
@@ -636,6 +713,7 @@ impl Config {
         Ok(quorate_node::Config {
             client_advertise,
             audit,
+            transport: Arc::new(PeerTransport::new(self.tls.clone(), &self.node.peer_dial)),
             ..self.node.clone()
         })
     }
@@ -649,6 +727,33 @@ impl Config {
     pub(crate) fn to_toml(&self) -> String {
         toml::to_string_pretty(&self.settings).expect("all settings can be written as TOML")
     }
+}
+
+fn tls_settings(settings: &Settings) -> Result<Option<TlsSettings>, Fatal> {
+    let require_client_cert = settings.tls_require_client_cert == Some(true);
+    let optional: BTreeSet<Port> = settings.tls_optional.iter().flatten().copied().collect();
+    let client_ca = settings.tls_client_ca.clone();
+    match [&settings.tls_cert, &settings.tls_key, &settings.tls_ca].map(Clone::clone) {
+        [Some(cert), Some(key), Some(ca)] => Ok(Some(TlsSettings {
+            cert,
+            key,
+            ca,
+            client_ca,
+            require_client_cert,
+            optional,
+        })),
+        [None, None, None] if client_ca.is_none() && !require_client_cert && optional.is_empty() => Ok(None),
+        _ => refuse(
+            "tls-cert",
+            "TLS needs all of tls-cert, tls-key and tls-ca; `quorate tls init` writes them",
+        ),
+    }
+}
+
+fn port_kind(text: &str) -> Result<Port, serde::de::value::Error> {
+    Port::deserialize(serde::de::value::StrDeserializer::new(
+        &text.trim().to_lowercase(),
+    ))
 }
 
 /// Makes the node the only entry of its own peer list.

@@ -70,10 +70,11 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         cluster = starting => cluster?,
         at_once = signals.at_once() => return Err(at_once),
     };
-    let leader = cluster.leader().await?;
+    // Unknown when the cluster requires logins.
+    let leader = cluster.leader_now().await;
     for (node, amqp) in amqp_urls.iter().enumerate() {
         let Ports { peer, http, .. } = cluster.ports(node);
-        let role = if node == leader { "leads" } else { "follows" };
+        let role = leader.map_or("", |leader| if node == leader { "leads" } else { "follows" });
         println!(
             "node {node}  clients {}  {amqp}  peers 127.0.0.1:{peer}  http://127.0.0.1:{http}/metrics  pid {}  {role}",
             cluster.endpoint(node),

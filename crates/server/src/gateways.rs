@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use quorate_gateway_grpc::ClientAliases;
 use quorate_node::Broker;
 use quorate_node::listener::Listener;
+use quorate_node::tls::Port;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -43,16 +44,21 @@ impl Listeners {
             http = limits.http,
             "most open connections"
         );
-        let client = Listener::new(client, limits.client);
+        let tls = config.tls.as_ref();
+        let client = Listener::new(client, limits.client).with_tls(tls, Port::Client);
         let mut amqp = Vec::new();
         for port in &config.amqp_ports {
-            amqp.push(client.sharing_limit(bind("amqp", SocketAddr::new(config.bind, *port)).await?));
+            amqp.push(
+                client
+                    .sharing_limit(bind("amqp", SocketAddr::new(config.bind, *port)).await?)
+                    .with_tls(tls, Port::Amqp),
+            );
         }
         Ok(Self {
             client,
             amqp,
             client_aliases: config.client_aliases.clone(),
-            http: Listener::new(http, limits.http),
+            http: Listener::new(http, limits.http).with_tls(tls, Port::Http),
         })
     }
 
@@ -72,7 +78,11 @@ impl Listeners {
         let mut clients = JoinSet::new();
         let mut pages = JoinSet::new();
         for listener in self.amqp {
-            let amqp = quorate_gateway_amqp::serve(listener, broker.clone(), told(clients_stopped.clone()));
+            let amqp = quorate_gateway_amqp::serve(
+                listener,
+                broker.clone(),
+                Box::pin(told(clients_stopped.clone())),
+            );
             clients.spawn(async {
                 amqp.await;
                 Ok(())

@@ -24,9 +24,11 @@ mod gateways;
 mod log_engine;
 mod ready_file;
 mod runtime;
+mod security;
 mod signals;
 mod span;
 mod telemetry;
+mod tls_init;
 
 use commands::{Cli, Command};
 use config::{Config, ServeArgs};
@@ -48,10 +50,11 @@ fn main() -> ExitCode {
         Command::Serve(args) => start(*args).unwrap_or_else(|fatal| exit::report(Err(fatal))),
         Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
-        Command::Bench { args, engine } => runtime::run(threads, async {
-            exit::report(commands::bench(args, engine).await)
+        Command::Tls(command) => exit::report(tls_init::run(command)),
+        Command::Bench { args, engine, login } => runtime::run(threads, async {
+            exit::report(commands::bench(args, engine, &login).await)
         }),
-        Command::Operator(command) => runtime::run(OPERATOR_THREADS, quorate_cli::run(command)),
+        Command::Operator(command) => runtime::run(OPERATOR_THREADS, quorate_cli::run(*command)),
     }
 }
 
@@ -61,12 +64,13 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
         signals::die_with_parent(parent)?;
     }
     let print_config = args.print_config;
-    let config = args.load()?;
+    let mut config = args.load()?;
     if print_config {
         print!("{}", config.to_toml());
         return Ok(ExitCode::SUCCESS);
     }
     telemetry::start(&config.log, config.log_format)?;
+    config.load_certificates()?;
     Ok(runtime::run(config.threads, async {
         exit::report(serve(config).await)
     }))
@@ -74,7 +78,7 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
 
 async fn serve(config: Config) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
-    signals::ignore_hangups()?;
+    let hangups = signals::hangups()?;
     info!(version = build_info::VERSION, data = %config.data().display(), "starting");
 
     // Every address before any data: a second node on this machine by mistake
@@ -99,6 +103,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     info!(%client, peer = %ready.peer, %http, amqp = amqp.map(tracing::field::display), "listening");
 
     // Until somebody wants it to stop, or it has to.
+    let _security = security::start(&config, &node, hangups);
     let mut gateways = listeners.serve(&node.broker());
     let signal = tokio::select! {
         signal = signals.next() => signal,

@@ -42,10 +42,9 @@ impl Signals {
     }
 }
 
-/// Keeps SIGHUP from ending this process, for good. Terminals that close and log rotation send it.
-pub(crate) fn ignore_hangups() -> Result<(), Fatal> {
-    // The handler stays installed when its stream is dropped.
-    listen(SignalKind::hangup()).map(drop)
+/// SIGHUP, which from now on never ends this process: the handler stays installed when its stream is dropped.
+pub(crate) fn hangups() -> Result<unix::Signal, Fatal> {
+    listen(SignalKind::hangup())
 }
 
 fn listen(kind: SignalKind) -> Result<unix::Signal, Fatal> {

@@ -3,6 +3,7 @@
 use std::panic;
 
 use clap::ValueEnum;
+use quorate_node::access::AUDIT_TARGET;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 
@@ -22,9 +23,9 @@ pub(crate) enum LogFormat {
 /// when asked for by name.
 const ENGINES: &str = "openraft=error,sled=error";
 
-/// Starts logging with a filter such as `info` or `info,quorate_raft=debug`.
+/// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines pass unless it names them.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
-    let filter = EnvFilter::try_new(format!("{ENGINES},{filter}"))
+    let filter = EnvFilter::try_new(format!("{ENGINES},{AUDIT_TARGET}=info,{filter}"))
         .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)

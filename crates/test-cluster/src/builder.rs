@@ -19,6 +19,7 @@ pub struct Builder {
     pub(crate) settings: BTreeMap<String, String>,
     pub(crate) node_settings: BTreeMap<(usize, String), String>,
     pub(crate) env: BTreeMap<(usize, OsString), OsString>,
+    pub(crate) client: quorate_client::Builder,
 }
 
 impl Builder {
@@ -63,6 +64,14 @@ impl Builder {
     #[must_use]
     pub fn setting_of(mut self, node: usize, key: &str, value: impl Into<String>) -> Self {
         self.node_settings.insert((node, key.to_owned()), value.into());
+        self
+    }
+
+    /// The TLS and login of the clients that the cluster makes. Readiness is asked for in plain text, so with TLS the
+    /// nodes need `--tls-optional http`.
+    #[must_use]
+    pub fn client(mut self, client: quorate_client::Builder) -> Self {
+        self.client = client;
         self
     }
 

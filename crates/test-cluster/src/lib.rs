@@ -110,6 +110,7 @@ impl Cluster {
             settings: BTreeMap::new(),
             node_settings: BTreeMap::new(),
             env: BTreeMap::new(),
+            client: Client::builder(),
         }
     }
 
@@ -152,9 +153,18 @@ impl Cluster {
     ///
     /// When there is no leader within the client's time limit.
     pub async fn client(&self) -> Result<Client> {
-        Client::connect(self.endpoints())
+        self.builder
+            .client
+            .clone()
+            .endpoints(self.endpoints())
+            .connect()
             .await
             .with_context(|| format!("find the leader{}", self.logs()))
+    }
+
+    /// As [`Builder::client`], from now on.
+    pub fn set_client(&mut self, client: quorate_client::Builder) {
+        self.builder.client = client;
     }
 
     /// What a node says about itself.
@@ -174,7 +184,10 @@ impl Cluster {
     pub async fn details(&self, node: usize) -> Result<NodeDetails> {
         ensure!(self.is_running(node), "node {node} does not run");
         let endpoint = self.endpoint(node);
-        let client = Client::builder()
+        let client = self
+            .builder
+            .client
+            .clone()
             .endpoint(endpoint.as_str())
             .probe_timeout(STATUS_LIMIT)
             .connect_lazy()?;

@@ -1,0 +1,52 @@
+//! `quorate auth …`
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+
+use crate::exit::Failure;
+use crate::json;
+use crate::options::{Context, Options};
+
+/// Arguments of `auth`.
+#[derive(Debug, Args)]
+pub struct AuthArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    command: AuthCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum AuthCommand {
+    /// Enforce logins and permissions on all nodes, and disable guest. It needs an admin with a password
+    #[command(after_help = "Example:\n  quorate auth enable")]
+    Enable,
+    /// Let every caller do everything again
+    #[command(after_help = "Example:\n  quorate auth disable --user alice")]
+    Disable,
+    /// Say whether logins and permissions are enforced
+    #[command(after_help = "Example:\n  quorate auth status")]
+    Status,
+}
+
+pub(crate) async fn run(args: AuthArgs, context: &Context) -> Result<(), Failure> {
+    let client = &context.client;
+    let (enabled, commit) = match args.command {
+        AuthCommand::Enable => (true, Some(client.set_auth_enabled(true).await?)),
+        AuthCommand::Disable => (false, Some(client.set_auth_enabled(false).await?)),
+        AuthCommand::Status => (client.describe_access().await?.auth_enabled, None),
+    };
+    context.output.show(
+        || {
+            commit
+                .iter()
+                .fold(json!({ "enabled": enabled }), json::with_commit)
+        },
+        || {
+            format!(
+                "authentication is {}\n",
+                if enabled { "enabled" } else { "disabled" }
+            )
+        },
+    )
+}

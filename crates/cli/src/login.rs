@@ -1,0 +1,111 @@
+//! How a command reaches a cluster that has TLS or logins.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use quorate_client::{Builder, Tls};
+
+const HEADING: &str = "Login and TLS";
+
+/// Options of every command that calls a cluster.
+#[derive(Clone, Args)]
+pub struct LoginOptions {
+    /// Log in as this user
+    #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true, help_heading = HEADING)]
+    pub(crate) user: Option<String>,
+    /// Its password. Other users of this machine can see a flag [env: QUORATE_PASSWORD]
+    #[arg(long, allow_hyphen_values = true, global = true, help_heading = HEADING)]
+    pub(crate) password: Option<String>,
+    /// Read the password from the first line of this file
+    #[arg(long, env = "QUORATE_PASSWORD_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
+    password_file: Option<PathBuf>,
+    /// Log in with an API token, unless --user is given
+    #[arg(long, env = "QUORATE_API_TOKEN", hide_env_values = true, value_name = "TOKEN", global = true, help_heading = HEADING)]
+    api_token: Option<String>,
+    /// Read the API token from the first line of this file
+    #[arg(long, env = "QUORATE_API_TOKEN_FILE", value_name = "FILE", global = true, help_heading = HEADING)]
+    api_token_file: Option<PathBuf>,
+    /// Use TLS, and trust this CA. An endpoint https://HOST:PORT uses the system's CAs instead
+    #[arg(long, env = "QUORATE_TLS_CA", value_name = "FILE", global = true, help_heading = HEADING)]
+    tls_ca: Option<PathBuf>,
+    /// Present this client certificate; its common name is the user, unless another login is given
+    #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", global = true, help_heading = HEADING)]
+    tls_cert: Option<PathBuf>,
+    /// The private key of that certificate
+    #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", global = true, help_heading = HEADING)]
+    tls_key: Option<PathBuf>,
+}
+
+impl LoginOptions {
+    /// Gives a client what these options say.
+    ///
+    /// # Errors
+    ///
+    /// If one lacks its counterpart, or a file cannot be used; the text says which.
+    pub fn apply(&self, mut client: Builder) -> Result<Builder, String> {
+        if let Some(tls) = self.tls()? {
+            client = client.tls(tls);
+        }
+        if let Some(user) = self.user.as_deref().filter(|user| !user.is_empty()) {
+            // Clap does not read this variable, so that `user add` can tell a flag from it.
+            let password = self
+                .password
+                .clone()
+                .or_else(|| std::env::var("QUORATE_PASSWORD").ok());
+            let password = secret(password, self.password_file.as_deref())?;
+            let missing =
+                "--user needs a password: set QUORATE_PASSWORD, or give --password-file or --password";
+            return Ok(client.password(user, password.ok_or(missing)?));
+        }
+        if self.password.is_some() {
+            return Err("--password needs --user".to_owned());
+        }
+        Ok(
+            match secret(self.api_token.clone(), self.api_token_file.as_deref())? {
+                Some(token) => client.api_token(&token),
+                None => client,
+            },
+        )
+    }
+
+    fn tls(&self) -> Result<Option<Tls>, String> {
+        let tls = match &self.tls_ca {
+            Some(ca) => Tls::with_ca(read(ca)?).map_err(|error| format!("{}: {error}", ca.display()))?,
+            None if self.tls_cert.is_some() || self.tls_key.is_some() => Tls::with_system_roots(),
+            None => return Ok(None),
+        };
+        match (&self.tls_cert, &self.tls_key) {
+            (Some(cert), Some(key)) => tls
+                .identity(read(cert)?, read(key)?)
+                .map(Some)
+                .map_err(|error| format!("{}: {error}", cert.display())),
+            (None, None) => Ok(Some(tls)),
+            _ => Err("--tls-cert and --tls-key go together".to_owned()),
+        }
+    }
+}
+
+fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<String>, String> {
+    match (given.filter(|given| !given.is_empty()), file) {
+        (None, Some(file)) => {
+            let text =
+                String::from_utf8(read(file)?).map_err(|_| format!("{}: is not UTF-8", file.display()))?;
+            Ok(text.lines().next().map(str::to_owned))
+        }
+        (given, _) => Ok(given),
+    }
+}
+
+fn read(file: &Path) -> Result<Vec<u8>, String> {
+    std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
+}
+
+/// Leaves out the secrets.
+impl fmt::Debug for LoginOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LoginOptions")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
+    }
+}

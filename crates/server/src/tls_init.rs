@@ -1,0 +1,188 @@
+//! `quorate tls init`: a CA, and certificates from it for nodes and clients.
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, OpenOptions};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, Subcommand};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose,
+};
+
+use crate::exit::Fatal;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const CA_DAYS: u32 = 3_650;
+/// Every node also answers under these, for commands that run beside it.
+const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TlsCommand {
+    /// Write a CA and a certificate for each node. What is in the directory already is kept, so it can add nodes and clients later
+    #[command(after_help = "Example:\n  quorate tls init a b c,10.0.0.3 --client alice")]
+    Init(InitArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InitArgs {
+    /// One for each node: the host name or IP address that it advertises, and after commas its other ones
+    #[arg(value_name = "HOST[,HOST…]", required_unless_present = "client")]
+    nodes: Vec<String>,
+    /// Also write a client certificate for this user; may be repeated
+    #[arg(long, value_name = "USER")]
+    client: Vec<String>,
+    /// Where the files go
+    #[arg(long, default_value = "tls")]
+    dir: PathBuf,
+    /// Days for which certificates are valid. The CA is for ten years
+    #[arg(long, default_value_t = 730, value_parser = clap::value_parser!(u32).range(1..=i64::from(CA_DAYS)))]
+    days: u32,
+    /// Replace the named certificates if they exist
+    #[arg(long)]
+    renew: bool,
+}
+
+pub(crate) fn run(TlsCommand::Init(args): TlsCommand) -> Result<(), Fatal> {
+    let wanted = wanted(&args).map_err(|error| Fatal::usage(format!("{error:#}")))?;
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
+    created.with_context(|| format!("create {}", args.dir.display()))?;
+    let ca = ca(&args.dir)?;
+    for (name, params) in &wanted {
+        let file = args.dir.join(format!("{name}.pem"));
+        if file.exists() && !args.renew {
+            println!("kept {}", file.display());
+            continue;
+        }
+        let key = KeyPair::generate().context("make a key")?;
+        let certificate = params.signed_by(&key, &ca).context("sign a certificate")?;
+        write_pair(&args.dir, name, &certificate.pem(), &key)?;
+    }
+    println!("A node needs ca.pem and its own two files; a client needs ca.pem. Keep ca.key off the nodes.");
+    Ok(())
+}
+
+/// The name of each certificate's files, and what it says.
+fn wanted(args: &InitArgs) -> Result<Vec<(String, CertificateParams)>> {
+    use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    let mut wanted = Vec::new();
+    for node in &args.nodes {
+        let hosts: Vec<&str> = node
+            .split(',')
+            .map(str::trim)
+            .filter(|host| !host.is_empty())
+            .map(without_port)
+            .collect();
+        let is_host = |host: &&str| {
+            host.chars()
+                .all(|letter| letter.is_ascii_alphanumeric() || "-_.:*".contains(letter))
+        };
+        let name = hosts
+            .first()
+            .filter(|_| hosts.iter().all(is_host))
+            .with_context(|| format!("{node:?} is not a host name or an IP address"))?;
+        let all: BTreeSet<String> = hosts.iter().chain(&LOOPBACK).map(ToString::to_string).collect();
+        // The common name of a node is no user's: a user name has no colon.
+        let mut params = params(&format!("node:{name}"), all.into_iter().collect(), args.days)?;
+        params.extended_key_usages = vec![ServerAuth, ClientAuth];
+        wanted.push(((*name).to_owned(), params));
+    }
+    for user in &args.client {
+        ensure!(
+            !user.is_empty() && !user.contains(['/', ':']),
+            "{user:?} cannot name a user and a file"
+        );
+        let mut params = params(user, Vec::new(), args.days)?;
+        params.extended_key_usages = vec![ClientAuth];
+        wanted.push((format!("client-{user}"), params));
+    }
+    let mut names = BTreeSet::from(["ca"]);
+    for (name, _) in &wanted {
+        ensure!(names.insert(name), "two certificates would be named {name}.pem");
+    }
+    Ok(wanted)
+}
+
+/// People paste the addresses of `--peers`.
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.parse::<u16>().is_ok() && (name.ends_with(']') || !name.contains(':')) => {
+            name
+        }
+        _ => host,
+    }
+    .trim_matches(['[', ']'])
+}
+
+/// The CA of a directory, which this makes if there is none.
+fn ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
+    let (key_file, exists) = (dir.join("ca.key"), dir.join("ca.pem").exists());
+    let key = if exists {
+        let pem = fs::read_to_string(&key_file)
+            .with_context(|| format!("read {}, which signs new certificates", key_file.display()))?;
+        KeyPair::from_pem(&pem).with_context(|| format!("read {}", key_file.display()))?
+    } else {
+        KeyPair::generate().context("make a key")?
+    };
+    // The name follows from the key, so it is the same in a later run and differs between clusters.
+    let id: String = key
+        .public_key_raw()
+        .iter()
+        .rev()
+        .take(6)
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    let mut params = params(&format!("Quorate CA {id}"), Vec::new(), CA_DAYS)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    if !exists {
+        write_pair(dir, "ca", &params.self_signed(&key)?.pem(), &key)?;
+    }
+    Ok(Issuer::new(params, key))
+}
+
+fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams> {
+    let mut params = CertificateParams::new(hosts)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    // Another machine's clock may be behind.
+    params.not_before = (SystemTime::now() - DAY).into();
+    params.not_after = (SystemTime::now() + DAY * days).into();
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
+}
+
+fn write_pair(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Result<()> {
+    for (ending, text, mode) in [
+        ("key", key.serialize_pem().as_str(), 0o600),
+        ("pem", certificate, 0o644),
+    ] {
+        let file = dir.join(format!("{name}.{ending}"));
+        let opened = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(mode)
+            .open(&file);
+        opened
+            .and_then(|mut opened| opened.write_all(text.as_bytes()))
+            .with_context(|| format!("write {}", file.display()))?;
+        println!("wrote {}", file.display());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_port_is_left_out_of_a_name() {
+        let hosts = ["a:7401", "a", "10.0.0.1:1", "[::1]:7401", "fe80::1"].map(super::without_port);
+        assert_eq!(hosts, ["a", "a", "10.0.0.1", "::1", "fe80::1"]);
+    }
+}
