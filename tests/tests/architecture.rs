@@ -16,6 +16,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("quorate-proto", &[]),
     ("quorate-http2", &[]),
     ("quorate-storage", &[]),
+    ("quorate-tls", &[]),
     (
         "quorate-raft",
         &[
@@ -25,14 +26,20 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-storage",
         ],
     ),
-    ("quorate-node", &["quorate-core", "quorate-proto", "quorate-raft"]),
+    (
+        "quorate-node",
+        &["quorate-core", "quorate-proto", "quorate-raft", "quorate-tls"],
+    ),
     (
         "quorate-gateway-grpc",
         &["quorate-http2", "quorate-node", "quorate-proto"],
     ),
     ("quorate-gateway-amqp", &["quorate-node"]),
     ("quorate-gateway-http", &["quorate-node"]),
-    ("quorate-client", &["quorate-http2", "quorate-proto"]),
+    (
+        "quorate-client",
+        &["quorate-http2", "quorate-proto", "quorate-tls"],
+    ),
     ("quorate-cli", &["quorate-client"]),
     ("quorate-load", &["quorate-client"]),
     ("quorate-test-cluster", &["quorate-client", "quorate-disk-shim"]),
@@ -118,7 +125,7 @@ const TEST_ARROWS: &[(&str, &[&str])] = &[
     ("jepsen-lite-processes", &["jepsen-lite-workload"]),
     ("jepsen-lite-sim", &["quorate-proto"]),
     // Its examples measure what `quorate bench` measures, and do harm meanwhile.
-    ("quorate-tests", &["quorate-load"]),
+    ("quorate-tests", &["quorate-load", "quorate-tls"]),
 ];
 
 /// Libraries that exactly one crate may name, so that replacing one touches one crate.

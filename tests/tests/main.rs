@@ -28,6 +28,7 @@ mod recovery;
 mod recreate;
 mod requests;
 mod routing;
+mod security;
 mod shared_connection;
 mod single_active;
 mod standalone;

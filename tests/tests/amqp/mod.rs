@@ -16,7 +16,7 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Consumer
 use quorate_test_cluster::{Builder, Cluster, free_port};
 
 /// Nothing waits that long when all is well.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) struct AmqpCluster {
     pub(crate) nodes: Cluster,
@@ -93,13 +93,13 @@ pub(crate) async fn publish(channel: &Channel, queue: &str, body: &str, headers:
     Ok(())
 }
 
-async fn consume(channel: &Channel, queue: &str) -> lapin::Result<Consumer> {
+pub(crate) async fn consume(channel: &Channel, queue: &str) -> lapin::Result<Consumer> {
     channel
         .basic_consume(queue.into(), "".into(), Default::default(), FieldTable::default())
         .await
 }
 
-async fn next(consumer: &mut Consumer) -> Result<Delivery> {
+pub(crate) async fn next(consumer: &mut Consumer) -> Result<Delivery> {
     Ok(tokio::time::timeout(PATIENCE, consumer.next())
         .await?
         .context("the consumer was cancelled")??)

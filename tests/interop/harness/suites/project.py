@@ -19,3 +19,4 @@ def _suite(name: str, test_count: int) -> Suite:
 
 EXAMPLES = _suite("examples", 2)
 FAILOVER = _suite("failover", 2)
+TLS = _suite("tls", 2)

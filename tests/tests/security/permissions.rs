@@ -1,0 +1,196 @@
+//! What patterns allow, and what one user can do with another's.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::TryStreamExt as _;
+use quorate_client::{Message, Reason, Role, Traced, Verdict};
+use quorate_proto::v1;
+use quorate_test_cluster::Cluster;
+use quorate_tests::raw;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::{PASSWORD, permissions, reason, secured, user};
+use crate::amqp::{consume, next};
+
+fn basic(user: &str) -> String {
+    use base64::Engine as _;
+    format!(
+        "Basic {}",
+        base64::engine::general_purpose::STANDARD.encode(format!("{user}:{PASSWORD}"))
+    )
+}
+
+fn of<T>(user: &str, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request
+        .metadata_mut()
+        .insert("authorization", basic(user).parse().unwrap());
+    request
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_traces_and_redrives_stay_within_a_users_patterns() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let ann = user(&cluster.nodes, &root, "ann", ["^ann\\."; 3]).await?;
+    ann.declare_queue("ann.failed").send().await?;
+    root.declare_queue("payroll")
+        .dead_letter_queue("ann.failed")
+        .send()
+        .await?;
+    assert_eq!(
+        reason(
+            ann.declare_queue("ann.out")
+                .dead_letter_queue("payroll")
+                .send()
+                .await
+        )?,
+        Reason::AccessRefused
+    );
+    let names: Vec<_> = ann.list_queues().map_ok(|queue| queue.name).try_collect().await?;
+    assert_eq!(names, ["ann.failed"]);
+
+    root.publish("payroll", Message::new("salary").dedup_id("may"))
+        .await?;
+    root.lease("payroll")
+        .send()
+        .await?
+        .remove(0)
+        .dead_letter("unreadable")
+        .await?;
+    let trace = ann.trace(Traced::DedupId("may".to_owned())).await?;
+    assert!(
+        !trace.events.is_empty() && trace.events.iter().all(|event| event.queue == "ann.failed"),
+        "{trace:?}"
+    );
+    assert_eq!(
+        reason(ann.redrive("ann.failed").send().await)?,
+        Reason::AccessRefused
+    );
+
+    assert_eq!(
+        reason(
+            root.set_permissions("ann", "/", Some(permissions(["*"; 3])))
+                .await
+        )?,
+        Reason::InvalidArgument
+    );
+    root.set_permissions("ann", "/", Some(permissions(["", "^amq\\.default$", "^ann\\."])))
+        .await?;
+    ann.redrive("ann.failed").send().await?;
+    assert_eq!(root.describe_queue("payroll").await?.counts.ready, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_tokens_request_ids_and_sessions_are_useless_to_another_user() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let ann = user(&cluster.nodes, &root, "ann", [".*"; 3]).await?;
+    let bob = user(&cluster.nodes, &root, "bob", [".*"; 3]).await?;
+    ann.declare_queue("jobs").send().await?;
+
+    let mut broker = raw::broker(&cluster.nodes.endpoint(0)).await?;
+    let request_id = Some(v1::RequestId {
+        client: 7,
+        sequence: 1,
+        oldest_unanswered: 1,
+    });
+    let mut ids = Vec::new();
+    for user in ["ann", "bob", "ann"] {
+        let publish = v1::PublishRequest {
+            request_id,
+            ..raw::publish("jobs", user)
+        };
+        ids.push(broker.publish(of(user, publish)).await?.into_inner().message_ids);
+    }
+    assert!(ids[0] != ids[1] && ids[0] == ids[2], "{ids:?}");
+
+    let leased = ann.lease("jobs").send().await?.remove(0);
+    let unsigned = leased.token().rsplit_once('.').context("it has a dot")?.0;
+    for token in [leased.token(), unsigned] {
+        assert_eq!(
+            reason(bob.settle([(token, Verdict::Ack)]).await)?,
+            Reason::AccessRefused
+        );
+    }
+    leased.ack().await?;
+
+    let mut streams = Vec::new();
+    for (user, is_resumed) in [("ann", false), ("bob", false), ("ann", true)] {
+        let open = v1::ConsumeOpen {
+            session: 7,
+            queue: "jobs".to_owned(),
+            credit: 1,
+            ..Default::default()
+        };
+        let open = v1::ConsumeRequest {
+            request: Some(v1::consume_request::Request::Open(open)),
+        };
+        let requests = futures_util::StreamExt::chain(
+            futures_util::stream::iter([open]),
+            futures_util::stream::pending(),
+        );
+        let mut answers = broker.consume(of(user, requests)).await?.into_inner();
+        let first = answers.message().await?.and_then(|answer| answer.response);
+        assert!(
+            matches!(&first, Some(v1::consume_response::Response::Opened(opened)) if opened.resumed == is_resumed),
+            "{user}: {first:?}"
+        );
+        streams.push(answers);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_end_when_their_user_may_not_read_any_more() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let ann = user(&cluster.nodes, &root, "ann", [".*"; 3]).await?;
+    ann.declare_queue("jobs").send().await?;
+    let mut native = ann.consume("jobs").open().await?;
+    let connection = cluster.connect(0, &format!("ann:{PASSWORD}"), "%2f").await?;
+    let channel = connection.create_channel().await?;
+    let mut amqp = consume(&channel, "jobs").await?;
+
+    root.set_permissions("ann", "/", Some(permissions([".*", ".*", "^other$"])))
+        .await?;
+    let ended = tokio::time::timeout(Duration::from_secs(60), native.next()).await?;
+    assert_eq!(
+        reason(ended.context("it ended without a reason")?)?,
+        Reason::AccessRefused
+    );
+    assert!(
+        next(&mut amqp)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("no read permission")
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_need_a_monitor_and_health_needs_nobody() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    user(&cluster.nodes, &root, "ann", [".*"; 3]).await?;
+    root.add_user("prometheus", None, Role::Monitor).await?;
+    let bearer = format!(
+        "Bearer {}",
+        root.create_token("prometheus", "scrape", None).await?
+    );
+    assert_eq!(cluster.nodes.http(0, "/readyz").await?.0, 200);
+    assert_eq!(cluster.nodes.http(0, "/metrics").await?.0, 401);
+    for (authorization, expected) in [
+        (basic("nobody"), " 401 "),
+        (basic("ann"), " 403 "),
+        (bearer, "text/plain; version=0.0.4"),
+    ] {
+        let mut socket = tokio::net::TcpStream::connect(("127.0.0.1", cluster.nodes.ports(0).http)).await?;
+        socket
+            .write_all(format!("GET /metrics HTTP/1.0\r\nauthorization: {authorization}\r\n\r\n").as_bytes())
+            .await?;
+        let mut answer = String::new();
+        socket.read_to_string(&mut answer).await?;
+        assert!(answer.contains(expected), "{answer}");
+    }
+    Ok(())
+}

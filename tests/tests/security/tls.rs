@@ -1,0 +1,320 @@
+//! TLS on every port, and what each side says when it fails.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result};
+use quorate_client::{Builder, Client, Role, Tls};
+use quorate_test_cluster::Cluster;
+use quorate_tests::{alive, harm, program};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+use tempfile::TempDir;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::{log, logged};
+use crate::amqp::{AmqpCluster, PATIENCE};
+
+/// What `quorate tls init` writes for the node `localhost` and the client `ann`.
+struct Files(TempDir);
+
+impl Files {
+    fn new() -> Result<Self> {
+        let files = Self(tempfile::tempdir()?);
+        program::at(
+            "",
+            &[
+                "tls",
+                "init",
+                "localhost",
+                "--client",
+                "ann",
+                "--dir",
+                &files.path(""),
+            ],
+        )?
+        .exits(0)?;
+        Ok(files)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path().join(name).display().to_string()
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        fs::read(self.path(name)).unwrap()
+    }
+
+    fn settings(&self, optional: &str) -> [(&str, String); 4] {
+        [
+            ("tls-cert", self.path("localhost.pem")),
+            ("tls-key", self.path("localhost.key")),
+            ("tls-ca", self.path("ca.pem")),
+            ("tls-optional", optional.to_owned()),
+        ]
+    }
+
+    fn cluster(&self, count: usize) -> quorate_test_cluster::Builder {
+        let builder = Cluster::builder(count).client(self.client());
+        self.settings("http")
+            .into_iter()
+            .fold(builder, |builder, (key, value)| builder.setting(key, value))
+    }
+
+    fn tls(&self) -> Tls {
+        Tls::with_ca(self.read("ca.pem")).unwrap()
+    }
+
+    fn client(&self) -> Builder {
+        Client::builder().tls(self.tls())
+    }
+
+    /// A TLS connection to a port, with the certificate of this name.
+    async fn connect(
+        &self,
+        port: u16,
+        identity: Option<&str>,
+    ) -> Result<impl AsyncRead + AsyncWrite + Unpin + use<>> {
+        let identity = identity.map(|name| {
+            quorate_tls::identity(
+                &self.read(&format!("{name}.pem")),
+                &self.read(&format!("{name}.key")),
+            )
+            .unwrap()
+        });
+        let connector =
+            quorate_tls::Connector::new(quorate_tls::roots(&self.read("ca.pem")).unwrap(), identity);
+        Ok(connector
+            .connect("localhost:0", TcpStream::connect(("127.0.0.1", port)).await?)
+            .await?)
+    }
+}
+
+/// Sends bytes, and returns the first that come back, or how the connection ended.
+async fn answer(mut socket: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) -> String {
+    let mut buffer = vec![0; 4096];
+    let exchange = async {
+        socket.write_all(bytes).await?;
+        socket.flush().await?;
+        socket.read(&mut buffer).await
+    };
+    match tokio::time::timeout(PATIENCE, exchange)
+        .await
+        .expect("it is answered or closed")
+    {
+        Ok(count) => String::from_utf8_lossy(&buffer[..count]).into_owned(),
+        Err(error) => format!("failed: {error}"),
+    }
+}
+
+async fn failure(client: Builder, cluster: &Cluster) -> Result<String> {
+    let client = client
+        .endpoints(cluster.endpoints())
+        .probe_timeout(PATIENCE)
+        .connect_timeout(PATIENCE)
+        .connect_lazy()?;
+    let status = client.cluster().status_of(&cluster.endpoint(0)).await;
+    Ok(status.err().context("it connected")?.to_string())
+}
+
+async fn reload(cluster: &Cluster) -> Result<()> {
+    let reloads = || log(cluster, 0).matches(" reloaded").count();
+    let (before, process) = (reloads(), cluster.process_id(0).context("it runs")?);
+    std::process::Command::new("sh")
+        .args(["-c", &format!("kill -HUP {process}")])
+        .status()?;
+    cluster
+        .wait_until("a reload", async || (reloads() > before).then_some(()))
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_cluster_moves_to_tls_one_node_at_a_time() -> Result<()> {
+    let (files, mut cluster) = (Files::new()?, Cluster::start(3).await?);
+    let plain = cluster.client().await?;
+    for (optional, client) in [
+        ("peer,client,http", &plain),
+        (
+            "http",
+            &files.client().endpoints(cluster.endpoints()).connect_lazy()?,
+        ),
+    ] {
+        for node in 0..3 {
+            for (key, value) in files.settings(optional) {
+                cluster.set_setting(node, key, value);
+            }
+            cluster.terminate(node).await?;
+            cluster.restart(node).await?;
+            cluster.ready().await?;
+            alive::serves(client).await?;
+        }
+        cluster.set_client(files.client());
+    }
+    assert!(
+        failure(Client::builder(), &cluster)
+            .await?
+            .contains("this port needs TLS")
+    );
+    harm::replace_leader(&mut cluster).await?;
+    alive::serves(&cluster.client().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_peer_port_answers_a_node_certificate_and_nothing_else() -> Result<()> {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let (files, foreign) = (Files::new()?, Files::new()?);
+    for ending in ["pem", "key"] {
+        fs::copy(
+            foreign.path(&format!("localhost.{ending}")),
+            files.path(&format!("foreign.{ending}")),
+        )?;
+    }
+    let cluster = files.cluster(1).start().await?;
+    let port = cluster.ports(0).peer;
+    // All calls between nodes are HTTP/2 on this port, and that begins with the server's SETTINGS.
+    assert_eq!(
+        answer(files.connect(port, Some("localhost")).await?, PREFACE)
+            .await
+            .as_bytes()[3],
+        4
+    );
+    for (identity, why) in [
+        (None, "has no certificate"),
+        (Some("foreign"), "unknown CA"),
+        (Some("client-ann"), "no node certificate"),
+    ] {
+        let answer = answer(files.connect(port, identity).await?, PREFACE).await;
+        assert!(
+            answer.is_empty() || answer.starts_with("failed"),
+            "{identity:?}: {answer:?}"
+        );
+        logged(&cluster, 0, why).await?;
+    }
+    assert!(
+        answer(TcpStream::connect(("127.0.0.1", port)).await?, PREFACE)
+            .await
+            .ends_with("this port needs TLS")
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
+    let files = Files::new()?;
+    let cluster = AmqpCluster::of(files.cluster(1), 1).await?;
+    let anonymous = cluster.nodes.client().await?;
+    anonymous.add_user("ann", Some("unused"), Role::Admin).await?;
+    anonymous.set_auth_enabled(true).await?;
+    let run = |name: &str| {
+        let [ca, cert, key] =
+            ["ca.pem".to_owned(), format!("{name}.pem"), format!("{name}.key")].map(|file| files.path(&file));
+        program::run(
+            &cluster.nodes,
+            &[
+                "user",
+                "list",
+                "--tls-ca",
+                &ca,
+                "--tls-cert",
+                &cert,
+                "--tls-key",
+                &key,
+            ],
+        )
+    };
+    run("client-ann")?.exits(0)?;
+    assert!(run("localhost")?.exits(1)?.error.contains("common name"));
+
+    let mut amqp = files.connect(cluster.ports[0], Some("client-ann")).await?;
+    assert!(answer(&mut amqp, b"AMQP\0\0\x09\x01").await.contains("EXTERNAL"));
+    let start_ok = b"\x01\0\0\0\0\0\x16\0\x0a\0\x0b\0\0\0\0\x08EXTERNAL\0\0\0\0\0\xce";
+    assert_eq!(
+        answer(&mut amqp, start_ok).await.get(7..11),
+        Some("\0\x0a\0\x1e"),
+        "connection.tune follows a login"
+    );
+    let without = answer(files.connect(cluster.ports[0], None).await?, b"AMQP\0\0\x09\x01").await;
+    assert!(without.contains("PLAIN") && !without.contains("EXTERNAL"));
+    assert!(
+        answer(
+            files.connect(cluster.nodes.ports(0).http, None).await?,
+            b"GET /healthz HTTP/1.0\r\n\r\n"
+        )
+        .await
+        .contains(" 200 ")
+    );
+
+    let plain = cluster.connect(0, "ann:unused", "%2f").await.unwrap_err();
+    assert!(plain.to_string().contains("amqps://"), "{plain}");
+    logged(&cluster.nodes, 0, "it sent plain text").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_side_names_what_is_wrong_with_a_certificate_and_a_reload_drops_no_connection() -> Result<()> {
+    let files = Files::new()?;
+    let mut ca = CertificateParams::default();
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    ca.distinguished_name
+        .push(rcgen::DnType::CommonName, "a CA of the test");
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+    fs::write(
+        files.path("ca.pem"),
+        [files.read("ca.pem"), ca.pem().into_bytes()].concat(),
+    )?;
+    let cluster = files.cluster(1).start().await?;
+    let open = files.connect(cluster.ports(0).client, None).await?;
+    let client = cluster.client().await?;
+    client.declare_queue("jobs").send().await?;
+
+    let cases = [
+        ("expired", "has expired", "says that our certificate has expired"),
+        ("wrong name", "is for another name", "may be for another name"),
+        (
+            "self-signed",
+            "self-signed or from an unknown CA",
+            "does not trust our certificate",
+        ),
+    ];
+    for (case, client_says, node_says) in cases {
+        let mut params = CertificateParams::new([if case == "wrong name" {
+            "elsewhere"
+        } else {
+            "127.0.0.1"
+        }
+        .to_owned()])?;
+        if case == "expired" {
+            params.not_after = (SystemTime::now() - Duration::from_secs(60)).into();
+        }
+        let key = KeyPair::generate()?;
+        let certificate = if case == "self-signed" {
+            params.self_signed(&key)
+        } else {
+            params.signed_by(&key, &ca)
+        }?;
+        fs::write(files.path("localhost.pem"), certificate.pem())?;
+        fs::write(files.path("localhost.key"), key.serialize_pem())?;
+        reload(&cluster).await?;
+        let said = failure(files.client(), &cluster).await?;
+        assert!(said.contains(client_says), "{case}: {said}");
+        logged(&cluster, 0, node_says).await?;
+    }
+    fs::write(files.path("localhost.key"), "no key")?;
+    reload(&cluster).await?;
+    logged(&cluster, 0, "the previous ones stay in use").await?;
+    // No new connection would pass any more.
+    client.publish("jobs", "on the connection from before").await?;
+    // It has sent nothing since its TLS handshake.
+    assert!(!answer(open, b"").await.contains('\0'));
+    logged(&cluster, 0, "its handshake took more than").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_to_a_plain_port_is_named_by_both_sides() -> Result<()> {
+    let (files, cluster) = (Files::new()?, Cluster::start(1).await?);
+    assert!(
+        failure(files.client(), &cluster)
+            .await?
+            .contains("does not answer in TLS")
+    );
+    logged(&cluster, 0, "a TLS handshake on a plain-text port").await
+}
