@@ -902,7 +902,8 @@ mod tests {
     fn every_setting_can_come_from_the_environment() {
         let command = <Program as clap::CommandFactory>::command();
         for argument in command.get_arguments().filter(|argument| {
-            !["print_config", "force_new_cluster", "restore"].contains(&argument.get_id().as_str())
+            !["print_config", "force_new_cluster", "restore", "reset_admin"]
+                .contains(&argument.get_id().as_str())
         }) {
             let flag = argument.get_long().expect("all have a flag");
             let env = argument.get_env().map(|env| env.to_string_lossy().into_owned());
