@@ -98,7 +98,10 @@ impl Amqp {
         if let Ok(Ok(done)) = timeout(self.0.timeout, work(open)).await {
             return Outcome::Done(done);
         }
-        *link = None;
+        // Dropping is not enough: lapin keeps a connection open for a consumer whose `basic.consume` was answered late.
+        if let Some(Link { connection, .. }) = link.take() {
+            tokio::spawn(async move { connection.close(200, "".into()).await });
+        }
         Outcome::Unknown
     }
 

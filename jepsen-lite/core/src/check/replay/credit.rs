@@ -70,12 +70,14 @@ fn given(step: &Step<'_>, holder: (u64, u32), credit: &Credit, looked: &mut Look
 }
 
 fn gives(index: u64, request: &Request, consumers: &mut HashMap<(u64, u32), Credit>) {
-    let (Some(session), Some(consumer)) = (request.session, request.consumer) else {
+    let Some(session) = request.session else {
         return;
     };
-    let given = match request.kind.as_str() {
-        "consume" | "set-credit" => request.credit,
-        "cancel-consumer" => 0,
+    let (consumer, given) = match (request.kind.as_str(), request.consumer) {
+        ("consume" | "set-credit", Some(consumer)) => (consumer, request.credit),
+        ("cancel-consumer", Some(consumer)) => (consumer, 0),
+        // The leases of AMQP's `basic.get` are counted under consumer 0, and need no credit.
+        ("get", _) => (0, u32::MAX),
         _ => return,
     };
     let credit = consumers.entry((session, consumer)).or_default();
