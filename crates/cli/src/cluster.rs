@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Error, Member, NodeDetails, NodeStatus};
-use serde_json::{Value, json};
+use quorate_client::{Error, Member, NodeDetails};
+use serde_json::json;
 
 use crate::exit::{Class, Failure, quoted};
+use crate::json::{Answers, leader, machine_version, member_id};
 use crate::options::{Context, Options};
 use crate::table::{Align, table};
 use crate::values::{bytes, span};
@@ -59,8 +60,6 @@ enum ClusterCommand {
     },
 }
 
-type Answers = Vec<(String, Result<NodeDetails, Error>)>;
-
 /// For what lasts as long as the data takes to move.
 const PATIENT: Duration = Duration::from_secs(300);
 
@@ -81,7 +80,7 @@ async fn status(context: &Context) -> Result<(), Failure> {
     let answers = answers(context).await?;
     context
         .output
-        .show(|| status_json(&answers), || status_text(&answers))?;
+        .show(|| json::cluster_status(&answers), || status_text(&answers))?;
     match leader(&answers) {
         Some(_) => Ok(()),
         None => Err(Failure::Partly {
@@ -131,28 +130,11 @@ async fn answers(context: &Context) -> Result<Answers, Failure> {
     Ok(answers)
 }
 
-/// The node that leads and serves, by the highest term.
-fn leader(answers: &Answers) -> Option<&(String, Result<NodeDetails, Error>)> {
-    let term = |(_, answer): &&(String, Result<NodeDetails, Error>)| match answer {
-        Ok(status) if status.role == "leader" && status.not_ready.is_none() => Some(status.term),
-        _ => None,
-    };
-    answers
-        .iter()
-        .filter(|answer| term(answer).is_some())
-        .max_by_key(term)
-}
-
 /// The nodes that answered.
 fn answering(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
     answers
         .iter()
         .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
-}
-
-/// The highest version that a node has applied: it is committed.
-fn machine_version(answers: &Answers) -> Option<u32> {
-    answering(answers).map(|(_, node)| node.machine_version).max()
 }
 
 /// The machine version, and the nodes that keep it from being raised.
@@ -171,30 +153,6 @@ fn version_text(answers: &Answers) -> String {
         }
     }
     text + "\n"
-}
-
-fn status_json(answers: &Answers) -> Value {
-    let nodes: Vec<_> = answers
-        .iter()
-        .map(|(address, answer)| match answer {
-            Ok(status) => json::node(address, status),
-            Err(error) => json!({ "address": address, "error": error.to_string() }),
-        })
-        .collect();
-    let leader = leader(answers);
-    let cluster_id = answers.iter().find_map(|(_, answer)| {
-        answer
-            .as_ref()
-            .ok()
-            .map(|status| status.cluster_id.as_str())
-            .filter(|id| !id.is_empty())
-    });
-    json!({
-        "cluster_id": cluster_id,
-        "leader": leader.map(|(address, _)| address),
-        "machine_version": machine_version(answers),
-        "nodes": nodes,
-    })
 }
 
 /// What each node has on its disk, and why it is there.
@@ -432,16 +390,6 @@ async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
     })
 }
 
-fn member_id(node: &str, status: &NodeStatus) -> Option<u64> {
-    let named = |member: &&Member| {
-        member.node_id.to_string() == node || member.name == node || member.client_address == node
-    };
-    let mut found = status.members.iter().filter(named).map(|member| member.node_id);
-    let first = found.next()?;
-    // A name that two members share names neither.
-    found.next().is_none().then_some(first)
-}
-
 async fn snapshot(addresses: Vec<String>, context: &Context) -> Result<(), Failure> {
     let addresses = if addresses.is_empty() {
         let answers = answers(context).await?;
@@ -481,6 +429,8 @@ async fn snapshot(addresses: Vec<String>, context: &Context) -> Result<(), Failu
 #[cfg(test)]
 mod tests {
     use quorate_client::Sought;
+
+    use quorate_client::NodeStatus;
 
     use super::*;
 
@@ -533,7 +483,7 @@ mod tests {
 
     #[test]
     fn the_status_in_json_names_the_leader() {
-        let value = status_json(&cluster());
+        let value = json::cluster_status(&cluster());
         assert_eq!(value["cluster_id"], "c0ffee");
         assert_eq!(value["leader"], "h:1");
         assert_eq!(value["nodes"][0]["uptime_ms"], 61_400);

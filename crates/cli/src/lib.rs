@@ -27,7 +27,7 @@
 //! | `queue_settings`, `filter` | options that several commands have |
 //! | `worker` | runs a program for a message, under its lease |
 //! | `exit`, `hint`, `interrupts` | how a command ends, and what to do next |
-//! | `output`, `table`, `body`, `message_text`, `json` | how things are shown |
+//! | `output`, `table`, `body`, `message_text` | how things are shown |
 //! | `values`, `moment` | sizes, durations, moments and pairs as people write them |
 
 #![allow(clippy::print_stderr, reason = "it talks to a person")]
@@ -45,7 +45,6 @@ mod exit;
 mod filter;
 mod hint;
 mod interrupts;
-mod json;
 mod lease;
 mod login;
 mod message;
@@ -74,6 +73,7 @@ mod worker;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use quorate_json as json;
 
 use exit::Failure;
 pub use login::LoginOptions;

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use quorate_client::{Error, OPERATE_MAX, OperateResult, Schedule, Selector};
-use serde_json::json;
 
 use crate::browse::ViewArgs;
 use crate::exit::Failure;
@@ -191,13 +190,7 @@ fn tell(
 ) -> Result<(), Failure> {
     let name = named(selector, &result.message_id);
     match &result.result {
-        outcome if context.output.is_json() => {
-            let value = json!({ "message_id": result.message_id, "result": done });
-            context.output.line(&match outcome {
-                Ok(()) => value,
-                Err(error) => json::with_error(value, error),
-            })
-        }
+        _ if context.output.is_json() => context.output.line(&json::operated(result, done)),
         Ok(()) => context.output.bytes(format!("{done} {name}\n").as_bytes()),
         Err(_) if count == 1 => Ok(()),
         Err(error) => {

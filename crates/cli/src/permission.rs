@@ -97,15 +97,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     });
     context.output.list(
         &all.collect::<Vec<_>>(),
-        |(
-            user,
-            vhost,
-            Permissions {
-                configure,
-                write,
-                read,
-            },
-        )| json!({ "user": user, "vhost": vhost, "configure": configure, "write": write, "read": read }),
+        |(user, vhost, granted)| json::permissions(user, vhost, granted),
         ["USER", "VHOST", "CONFIGURE", "WRITE", "READ"].map(|name| (name, Align::Left)),
         |(
             user,

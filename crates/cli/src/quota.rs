@@ -89,7 +89,7 @@ pub(crate) async fn run(args: QuotaArgs, context: &Context) -> Result<(), Failur
         Kind::User => QuotaOwner::User(name),
     };
     let commit = context.client.set_quota(owner.clone(), quota).await?;
-    let (kind, name) = kind_and_name(&owner);
+    let (kind, name) = json::quota_owner(&owner);
     context.output.show(
         || json::with_commit(json!({ kind: name }), &commit),
         || format!("quota of {kind} {name} {done}\n"),
@@ -99,22 +99,26 @@ pub(crate) async fn run(args: QuotaArgs, context: &Context) -> Result<(), Failur
 async fn list(context: &Context) -> Result<(), Failure> {
     context.output.list(
         &context.client.describe_access().await?.quotas,
-        |(owner, Quota { connections, channels, queues, bytes })| {
-            let (kind, name) = kind_and_name(owner);
-            json!({ kind: name, "connections": connections, "channels": channels, "queues": queues, "bytes": bytes })
-        },
-        [("OF", Align::Left), ("CONNECTIONS", Align::Right), ("CHANNELS", Align::Right), ("QUEUES", Align::Right), ("BYTES", Align::Right)],
+        json::quota,
+        [
+            ("OF", Align::Left),
+            ("CONNECTIONS", Align::Right),
+            ("CHANNELS", Align::Right),
+            ("QUEUES", Align::Right),
+            ("BYTES", Align::Right),
+        ],
         |(owner, quota)| {
-            let (kind, name) = kind_and_name(owner);
-            let [connections, channels, queues] = [quota.connections, quota.channels, quota.queues].map(|max| max.map(|max| max.to_string()));
-            [Some(format!("{kind} {name}")), connections, channels, queues, quota.bytes.map(values::bytes)].map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
+            let (kind, name) = json::quota_owner(owner);
+            let [connections, channels, queues] =
+                [quota.connections, quota.channels, quota.queues].map(|max| max.map(|max| max.to_string()));
+            [
+                Some(format!("{kind} {name}")),
+                connections,
+                channels,
+                queues,
+                quota.bytes.map(values::bytes),
+            ]
+            .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
         },
     )
-}
-
-fn kind_and_name(owner: &QuotaOwner) -> (&'static str, &str) {
-    match owner {
-        QuotaOwner::Vhost(name) => ("vhost", name),
-        QuotaOwner::User(name) => ("user", name),
-    }
 }

@@ -208,13 +208,10 @@ fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
 }
 
 fn tally_json(tally: &Tally, queue: &str) -> Value {
-    let refusals = tally.refusals.iter().filter_map(|refusal| {
-        let error = refusal.result.as_ref().err()?;
-        Some(json::with_error(
-            json!({ "message_id": refusal.message_id }),
-            error,
-        ))
-    });
+    let refusals = tally
+        .refusals
+        .iter()
+        .map(|refusal| json::operated(refusal, "redriven"));
     json!({
         "queue": queue,
         "redriven": tally.redriven,

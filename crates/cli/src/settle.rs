@@ -4,8 +4,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{Error, SETTLE_MAX, Settled, Verdict};
-use serde_json::{Value, json};
+use quorate_client::{SETTLE_MAX, Verdict};
 
 use crate::exit::Failure;
 use crate::json;
@@ -128,7 +127,7 @@ async fn settle(
         let results = context.client.settle(settlements).await?;
         for (token, result) in chunk.iter().zip(results) {
             if context.output.is_json() {
-                context.output.line(&outcome(token, done, &result))?;
+                context.output.line(&json::settlement(token, done, &result))?;
             } else if let Err(error) = &result {
                 eprintln!("{token}: {error}");
             } else {
@@ -150,24 +149,16 @@ async fn settle(
     })
 }
 
-fn outcome(token: &str, done: &str, result: &Result<Settled, Error>) -> Value {
-    match result {
-        Ok(settled) => json!({
-            "token": token,
-            "result": done,
-            "leased_until_ms": settled.leased_until_ms,
-        }),
-        Err(error) => json::with_error(json!({ "token": token }), error),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_client::{Error, Settled};
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn each_lease_has_its_line() {
-        let settled = outcome(
+        let settled = json::settlement(
             "t",
             "extended",
             &Ok(Settled {
@@ -184,6 +175,6 @@ mod tests {
             cause: "x".to_owned(),
             request_id: None,
         });
-        assert_eq!(outcome("t", "acked", &unknown)["result"], "unknown");
+        assert_eq!(json::settlement("t", "acked", &unknown)["result"], "unknown");
     }
 }

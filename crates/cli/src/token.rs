@@ -61,7 +61,7 @@ pub(crate) async fn run(args: TokenArgs, context: &Context) -> Result<(), Failur
         }
         TokenCommand::List => output.list(
             &client.describe_access().await?.tokens,
-            |token| json!({ "user": token.user, "name": token.name, "expires_at_ms": token.expires_at_ms }),
+            json::token,
             ["USER", "NAME", "EXPIRES"].map(|name| (name, Align::Left)),
             |token| {
                 [

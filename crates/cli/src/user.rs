@@ -136,7 +136,7 @@ pub(crate) async fn run(args: UserArgs, context: &Context) -> Result<(), Failure
 fn list(users: &[UserInfo], context: &Context) -> Result<(), Failure> {
     context.output.list(
         users,
-        |user| json!({ "name": user.name, "role": user.role.as_str(), "has_password": user.has_password }),
+        json::user,
         ["NAME", "ROLE", "PASSWORD"].map(|name| (name, Align::Left)),
         |user| {
             [

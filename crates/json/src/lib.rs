@@ -1,18 +1,33 @@
-//! The JSON shapes that scripts rely on: fields are added, never renamed.
+//! The JSON that scripts rely on, from the command line and from the HTTP API.
+//!
+//! Fields are added, never renamed. Durations are whole milliseconds and named `…_ms`. A node id is text, because it has
+//! more digits than many readers of JSON keep. A body is `body` if it is UTF-8, and `body_base64` if not.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `lib` | queues, exchanges, messages and their traces |
+//! | `cluster` | the status of the nodes |
+//! | `access` | users, permissions, tokens and quotas |
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use quorate_client::{
     Binding, Commit, Connections, Consumers, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo,
-    ExchangeKind, Explanation, LeaseInfo, MessageInfo, NodeDetails, Overflow, Published, QueueDetails,
-    QueueInfo, QueueSettings, Reason, Trace, TraceEvent,
+    ExchangeKind, Explanation, LeaseInfo, MessageInfo, OperateResult, Overflow, Published, QueueDetails,
+    QueueInfo, QueueSettings, Reason, Settled, Trace, TraceEvent,
 };
 use serde_json::{Value, json};
 
-use crate::body::json_field;
+mod access;
+mod cluster;
+
+pub use access::{permissions, quota, quota_owner, token, user};
+pub use cluster::{Answers, cluster_status, leader, machine_version, member_id, node};
 
 /// A value on one line. JSON itself escapes only the control characters below U+0020.
-pub(crate) fn text(value: &Value) -> String {
+pub fn text(value: &Value) -> String {
     let text = value.to_string();
     if !text.contains(char::is_control) {
         return text;
@@ -25,7 +40,7 @@ pub(crate) fn text(value: &Value) -> String {
 }
 
 /// Adds where a change stands in the log.
-pub(crate) fn with_commit(mut value: Value, commit: &Commit) -> Value {
+pub fn with_commit(mut value: Value, commit: &Commit) -> Value {
     value["log_index"] = commit.log_index.into();
     value["term"] = commit.term.into();
     value["cluster_time_ms"] = commit.cluster_time_ms.into();
@@ -33,7 +48,7 @@ pub(crate) fn with_commit(mut value: Value, commit: &Commit) -> Value {
 }
 
 /// Adds why a part was refused, or that its fate is not known.
-pub(crate) fn with_error(mut value: Value, error: &Error) -> Value {
+pub fn with_error(mut value: Value, error: &Error) -> Value {
     value["result"] = if error.may_have_applied() {
         "unknown"
     } else {
@@ -45,7 +60,8 @@ pub(crate) fn with_error(mut value: Value, error: &Error) -> Value {
     value
 }
 
-pub(crate) fn queue(queue: &QueueInfo) -> Value {
+/// A queue with its settings and counts.
+pub fn queue(queue: &QueueInfo) -> Value {
     let counts = &queue.counts;
     json!({
         "name": queue.name,
@@ -77,7 +93,8 @@ pub(crate) fn queue(queue: &QueueInfo) -> Value {
     })
 }
 
-pub(crate) fn queue_details(details: &QueueDetails) -> Value {
+/// A [`queue`], and what AMQP has declared of it.
+pub fn queue_details(details: &QueueDetails) -> Value {
     let mut value = queue(&details.info);
     value["exclusive"] = details.exclusive.into();
     value["auto_delete"] = details.auto_delete.into();
@@ -108,7 +125,8 @@ fn queue_settings(settings: &QueueSettings) -> Value {
     })
 }
 
-pub(crate) fn explanation(explanation: &Explanation) -> Value {
+/// Why a queue delivers nothing.
+pub fn explanation(explanation: &Explanation) -> Value {
     json!({
         "queue": queue(&explanation.queue),
         "obstacles": explanation.obstacles.iter().map(|obstacle| json!({
@@ -121,7 +139,8 @@ pub(crate) fn explanation(explanation: &Explanation) -> Value {
     })
 }
 
-pub(crate) fn exchange(exchange: &ExchangeInfo) -> Value {
+/// An exchange with its bindings.
+pub fn exchange(exchange: &ExchangeInfo) -> Value {
     let settings = &exchange.settings;
     json!({
         "name": exchange.name,
@@ -138,7 +157,8 @@ pub(crate) fn exchange(exchange: &ExchangeInfo) -> Value {
     })
 }
 
-pub(crate) fn binding(binding: &Binding) -> Value {
+/// One binding.
+pub fn binding(binding: &Binding) -> Value {
     let (destination, name) = match &binding.destination {
         Destination::Queue(name) => ("queue", name),
         Destination::Exchange(name) => ("exchange", name),
@@ -157,7 +177,7 @@ pub(crate) fn binding(binding: &Binding) -> Value {
 }
 
 /// What came of a publish, with the messages that were not taken as such.
-pub(crate) fn published(published: &Published) -> Value {
+pub fn published(published: &Published) -> Value {
     json!({
         "message_ids": published.message_ids,
         "unroutable": published.unroutable,
@@ -168,7 +188,8 @@ pub(crate) fn published(published: &Published) -> Value {
     })
 }
 
-pub(crate) fn message(message: &MessageInfo) -> Value {
+/// A message in a queue, with its content if that was asked for.
+pub fn message(message: &MessageInfo) -> Value {
     let mut value = json!({
         "message_id": message.message_id,
         "queue": message.queue,
@@ -198,7 +219,7 @@ pub(crate) fn message(message: &MessageInfo) -> Value {
         value["headers"] = json!(message.headers);
         value["exchange"] = json!(message.exchange);
         value["routing_key"] = json!(message.routing_key);
-        let (field, body) = json_field(content);
+        let (field, body) = body_field(content);
         value[field] = body;
     }
     value
@@ -227,7 +248,7 @@ fn dead_letter(info: &DeadLetterInfo) -> Value {
 }
 
 /// What the journals tell; how far they reach stands beside it.
-pub(crate) fn trace(trace: &Trace) -> Value {
+pub fn trace(trace: &Trace) -> Value {
     json!({
         "events": trace.events.iter().map(trace_event).collect::<Vec<_>>(),
         "gaps": trace.gaps.iter().map(|gap| json!({ "from": gap.from, "to": gap.to })).collect::<Vec<_>>(),
@@ -250,7 +271,8 @@ fn failed_nodes(failed: &[(String, Error)]) -> Value {
         .collect()
 }
 
-pub(crate) fn connections(all: &Connections) -> Value {
+/// The connections of all nodes.
+pub fn connections(all: &Connections) -> Value {
     json!({
         "connections": all.connections.iter().map(|connection| json!({
             "node_id": id(connection.node_id),
@@ -270,7 +292,8 @@ pub(crate) fn connections(all: &Connections) -> Value {
     })
 }
 
-pub(crate) fn consumers(queue: &str, all: &Consumers) -> Value {
+/// The consumers of a queue.
+pub fn consumers(queue: &str, all: &Consumers) -> Value {
     json!({
         "queue": queue,
         "consumers": all.consumers.iter().map(|consumer| json!({
@@ -317,7 +340,8 @@ fn id(id: u64) -> String {
     id.to_string()
 }
 
-pub(crate) fn delivery(delivery: &Delivery) -> Value {
+/// A leased message, with the token that settles it.
+pub fn delivery(delivery: &Delivery) -> Value {
     let mut value = json!({
         "message_id": delivery.message_id(),
         "queue": delivery.queue(),
@@ -336,57 +360,51 @@ pub(crate) fn delivery(delivery: &Delivery) -> Value {
         "last_error": delivery.last_error(),
         "dead_letter": delivery.dead_letter_info().as_ref().map(dead_letter),
     });
-    let (field, body) = json_field(delivery.body());
+    let (field, body) = body_field(delivery.body());
     value[field] = body;
     value
 }
 
-pub(crate) fn node(address: &str, status: &NodeDetails) -> Value {
-    json!({
-        "address": address,
-        "cluster_id": status.cluster_id,
-        "node_id": status.node_id.to_string(),
-        "role": status.role,
-        "term": status.term,
-        "leader": status.leader.as_ref().map(|leader| json!({
-            "node_id": leader.node_id.to_string(),
-            "client_address": leader.client_address,
-        })),
-        "last_log_index": status.last_log_index,
-        "committed_index": status.committed_index,
-        "applied_index": status.applied_index,
-        "snapshot_index": status.snapshot_index,
-        "purged_index": status.purged_index,
-        "state_index": status.state_index,
-        "state_hash": status.state_hash,
-        "cluster_time_ms": status.cluster_time_ms,
-        "log_bytes": status.log_bytes,
-        "disk_bytes": status.disk_bytes,
-        "disk": status.disk.iter().map(|part| json!({
-            "part": part.part,
-            "disk_bytes": part.disk_bytes,
-            "live_bytes": part.live_bytes,
-        })).collect::<Vec<_>>(),
-        "version": status.version,
-        "machine_version": status.machine_version,
-        "machine_version_max": status.machine_version_max,
-        "diverged": status.diverged,
-        "not_ready": status.not_ready,
-        "alarm": status.alarm,
-        "uptime_ms": millis(status.uptime),
-        "quorum_ack_age_ms": status.quorum_ack_age.map(millis),
-        "members": status.members.iter().map(|member| json!({
-            "node_id": member.node_id.to_string(),
-            "name": member.name,
-            "client_address": member.client_address,
-            "peer_address": member.peer_address,
-            "voter": member.voter,
-            "matched_index": member.matched_index,
-            "leader": member.leader,
-        })).collect::<Vec<_>>(),
-    })
+/// A duration as JSON has it.
+pub fn millis(span: Duration) -> u64 {
+    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-pub(crate) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
+/// What came of settling one lease. `done` is the word for success, such as `acked`.
+pub fn settlement(token: &str, done: &str, result: &Result<Settled, Error>) -> Value {
+    match result {
+        Ok(settled) => json!({
+            "token": token,
+            "result": done,
+            "leased_until_ms": settled.leased_until_ms,
+        }),
+        Err(error) => with_error(json!({ "token": token }), error),
+    }
+}
+
+/// What came of an operation on one message. `done` is the word for success, such as `moved`.
+pub fn operated(result: &OperateResult, done: &str) -> Value {
+    let value = json!({ "message_id": result.message_id, "result": done });
+    match &result.result {
+        Ok(()) => value,
+        Err(error) => with_error(value, error),
+    }
+}
+
+fn body_field(body: &[u8]) -> (&'static str, Value) {
+    match std::str::from_utf8(body) {
+        Ok(text) => ("body", text.into()),
+        Err(_) => ("body_base64", STANDARD.encode(body).into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_is_text_or_base64() {
+        assert_eq!(body_field(b"x"), ("body", "x".into()));
+        assert_eq!(body_field(b"\xff"), ("body_base64", "/w==".into()));
+    }
 }
