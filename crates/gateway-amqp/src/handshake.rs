@@ -117,19 +117,19 @@ async fn open(wire: &mut Wire, broker: &Broker, certificate_name: Option<String>
 }
 
 async fn read_protocol_header(wire: &mut Wire) -> Result<()> {
-    while wire.input.len() < PROTOCOL_HEADER.len() {
+    while wire.socket.input.len() < PROTOCOL_HEADER.len() {
         wire.step(true).await?;
     }
-    if wire.input.starts_with(PROTOCOL_HEADER) || wire.input.starts_with(OLD_PROTOCOL_HEADER) {
-        wire.input.advance(PROTOCOL_HEADER.len());
+    if wire.socket.input.starts_with(PROTOCOL_HEADER) || wire.socket.input.starts_with(OLD_PROTOCOL_HEADER) {
+        wire.socket.input.advance(PROTOCOL_HEADER.len());
         return Ok(());
     }
     let starts_with = |starts: &[&str]| {
         starts
             .iter()
-            .any(|start| wire.input.starts_with(start.as_bytes()))
+            .any(|start| wire.socket.input.starts_with(start.as_bytes()))
     };
-    let what = match &wire.input[..] {
+    let what = match &wire.socket.input[..] {
         [0x16, 0x03, ..] => "a TLS handshake; this port is plain text, so use amqp:// and not amqps://",
         _ if starts_with(&["PRI * HT"]) => "HTTP/2; gRPC clients and the quorate command use the client port",
         _ if starts_with(&["GET ", "POST ", "PUT ", "HEAD ", "DELETE ", "OPTIONS "]) => {
@@ -196,7 +196,13 @@ async fn login(
         protocol: "amqp",
         address: wire.address,
     };
-    match wire.during(broker.login(&credentials, origin)).await? {
+    let logged_in = wire.during(broker.login(&credentials, origin)).await?;
+    match logged_in.and_then(|broker| match broker.user() {
+        Some(_) => Ok(broker),
+        None => Err(BrokerError::LoginRefused(
+            "no user has the common name of the client certificate",
+        )),
+    }) {
         Err(BrokerError::LoginRefused(why))
             if has_capability(&start_ok.client_properties, "authentication_failure_close") =>
         {

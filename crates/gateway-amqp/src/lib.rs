@@ -39,51 +39,24 @@ mod topology;
 mod wire;
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use quorate_node::Broker;
-use quorate_node::listener::{Accepted, Listener, Opening};
-use tokio::task::JoinSet;
+use quorate_node::listener::{Accepted, Listener, Opening, Task};
 
 use crate::connection::Connection;
 use crate::wire::Wire;
 
-/// When the node shuts down, its connections have this long to release what they hold and to tell their clients.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
-
 /// The handshake has a time limit of its own. The refusal is `connection.close` with 530.
 const OPENING: Opening = Opening {
-    is_complete: |_| true,
+    is_complete: Some(|_| true),
     needs_tls: b"\x01\0\0\0\0\0\x3a\0\x0a\0\x32\x02\x12\x2fNOT_ALLOWED - this port needs TLS; use amqps://\0\0\0\0\xce",
 };
 
 /// Serves clients until `shutdown` resolves and their connections are closed.
-// Boxed, so that the code of connections is compiled here and not in the caller.
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    Box::pin(run(listener, broker, shutdown))
-}
-
-/// A boxed future.
-pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
-
-async fn run(listener: Listener, broker: Broker, mut shutdown: Task) {
-    let mut listener = listener.with_opening(OPENING);
-    let mut connections = JoinSet::new();
-    loop {
-        tokio::select! {
-            () = &mut shutdown => break,
-            (socket, address) = listener.accept() => {
-                connections.spawn(serve_connection(socket, address, broker.clone()));
-            }
-            Some(ended) = connections.join_next() => if let Err(error) = ended {
-                tracing::error!(%error, "an AMQP connection failed");
-            },
-        }
-    }
-    drop(listener);
-    let closed = async { while connections.join_next().await.is_some() {} };
-    let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+    let serve = move |socket, address| serve_connection(socket, address, broker.clone());
+    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
 }
 
 async fn serve_connection(socket: Accepted, address: SocketAddr, broker: Broker) {

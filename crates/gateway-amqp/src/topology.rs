@@ -17,13 +17,14 @@ use crate::table::short;
 use crate::wire::Method;
 
 const RESERVED_PREFIX: &str = "amq.";
-const STANDARD_EXCHANGES: [(&str, ExchangeKind); 6] = [
+const STANDARD_EXCHANGES: [(&str, ExchangeKind); 7] = [
     (DEFAULT_EXCHANGE, ExchangeKind::Direct),
     ("amq.direct", ExchangeKind::Direct),
     ("amq.fanout", ExchangeKind::Fanout),
     ("amq.topic", ExchangeKind::Topic),
     ("amq.headers", ExchangeKind::Headers),
     ("amq.match", ExchangeKind::Headers),
+    (quorate_node::pubsub::EXCHANGE, ExchangeKind::Topic),
 ];
 
 /// A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.

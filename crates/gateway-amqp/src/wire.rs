@@ -1,4 +1,4 @@
-//! The socket of one connection: its buffers, heartbeats, and `connection.blocked`.
+//! The socket of one connection: its frames, heartbeats, and `connection.blocked`.
 //!
 //! Frames are put into the output buffer without waiting, and [`Wire::step`] moves bytes. Whatever else the connection
 //! waits for, it waits for within [`Wire::during`], so that output and heartbeats go on.
@@ -7,10 +7,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
-use bytes::BytesMut;
 use quorate_node::connection::Availability;
-use quorate_node::listener::Accepted;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
+use quorate_node::listener::{Accepted, Buffered, Step};
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
@@ -22,13 +20,6 @@ use crate::table::short;
 pub(crate) const FRAME_MIN: u32 = 4096;
 /// The largest frame that is offered.
 pub(crate) const FRAME_MAX: u32 = 128 * 1024;
-/// Nothing more is delivered while so much waits to be written.
-const DELIVERY_BUFFER_BYTES: usize = 256 * 1024;
-/// Nothing more is read while so much waits to be written: a client does not read its confirms and returns. It is above
-/// the largest message, or a client that writes and reads in turn could wait for itself.
-const OUTPUT_BYTES_MAX: usize = 32 << 20;
-/// The read buffer of an idle connection, and of a busy one.
-const READ_BYTES: (usize, usize) = (4 * 1024, 64 * 1024);
 /// The timer ticks twice in a heartbeat interval, and a client may be silent for two intervals.
 const SILENT_TICKS_MAX: u32 = 4;
 /// How long a close waits for its last frames to be written and answered.
@@ -36,17 +27,7 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Wire {
     pub(crate) address: SocketAddr,
-    pub(crate) input: BytesMut,
-    reader: ReadHalf<Accepted>,
-    writer: WriteHalf<Accepted>,
-    /// TLS may hold back what was written.
-    needs_flush: bool,
-    output: Vec<u8>,
-    /// How much of the output is written.
-    written: usize,
-    /// Output is discarded. What the client sent before it went is still read.
-    is_write_closed: bool,
-    read_bytes: usize,
+    pub(crate) socket: Buffered,
     frame_max: usize,
     heartbeat: Option<Interval>,
     silent_ticks: u32,
@@ -76,17 +57,9 @@ methods!(access Access, basic Basic, channel Channel, confirm Confirm, connectio
 
 impl Wire {
     pub(crate) fn new(socket: Accepted, address: SocketAddr) -> Self {
-        let (reader, writer) = tokio::io::split(socket);
         Self {
             address,
-            input: BytesMut::new(),
-            reader,
-            writer,
-            needs_flush: false,
-            output: Vec::new(),
-            written: 0,
-            is_write_closed: false,
-            read_bytes: READ_BYTES.0,
+            socket: Buffered::new(socket),
             frame_max: FRAME_MIN as usize,
             heartbeat: None,
             silent_ticks: 0,
@@ -113,7 +86,7 @@ impl Wire {
     }
 
     pub(crate) fn send(&mut self, channel: u16, method: impl Method) {
-        frame::put_method(&mut self.output, channel, &method.into_class());
+        frame::put_method(&mut self.socket.output, channel, &method.into_class());
     }
 
     pub(crate) fn send_content(
@@ -124,20 +97,20 @@ impl Wire {
         body: &[u8],
     ) {
         self.send(channel, method);
-        frame::put_content(&mut self.output, channel, properties, body, self.frame_max);
+        frame::put_content(&mut self.socket.output, channel, properties, body, self.frame_max);
     }
 
     pub(crate) fn send_bytes(&mut self, bytes: &[u8]) {
-        self.output.extend_from_slice(bytes);
+        self.socket.output.extend_from_slice(bytes);
     }
 
     pub(crate) fn can_deliver(&self) -> bool {
-        !self.is_write_closed && self.output.len() < DELIVERY_BUFFER_BYTES
+        self.socket.can_deliver()
     }
 
     /// The next frame of those that were read.
     pub(crate) fn take_frame(&mut self) -> Result<Option<Frame>> {
-        frame::take(&mut self.input, self.frame_max)
+        frame::take(&mut self.socket.input, self.frame_max)
     }
 
     pub(crate) async fn next_frame(&mut self) -> Result<Frame> {
@@ -172,60 +145,28 @@ impl Wire {
 
     /// Does one thing that is possible: writes, reads, keeps the heartbeat, or notices a change of availability. Cancel-safe.
     pub(crate) async fn step(&mut self, may_read: bool) -> Result<()> {
-        let may_read = may_read && self.output.len() < OUTPUT_BYTES_MAX;
-        if may_read && self.input.capacity() - self.input.len() < READ_BYTES.0 {
-            self.input.reserve(self.read_bytes);
-        }
         let (heartbeat, availability) = (&mut self.heartbeat, &mut self.availability);
-        let write = async {
-            match &self.output[self.written..] {
-                [] => self.writer.flush().await.map(|()| None),
-                unwritten => self.writer.write(unwritten).await.map(Some),
-            }
-        };
         tokio::select! {
-            written = write, if !self.output.is_empty() || self.needs_flush => match written {
-                Ok(None) => self.needs_flush = false,
-                written => self.wrote(written.ok().flatten()),
-            },
-            read = self.reader.read_buf(&mut self.input), if may_read => match read {
-                Ok(0) | Err(_) => return Err(Fault::Broken("the socket was closed")),
-                Ok(bytes) => {
-                    self.silent_ticks = 0;
-                    self.read_bytes = (bytes * 2).clamp(READ_BYTES.0, READ_BYTES.1);
-                }
+            step = self.socket.step(may_read) => match step {
+                Step::Read => self.silent_ticks = 0,
+                Step::Wrote => self.has_written = true,
+                Step::Closed => return Err(Fault::Broken("the socket was closed")),
             },
             Some(_) = async { Some(heartbeat.as_mut()?.tick().await) } => self.tick(may_read)?,
             Some(()) = async { availability.as_mut()?.changed().await.ok() } => {}
-            else => std::future::pending().await,
         }
-        if self.check_availability()? && self.is_write_closed {
+        if self.check_availability()? && self.socket.is_write_closed() {
             return Err(Fault::Broken("the socket was closed"));
         }
         Ok(())
     }
 
-    fn wrote(&mut self, bytes: Option<usize>) {
-        (self.has_written, self.needs_flush) = (true, matches!(bytes, Some(1..)));
-        match bytes {
-            Some(bytes @ 1..) => self.written += bytes,
-            _ => (self.is_write_closed, self.written) = (true, self.output.len()),
-        }
-        // Moving the rest to the front costs no more than what was written.
-        if self.written >= self.output.len() / 2 {
-            self.output.drain(..std::mem::take(&mut self.written));
-            if self.output.is_empty() && self.output.capacity() > 2 * DELIVERY_BUFFER_BYTES {
-                self.output = Vec::new();
-            }
-        }
-    }
-
     fn tick(&mut self, is_reading: bool) -> Result<()> {
-        if !std::mem::take(&mut self.has_written) && self.output.is_empty() {
-            frame::put_heartbeat(&mut self.output);
+        if !std::mem::take(&mut self.has_written) && self.socket.output.is_empty() {
+            frame::put_heartbeat(&mut self.socket.output);
         }
         // A client whose output is full is not read, and counts as silent.
-        self.silent_ticks += u32::from(is_reading || self.output.len() >= OUTPUT_BYTES_MAX);
+        self.silent_ticks += u32::from(is_reading || self.socket.is_output_full());
         if self.silent_ticks > SILENT_TICKS_MAX {
             return Err(Fault::Broken("the client missed its heartbeats"));
         }
@@ -282,10 +223,9 @@ impl Wire {
             }
             // As with RabbitMQ, the client closes the socket: some report an error if the broker is first.
             while is_closed_by_client && self.step(true).await.is_ok() {
-                self.input.clear();
+                self.socket.input.clear();
             }
-            let _ = self.writer.write_all(&self.output[self.written..]).await;
-            let _ = self.writer.shutdown().await;
+            self.socket.shutdown().await;
         })
         .await;
     }
@@ -305,7 +245,7 @@ impl Wire {
                     _ => {}
                 },
                 Ok(_) => {}
-                Err(Fault::Refused(_)) => self.input.clear(),
+                Err(Fault::Refused(_)) => self.socket.input.clear(),
                 Err(ended) => return Err(ended),
             }
         }

@@ -60,12 +60,14 @@ pub(crate) struct Caller {
 }
 
 impl Socket {
-    pub(crate) fn new(io: Connection, address: SocketAddr, certificate_name: Option<String>) -> Self {
+    pub(crate) fn new(
+        io: Connection,
+        protocol: &'static str,
+        address: SocketAddr,
+        certificate_name: Option<String>,
+    ) -> Self {
         let client = Arc::new(Client {
-            origin: Origin {
-                protocol: "grpc",
-                address,
-            },
+            origin: Origin { protocol, address },
             certificate_name,
             callers: Mutex::default(),
             has_logged_in: Notify::new(),

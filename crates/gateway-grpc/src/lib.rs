@@ -126,11 +126,18 @@ pub async fn serve(
         )
     };
     let ((first, serve_first), (later, serve_later)) = (start(STREAM_WINDOW), start(SMALL_STREAM_WINDOW));
+    let relays = broker.clone();
     let accept = async move {
         loop {
-            let (accepted, address) = listener.accept().await;
-            let certificate_name = accepted.certificate_name().map(str::to_owned);
-            let connection = Socket::new(Connection::new(accepted), address, certificate_name);
+            let connection = tokio::select! {
+                (accepted, address) = listener.accept() => {
+                    let certificate_name = accepted.certificate_name().map(str::to_owned);
+                    Socket::new(Connection::new(accepted), "grpc", address, certificate_name)
+                }
+                (relayed, client) = relays.accept_relay() => {
+                    Socket::new(Connection::new(relayed), "http", client.address, client.certificate_name)
+                }
+            };
             let server = if listener.open() <= LARGE_WINDOW_CONNECTIONS {
                 &first
             } else {
@@ -166,7 +173,7 @@ where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
     let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let incoming = incoming.map_ok(|io| Socket::new(Connection::new(io), nowhere, None));
+    let incoming = incoming.map_ok(|io| Socket::new(Connection::new(io), "grpc", nowhere, None));
     run(incoming, broker, ClientAliases::new(), STREAM_WINDOW, shutdown).await
 }
 

@@ -14,18 +14,18 @@ use std::io;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use axum::serve::IncomingStream;
-use quorate_node::access::{Credentials, Origin};
-use quorate_node::listener::{Accepted, Listener, Opening};
+use quorate_node::listener::Listener;
 use quorate_node::types::Role;
 use quorate_node::{Broker, BrokerError};
 
+mod connections;
 mod exposition;
+
+pub use connections::{Client, serve_router};
 
 /// Answers on `listener` until `shutdown` resolves.
 ///
@@ -39,56 +39,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let service = router(Arc::new(broker.clone()))
         .merge(Router::new().route("/metrics", get(metrics)).with_state(broker));
-    axum::serve(
-        Connections(listener.with_opening(OPENING)),
-        service.into_make_service_with_connect_info::<Client>(),
-    )
-    .with_graceful_shutdown(shutdown)
-    .await
-}
-
-/// The head of the first request.
-const OPENING: Opening = Opening {
-    is_complete: |bytes| {
-        bytes.len() >= 4096
-            || !bytes[0].is_ascii_uppercase()
-            || bytes.ends_with(b"\n\n")
-            || bytes.windows(3).any(|end| end == b"\n\r\n")
-    },
-    needs_tls: b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port needs TLS; use https://\n",
-};
-
-struct Connections(Listener);
-
-#[derive(Clone)]
-struct Client {
-    origin: Origin,
-    certificate_name: Option<String>,
-}
-
-impl Connected<IncomingStream<'_, Connections>> for Client {
-    fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
-        Self {
-            origin: Origin {
-                protocol: "http",
-                address: *stream.remote_addr(),
-            },
-            certificate_name: stream.io().certificate_name().map(str::to_owned),
-        }
-    }
-}
-
-impl axum::serve::Listener for Connections {
-    type Io = Accepted;
-    type Addr = std::net::SocketAddr;
-
-    async fn accept(&mut self) -> (Accepted, Self::Addr) {
-        self.0.accept().await
-    }
-
-    fn local_addr(&self) -> io::Result<Self::Addr> {
-        self.0.local_addr()
-    }
+    serve_router(listener, service, shutdown).await
 }
 
 /// What the pages need to know about a node.
@@ -123,10 +74,8 @@ async fn metrics(
     headers: HeaderMap,
 ) -> Response {
     let allowed = async || {
-        let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        let credentials = Credentials::from_authorization(authorization, client.certificate_name.as_deref());
         broker
-            .login(&credentials, client.origin)
+            .login(&client.credentials(&headers), client.origin)
             .await?
             .require_role(Role::Monitor)
     };

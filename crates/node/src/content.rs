@@ -37,6 +37,8 @@ pub struct Content {
     pub dedup_id: String,
     /// The basic properties as they were on the wire, if it was published over AMQP. `headers` has its headers as text.
     pub amqp_properties: Bytes,
+    /// It is a copy of a [pub/sub](crate::pubsub) message, which subscribers have had.
+    pub is_from_pubsub: bool,
 }
 
 impl Content {
@@ -63,6 +65,7 @@ impl Content {
             group: self.group,
             dedup_id: self.dedup_id,
             amqp_properties: self.amqp_properties,
+            is_from_pubsub: self.is_from_pubsub,
         };
         let length = properties.encoded_len();
         let mut laid_out = BytesMut::with_capacity(LENGTH_BYTES + length + self.body.len());
@@ -97,6 +100,7 @@ impl Content {
             group: properties.group,
             dedup_id: properties.dedup_id,
             amqp_properties: properties.amqp_properties,
+            is_from_pubsub: properties.is_from_pubsub,
         })
     }
 
@@ -137,6 +141,7 @@ mod tests {
     fn round_trip_of_every_property() {
         let content = Content {
             amqp_properties: Bytes::from_static(&[0, 0]),
+            is_from_pubsub: true,
             headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
             exchange: "orders".to_owned(),

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::stream::BoxStream;
 use quorate_core::command::Request;
 use quorate_core::ids::{NodeId, SessionId, Timestamp};
 use quorate_core::{Repeated, batch};
@@ -13,14 +14,15 @@ use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_response::Result as Forwarded;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
-    Envelope, ForwardCommitted, ForwardRefused, ForwardRepeated, ForwardRequest, ForwardResponse,
-    ForwardUnknown, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse,
+    BroadcastRequest, BroadcastResponse, Envelope, ForwardCommitted, ForwardRefused, ForwardRepeated,
+    ForwardRequest, ForwardResponse, ForwardUnknown, HoldsSessionRequest, HoldsSessionResponse,
+    ReadIndexRequest, ReadIndexResponse, RelayBytes,
 };
 use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Request as GrpcRequest, Response, Status};
+use tonic::{Code, Request as GrpcRequest, Response, Status, Streaming};
 
 use crate::batcher::{Committed, Proposal};
 use crate::broker::Broker;
@@ -223,6 +225,32 @@ impl Forward for Service {
         let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
         let holds = broker.dispatch().holds(SessionId(request.get_ref().session));
         Ok(Response::new(HoldsSessionResponse { holds }))
+    }
+
+    async fn broadcast(
+        &self,
+        request: GrpcRequest<BroadcastRequest>,
+    ) -> Result<Response<BroadcastResponse>, Status> {
+        let BroadcastRequest { envelope, messages } = request.into_inner();
+        let (broker, _) = self.admit(envelope.as_ref())?;
+        broker.subscriptions().receive(messages);
+        Ok(Response::new(BroadcastResponse {}))
+    }
+
+    type RelayStream = BoxStream<'static, Result<RelayBytes, Status>>;
+
+    async fn relay(
+        &self,
+        request: GrpcRequest<Streaming<RelayBytes>>,
+    ) -> Result<Response<Self::RelayStream>, Status> {
+        let mut incoming = request.into_inner();
+        let open = incoming
+            .message()
+            .await?
+            .and_then(|first| first.open)
+            .unwrap_or_default();
+        let (broker, _) = self.admit(open.envelope.as_ref())?;
+        broker.serve_relay(open, incoming).await.map(Response::new)
     }
 }
 

@@ -10,6 +10,8 @@
 //! | [`broker`] | the handle: one method per intent of a client |
 //! | [`connection`] | the handle of one client of a protocol that every node serves |
 //! | `pipeline` | takes the commands of those clients to the leader, in order and once |
+//! | [`pubsub`] | channels without consensus, and their bridge to queues |
+//! | [`relay`] | connections to the native API of any node, for the HTTP API |
 //! | [`access`] | logins, and what each caller may do |
 //! | [`listener`], [`tls`] | accept connections, within a limit and with TLS |
 //! | `batcher` | merges the requests of all clients into entries, several in flight |
@@ -54,6 +56,8 @@ pub mod error;
 pub mod journal;
 pub mod listener;
 pub mod metrics;
+pub mod pubsub;
+pub mod relay;
 pub mod session;
 pub mod tls;
 

@@ -4,19 +4,21 @@ use std::sync::Arc;
 
 use quorate_core::Broker as State;
 use quorate_core::ids::NodeId;
-use quorate_raft::{Answering, Journal as Chunks, Observed, Observer};
+use quorate_raft::{Answering, Journal as Chunks, Observed, Observer, Payload};
 
 use crate::audit::Audit;
 use crate::broker::Position;
 use crate::dispatch::Dispatch;
 use crate::journal::Journal;
 use crate::metrics::Flow;
+use crate::pubsub::Subscriptions;
 
 /// Everything in a node that follows the log.
 pub(crate) struct Observers {
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) flow: Flow,
+    pub(crate) subscriptions: Subscriptions,
     audit: Audit,
 }
 
@@ -26,6 +28,7 @@ impl Observers {
             dispatch,
             journal: Arc::default(),
             flow: Flow::default(),
+            subscriptions: Subscriptions::default(),
             audit,
         }
     }
@@ -46,6 +49,14 @@ impl Observer for Observers {
 
     fn answering(&self, entry: Answering<'_>, state: &State) {
         self.audit.answering(entry, state);
+        if let Payload::Batch {
+            requests,
+            contents,
+            applied,
+        } = entry.payload
+        {
+            self.subscriptions.applied(requests, contents, applied);
+        }
     }
 
     fn applied(&self, entry: Observed<'_>, state: &State) {

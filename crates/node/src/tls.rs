@@ -33,6 +33,14 @@ pub enum Port {
     Amqp,
     /// Health and metrics.
     Http,
+    /// The HTTP API.
+    Web,
+    /// The line protocol.
+    Line,
+    /// Redis pub/sub.
+    Redis,
+    /// Both ports of ZeroMQ.
+    Zmq,
 }
 
 /// Where the certificates are, and where they are needed.
@@ -46,7 +54,7 @@ pub struct TlsSettings {
     pub ca: PathBuf,
     /// The CA of clients' certificates; None = that of the nodes.
     pub client_ca: Option<PathBuf>,
-    /// The native and AMQP ports refuse a TLS client that has no certificate.
+    /// All but the health port refuse a TLS client that has no certificate.
     pub require_client_cert: bool,
     /// These also accept plain text.
     pub optional: BTreeSet<Port>,
@@ -62,7 +70,7 @@ struct Loaded {
     connector: Connector,
     peer: Arc<ServerConfig>,
     client: Arc<ServerConfig>,
-    amqp: Arc<ServerConfig>,
+    without_alpn: Arc<ServerConfig>,
     http: Arc<ServerConfig>,
 }
 
@@ -106,7 +114,7 @@ impl Tls {
         let config = match port {
             Port::Peer => &loaded.peer,
             Port::Client => &loaded.client,
-            Port::Amqp => &loaded.amqp,
+            Port::Amqp | Port::Web | Port::Line | Port::Redis | Port::Zmq => &loaded.without_alpn,
             Port::Http => &loaded.http,
         };
         let stream = TlsAcceptor::from(config.clone())
@@ -162,7 +170,7 @@ impl Loaded {
                 settings.require_client_cert,
                 Some(quorate_tls::HTTP2),
             )?,
-            amqp: server(&client_roots, settings.require_client_cert, None)?,
+            without_alpn: server(&client_roots, settings.require_client_cert, None)?,
             http: server(&client_roots, false, None)?,
             connector: Connector::new(node_roots.clone(), Some(identity.clone())),
             node_roots,

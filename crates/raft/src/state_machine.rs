@@ -97,6 +97,8 @@ pub enum Payload<'a> {
     Batch {
         /// In order.
         requests: &'a [Request],
+        /// Those of the requests' messages, in order.
+        contents: &'a [bytes::Bytes],
         /// One for each request, and all else.
         applied: &'a Applied,
     },
@@ -258,7 +260,7 @@ impl Shared {
         drop(old);
     }
 
-    fn apply_batch(&self, id: LogId, bytes: bytes::Bytes) -> io::Result<(Vec<Request>, Applied)> {
+    fn apply_batch(&self, id: LogId, bytes: bytes::Bytes) -> io::Result<(batch::Batch, Applied)> {
         let batch = batch::Batch::decode(bytes).map_err(|error| {
             if let batch::BatchError::Version(unsupported) = error {
                 let _ = self.broken.set(Failure::Version(unsupported));
@@ -282,7 +284,7 @@ impl Shared {
             let _ = self.broken.set(Failure::Consensus(broken.clone()));
             io::Error::other(broken)
         })?;
-        Ok((batch.requests, applied))
+        Ok((batch, applied))
     }
 
     /// Tells that the proposer of an entry is about to be answered.
@@ -353,10 +355,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     in_turn += bytes.len();
                     self.shared.applying.set(id.index);
                     let applied = self.shared.apply_batch(id, bytes);
-                    let (requests, applied) = applied.inspect_err(|_| self.shared.applying.set(0))?;
+                    let (batch, applied) = applied.inspect_err(|_| self.shared.applying.set(0))?;
                     in_turn += applied.events.len() * BYTES_PER_EVENT;
                     let payload = Payload::Batch {
-                        requests: &requests,
+                        requests: &batch.requests,
+                        contents: &batch.contents,
                         applied: &applied,
                     };
                     self.shared.tell_answering(id, payload);

@@ -22,8 +22,8 @@ use quorate_disk_shim::simulation;
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
-    ForwardRequest, ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest,
-    ReadIndexResponse,
+    BroadcastRequest, BroadcastResponse, ForwardRequest, ForwardResponse, HoldsSessionRequest,
+    HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse, RelayBytes,
 };
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
@@ -150,6 +150,16 @@ impl Forward for Echo {
         &self,
         _: Request<HoldsSessionRequest>,
     ) -> Result<Response<HoldsSessionResponse>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    async fn broadcast(&self, _: Request<BroadcastRequest>) -> Result<Response<BroadcastResponse>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    type RelayStream = tonic::Streaming<RelayBytes>;
+
+    async fn relay(&self, _: Request<Self::RelayStream>) -> Result<Response<Self::RelayStream>, Status> {
         Err(Status::unimplemented("this test only proposes"))
     }
 

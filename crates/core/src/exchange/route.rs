@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{ExchangeId, Headers, Node};
 use crate::broker::Broker;
 use crate::command::NewMessage;
-use crate::ids::{QueueId, QueueName};
+use crate::ids::{ExchangeName, QueueId, QueueName};
 use crate::work::STEPS_PER_BINDING;
 
 /// Of a message without labels.
@@ -105,6 +105,20 @@ impl Broker {
             Headers { values, shortened },
             routed,
         );
+    }
+
+    /// Whether a message with this routing key and no headers would reach a queue.
+    #[must_use]
+    pub fn has_route(&self, exchange: &ExchangeName, own: &str) -> bool {
+        let mut routed = Routed::default();
+        if let Some(exchange) = self.exchanges.names.get(exchange) {
+            let headers = Headers {
+                values: &NO_HEADERS,
+                shortened: false,
+            };
+            self.route(*exchange, Keys { own, extra: &[] }, headers, &mut routed);
+        }
+        !routed.queues.is_empty()
     }
 
     /// Messages came through exchanges.

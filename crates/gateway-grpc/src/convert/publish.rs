@@ -44,6 +44,7 @@ fn publication(message: v1::OutgoingMessage) -> Result<Publication, BrokerError>
         typed_headers: Default::default(),
         content: Content {
             amqp_properties: bytes::Bytes::new(),
+            is_from_pubsub: false,
             headers: message.headers,
             body: message.body,
             exchange: String::new(),

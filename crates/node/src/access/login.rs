@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Secret, User};
-use quorate_core::ids::UserName;
+use quorate_core::ids::{UserName, VhostName};
 use ring::{digest, hmac};
 
 use super::AUDIT_TARGET;
@@ -161,6 +161,28 @@ impl Broker {
             source().fail().await;
         }
         handle
+    }
+
+    /// [`login`](Self::login) for a protocol that has no place for a vhost: the user may be given as `vhost:user`. Without
+    /// a user and a password, the certificate counts.
+    pub async fn login_to_vhost(
+        &self,
+        password: Option<(&[u8], &[u8])>,
+        certificate_name: Option<&str>,
+        origin: Origin,
+    ) -> Result<(Self, VhostName), BrokerError> {
+        let Some((user, password)) = password else {
+            let credentials = Credentials::from_authorization(None, certificate_name);
+            return Ok((self.login(&credentials, origin).await?, VhostName::default()));
+        };
+        let user = String::from_utf8_lossy(user);
+        let (vhost, user) = user.rsplit_once(':').unwrap_or(("/", &user));
+        let vhost = VhostName::new(vhost).map_err(|error| BrokerError::Invalid {
+            field: "vhost",
+            problem: error.to_string(),
+        })?;
+        let credentials = Credentials::Password(user.to_owned(), Secret(password.to_vec()));
+        Ok((self.login(&credentials, origin).await?, vhost))
     }
 
     /// The user that this handle acts for.

@@ -29,6 +29,11 @@ use crate::broker::Broker;
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";
 
+/// A connection of the line, Redis or ZeroMQ port that needs a login is closed if it has none after this time.
+pub const LOGIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
+/// The largest request of such a connection.
+pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
+
 /// What a node keeps to check its callers.
 #[derive(Default)]
 pub(crate) struct Checks {

@@ -69,6 +69,7 @@ impl Life {
         let applied = self.state.apply(meta, requests, &vec![9; contents]);
         self.tell(Payload::Batch {
             requests,
+            contents: &[],
             applied: &applied,
         });
         applied

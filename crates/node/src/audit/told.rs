@@ -36,7 +36,9 @@ pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
             }),
             ..told
         },
-        Payload::Batch { requests, applied } => Entry {
+        Payload::Batch {
+            requests, applied, ..
+        } => Entry {
             requests: requests
                 .iter()
                 .zip(&applied.outcomes)

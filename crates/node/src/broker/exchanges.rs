@@ -44,6 +44,9 @@ impl Broker {
 
     /// Ensures a binding. True: it was created.
     pub async fn bind(&self, id: Option<RequestId>, binding: Binding) -> Answered<bool> {
+        if self.rights()?.allows(Action::Read, &binding.source) {
+            self.declare_pubsub_exchange(&binding.source).await;
+        }
         self.created(id, Command::Bind(binding)).await
     }
 

@@ -64,6 +64,8 @@ use crate::lease_ids::LeaseIds;
 use crate::metrics::{Counters, Flow};
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
+use crate::pubsub::{Peers, Subscriptions};
+use crate::relay::Relays;
 use crate::stalls::Stalls;
 
 /// A node's broker, acting for [one caller](crate::access); a cheap clone.
@@ -87,6 +89,8 @@ struct Inner {
     pipeline: Pipeline,
     connections: Registry,
     checks: Checks,
+    peers: Peers,
+    relays: Relays,
     /// See [`Limits::receive_bytes`].
     receiving: Budget,
     /// Held while a backup is read.
@@ -136,6 +140,8 @@ impl Broker {
                 pipeline,
                 connections: Registry::default(),
                 checks: Checks::default(),
+                peers: Peers::default(),
+                relays: Relays::default(),
                 backup: Arc::default(),
             }),
             None,
@@ -321,7 +327,7 @@ impl Broker {
         elsewhere.map_or(error, BrokerError::NotLeader)
     }
 
-    fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.0.draining.load(Ordering::Acquire)
     }
 
@@ -353,6 +359,18 @@ impl Broker {
 
     pub(crate) fn checks(&self) -> &Checks {
         &self.0.checks
+    }
+
+    pub(crate) fn peers(&self) -> &Peers {
+        &self.0.peers
+    }
+
+    pub(crate) fn relays(&self) -> &Relays {
+        &self.0.relays
+    }
+
+    pub(crate) fn subscriptions(&self) -> &Subscriptions {
+        &self.0.observers.subscriptions
     }
 
     pub(crate) fn stalls(&self) -> &Stalls {

@@ -81,6 +81,28 @@ impl Connection {
         self.entry.0.availability.subscribe()
     }
 
+    /// Waits while it is [blocked](Availability::Blocked). Fails if it must close.
+    pub async fn wait_until_open(&self) -> Result<(), BrokerError> {
+        let mut availability = self.availability();
+        match availability
+            .wait_for(|now| !matches!(now, Availability::Blocked(_)))
+            .await
+            .as_deref()
+        {
+            Ok(Availability::Open) => Ok(()),
+            _ => Err(BrokerError::ShuttingDown),
+        }
+    }
+
+    /// For a gateway that refuses a publish instead of waiting. `why` is that of [`Availability::Blocked`].
+    #[must_use]
+    pub fn blocked_error(&self, why: &str) -> BrokerError {
+        match self.broker.consensus().alarm() {
+            Some(_) => BrokerError::ResourcesLow(why.to_owned()),
+            None => BrokerError::NoLeader,
+        }
+    }
+
     /// Counts a new channel, if the quotas allow one.
     pub fn open_channel(&self) -> Result<(), BrokerError> {
         self.broker.registry().open_channel(&self.entry.0)
@@ -160,6 +182,20 @@ impl Connection {
         self.execute(declare).await
     }
 
+    /// Declares a queue with the default settings, unless it exists. Only that needs the permission to configure it.
+    pub async fn ensure_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
+        let exists = || self.queue_settings(name, |_| ()).is_some();
+        if exists() {
+            return Ok(());
+        }
+        let declared = Box::pin(self.declare_queue(name.clone(), SettingsPatch::default())).await;
+        match declared {
+            Err(BrokerError::Rejected(Rejection::QueueConflict { .. })) => Ok(()),
+            Err(_) if exists() => Ok(()),
+            declared => declared.map(drop),
+        }
+    }
+
     /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
         self.wait_applied(None).await.map(drop)
@@ -195,6 +231,15 @@ impl Connection {
                     .submit(Some(Command::Settle { settlements })),
             );
         }
+    }
+
+    /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
+    #[must_use]
+    pub fn settle_one(&self, settlement: Settlement) -> Pending {
+        let settlements = vec![settlement];
+        self.broker
+            .pipeline()
+            .submit(Some(Command::Settle { settlements }))
     }
 
     /// Settles and publishes as one: all of it is done, or nothing. Leases that have ended are left out.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::access::Role;
+use quorate_core::access::{GUEST, Role};
 use quorate_core::ids::{SessionId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
@@ -30,7 +30,7 @@ pub struct Client {
     pub address: SocketAddr,
     /// What it calls itself; may be empty.
     pub name: String,
-    /// Who has logged in.
+    /// Who has logged in; `guest` if nobody has.
     pub user: UserName,
     /// Where its queues and exchanges are.
     pub vhost: VhostName,
@@ -86,11 +86,10 @@ pub(super) struct Entry {
 impl Broker {
     /// Counts a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect) does it by itself.
     pub fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
-        let (Some(origin), Some(user)) = (self.origin(), self.user()) else {
-            return Err(BrokerError::LoginRefused(
-                "no user has the common name of the client certificate",
-            ));
-        };
+        let origin = self
+            .origin()
+            .ok_or(BrokerError::LoginRefused("the connection has not logged in"))?;
+        let guest = || UserName::new(GUEST).expect("it is a valid name");
         let (registry, alarm) = (self.registry(), self.consensus().alarm());
         let entry = Arc::new(Entry {
             id: registry.next_id.fetch_add(1, Ordering::Relaxed),
@@ -99,7 +98,7 @@ impl Broker {
                 protocol: origin.protocol,
                 address: origin.address,
                 name,
-                user: user.clone(),
+                user: self.user().cloned().unwrap_or_else(guest),
                 vhost,
             },
             connected_at: Timestamp(self.consensus().clock().wall_ms()),

@@ -1,6 +1,7 @@
 //! The TCP listener of every port. It limits open connections, so that clients cannot use up the node's file descriptors,
 //! and hands a connection on only after its TLS handshake and its first bytes.
 
+mod buffered;
 mod peers;
 mod stream;
 
@@ -15,6 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+pub use self::buffered::{Buffered, Step};
 pub use self::peers::PeerTransport;
 pub use self::stream::Accepted;
 use crate::tls::{Port, Tls};
@@ -26,14 +28,20 @@ const WARNINGS_MAX: usize = 16;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// For the TLS handshake and the opening of the protocol together.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
+/// When the node shuts down, connections have this long to release what they hold and to tell their clients.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 /// The content type of a TLS record with a handshake. No protocol here begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
+
+/// A boxed future. A gateway returns one, so that its code is compiled in its own crate and not in the caller's.
+pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// How the connections of a protocol begin.
 #[derive(Clone, Copy, Debug)]
 pub struct Opening {
-    /// Whether the gateway can take over after these bytes. It must hold after a few KiB at most.
-    pub is_complete: fn(&[u8]) -> bool,
+    /// Whether the gateway can take over after these bytes. It must hold after a few KiB at most. None: it takes over at
+    /// once, and its clients may be silent, unless their first byte has to tell whether they speak TLS.
+    pub is_complete: Option<fn(&[u8]) -> bool>,
     /// Tells a client, in the protocol, that it must use TLS.
     pub needs_tls: &'static [u8],
 }
@@ -41,7 +49,9 @@ pub struct Opening {
 impl Opening {
     /// The connection preface (RFC 9113 §3.4). The refusal is an empty SETTINGS and a GOAWAY with INADEQUATE_SECURITY.
     pub const HTTP2: Self = Self {
-        is_complete: |bytes| bytes.len() >= 24 || !b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".starts_with(bytes),
+        is_complete: Some(|bytes| {
+            bytes.len() >= 24 || !b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".starts_with(bytes)
+        }),
         needs_tls: b"\0\0\0\x04\0\0\0\0\0\0\0\x1b\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port needs TLS",
     };
 }
@@ -144,6 +154,26 @@ impl Listener {
         }
     }
 
+    /// Gives each connection a task, until `shutdown` resolves and they have ended.
+    pub async fn serve<F>(mut self, mut shutdown: Task, serve: impl Fn(Accepted, SocketAddr) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut connections = JoinSet::new();
+        loop {
+            tokio::select! {
+                () = &mut shutdown => break,
+                (socket, address) = self.accept() => drop(connections.spawn(serve(socket, address))),
+                Some(ended) = connections.join_next() => if let Err(error) = ended {
+                    tracing::error!(%error, "a client's connection failed");
+                },
+            }
+        }
+        drop(self);
+        let closed = async { while connections.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+    }
+
     fn start_handshake(&mut self, stream: TcpStream, from: SocketAddr) {
         let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
             let max = self.connections_max;
@@ -175,6 +205,9 @@ async fn open(
     tls: Option<(Tls, Port)>,
     opening: Opening,
 ) -> Result<Option<Accepted>, String> {
+    if tls.is_none() && opening.is_complete.is_none() {
+        return Ok(Some(connection));
+    }
     if !connection.read_ahead().await {
         return Ok(None);
     }
@@ -199,7 +232,10 @@ async fn open(
         None if is_tls => return Ok(Some(connection)),
         _ => {}
     }
-    while connection.unread().is_empty() || !(opening.is_complete)(connection.unread()) {
+    while opening
+        .is_complete
+        .is_some_and(|is_complete| connection.unread().is_empty() || !is_complete(connection.unread()))
+    {
         if !connection.read_ahead().await {
             return Ok(None);
         }

@@ -1,0 +1,116 @@
+//! The bridge between channels and the exchange `amq.pubsub`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::Applied;
+use quorate_core::command::{Command, ExchangeKind, ExchangeSettingsPatch, Request, Target};
+use quorate_core::ids::{ExchangeName, VhostName};
+use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
+
+use super::{Message, PubSub, Subscriptions};
+use crate::broker::{Broker, Publication, Publish};
+use crate::content::Content;
+use crate::error::BrokerError;
+
+/// The topic exchange whose routing keys are the channels of its vhost. Permissions for it are those for pub/sub.
+pub const EXCHANGE: &str = "amq.pubsub";
+/// How long a caller waits for it to be declared.
+const DECLARE_WITHIN: Duration = Duration::from_secs(2);
+
+impl Broker {
+    /// A vhost gets [`EXCHANGE`] when it is first needed. Any other name is left alone.
+    pub(crate) async fn declare_pubsub_exchange(&self, name: &ExchangeName) {
+        let is_missing = || {
+            self.consensus()
+                .with_state(|state| state.exchange_settings(name).is_none())
+        };
+        if name.as_str() == EXCHANGE
+            && is_missing()
+            && self.consensus().hears_leader()
+            && self.check_version().is_ok()
+        {
+            let declared = self.pipeline().submit(Some(Command::DeclareExchange {
+                name: name.clone(),
+                kind: ExchangeKind::Topic,
+                settings: ExchangeSettingsPatch::default(),
+            }));
+            // Pub/sub works without it, and a bind tells that it is missing.
+            let _ = tokio::time::timeout(DECLARE_WITHIN, declared).await;
+        }
+    }
+}
+
+impl PubSub {
+    /// A channel as a routing key, if that leads to a queue.
+    pub(super) fn bound_key<'a>(&self, channel: &'a [u8]) -> Option<&'a str> {
+        let key = str::from_utf8(channel)
+            .ok()
+            .filter(|key| key.len() <= ROUTING_KEY_BYTES_MAX)?;
+        self.broker
+            .consensus()
+            .with_state(|state| state.has_route(&self.exchange, key))
+            .then_some(key)
+    }
+
+    /// Hands a copy to the log, without waiting for its confirm.
+    pub(super) async fn copy_to_queues(&self, key: &str, body: Bytes) -> Result<(), BrokerError> {
+        let content = Content {
+            body,
+            routing_key: key.to_owned(),
+            is_from_pubsub: true,
+            ..Content::default()
+        };
+        let publish = Publish {
+            id: None,
+            target: Target::Exchange {
+                name: self.exchange.clone(),
+                mandatory: false,
+            },
+            messages: vec![Publication {
+                content,
+                ..Publication::default()
+            }],
+        };
+        self.connection.wait_until_open().await?;
+        self.connection.publish(publish).await.map(drop)
+    }
+}
+
+impl Subscriptions {
+    /// Delivers what an entry has published to [`EXCHANGE`], unless subscribers have had it from its publisher.
+    pub(crate) fn applied(&self, requests: &[Request], mut contents: &[Bytes], applied: &Applied) {
+        if self.is_empty() {
+            return;
+        }
+        for ((ordinal, request), outcome) in (0..).zip(requests).zip(&applied.outcomes) {
+            let publishes = match &request.command {
+                Command::Publish(publish) => std::slice::from_ref(publish),
+                Command::Transact { publishes, .. } => publishes,
+                _ => continue,
+            };
+            for publish in publishes {
+                let own = contents.split_off(..publish.messages.len()).unwrap_or_default();
+                if let Some(exchange) = publish.target.exchange()
+                    && exchange.as_str() == EXCHANGE
+                    && outcome.is_ok()
+                    && applied
+                        .repeated
+                        .binary_search_by_key(&ordinal, |repeated| repeated.ordinal)
+                        .is_err()
+                    && let Ok(vhost) = VhostName::new(exchange.vhost())
+                {
+                    for content in own
+                        .iter()
+                        .flat_map(Content::decode)
+                        .filter(|content| !content.is_from_pubsub)
+                    {
+                        let frames = [content.routing_key.as_bytes(), &content.body];
+                        self.deliver(&vhost, &Arc::new(Message::copied(&frames, false)));
+                    }
+                }
+            }
+        }
+    }
+}

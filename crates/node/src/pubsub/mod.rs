@@ -1,0 +1,265 @@
+//! Publish and subscribe without consensus: at most once, to those who are connected now.
+//!
+//! A message goes to this node's subscribers in memory, and to every other node, in the order of its publisher. Its
+//! channel is also a routing key of the topic exchange [`EXCHANGE`], in both directions: a queue that is bound there
+//! gets a copy through the log, and what is published to the exchange reaches subscribers when their node applies it.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `subscriptions` | who on this node listens to what, and what waits for each |
+//! | `pattern` | Redis's glob patterns |
+//! | `peers` | messages on their way to other nodes |
+//! | `exchange` | the bridge to and from the log |
+
+mod exchange;
+mod pattern;
+mod peers;
+mod subscriptions;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::ids::{ExchangeName, VhostName};
+use quorate_core::outcome::Rejection;
+use tokio::sync::watch;
+
+pub use self::exchange::EXCHANGE;
+pub use self::pattern::matches;
+pub(crate) use self::peers::Peers;
+pub(crate) use self::subscriptions::Subscriptions;
+pub use self::subscriptions::{Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
+
+use self::subscriptions::Mailbox;
+use crate::access::Action;
+use crate::broker::Broker;
+use crate::config::BODY_BYTES_MAX;
+use crate::connection::{Availability, Client, Connection};
+use crate::error::BrokerError;
+
+/// The longest channel that can be subscribed to, or that a pattern matches.
+pub const CHANNEL_BYTES_MAX: usize = 1024;
+/// The longest pattern. Matching takes up to its length times that of the channel.
+pub const PATTERN_BYTES_MAX: usize = 255;
+/// Most subscriptions of one connection, and most different patterns, or prefixes, of a vhost on one node.
+pub const SUBSCRIPTIONS_MAX: usize = 10_000;
+
+/// What is published.
+#[derive(Debug)]
+pub struct Message {
+    /// The channel and the body, unless a ZeroMQ publisher sent another number of frames.
+    pub frames: Vec<Bytes>,
+    /// It is for subscribers of [`Kind::Shard`], and for no others.
+    pub is_sharded: bool,
+}
+
+/// One client of a pub/sub protocol. Dropping it ends its subscriptions.
+pub struct PubSub {
+    connection: Connection,
+    broker: Broker,
+    exchange: ExchangeName,
+    mailbox: Arc<Mailbox>,
+    /// By [`Kind`].
+    subscribed: [BTreeSet<Bytes>; Kind::ALL.len()],
+}
+
+impl Message {
+    /// With copies of the frames: a slice would keep its whole read buffer while it waits for a slow subscriber.
+    #[must_use]
+    pub fn copied(frames: &[impl AsRef<[u8]>], is_sharded: bool) -> Self {
+        let frames = frames
+            .iter()
+            .map(|frame| Bytes::copy_from_slice(frame.as_ref()))
+            .collect();
+        Self { frames, is_sharded }
+    }
+
+    /// The first frame. Of a single frame, which by custom is `topic body`, what precedes the first space.
+    #[must_use]
+    pub fn channel(&self) -> &[u8] {
+        match &self.frames[..] {
+            [] => &[],
+            [only] => only.split(|byte| *byte == b' ').next().unwrap_or_default(),
+            [first, ..] => first,
+        }
+    }
+
+    /// What follows the channel.
+    #[must_use]
+    pub fn body(&self) -> Bytes {
+        match &self.frames[..] {
+            [] => Bytes::new(),
+            [only] => only.slice(only.len().min(self.channel().len() + 1)..),
+            [_, body] => body.clone(),
+            [_, parts @ ..] => parts.concat().into(),
+        }
+    }
+
+    /// What it counts for in a buffer.
+    fn weight(&self) -> usize {
+        64 + self.frames.iter().map(|frame| 32 + frame.len()).sum::<usize>()
+    }
+}
+
+impl Broker {
+    /// Opens a pub/sub connection for this handle's user. It needs no leader.
+    pub async fn connect_pubsub(&self, vhost: VhostName) -> Result<PubSub, BrokerError> {
+        let connection = self.connect(vhost, String::new()).await?;
+        let exchange = connection.exchange_name(EXCHANGE)?;
+        // Its publishes then meet every binding that was made before it connected.
+        self.catch_up_if_possible().await;
+        self.declare_pubsub_exchange(&exchange).await;
+        Ok(PubSub {
+            connection,
+            broker: self.clone(),
+            exchange,
+            mailbox: Arc::default(),
+            subscribed: Default::default(),
+        })
+    }
+}
+
+impl PubSub {
+    /// Who it is.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        self.connection.client()
+    }
+
+    /// Publishes, and returns how many subscriptions on this node got it. It waits only if a queue is bound for the
+    /// channel, and the cluster takes no publishes now.
+    pub async fn publish(&self, message: Message) -> Result<usize, BrokerError> {
+        self.broker.rights()?.check(Action::Write, &self.exchange)?;
+        let body = message.body();
+        if body.len() > BODY_BYTES_MAX {
+            return Err(BrokerError::MessageTooLarge {
+                bytes: body.len(),
+                limit: BODY_BYTES_MAX,
+            });
+        }
+        if let Some(key) = self.bound_key(message.channel()) {
+            Box::pin(self.copy_to_queues(key, body)).await?;
+        }
+        let (message, vhost) = (Arc::new(message), &self.client().vhost);
+        self.broker.peers().send(self.broker.consensus(), vhost, &message);
+        Ok(self.broker.subscriptions().deliver(vhost, &message))
+    }
+
+    /// Adds a subscription, unless it has that one.
+    pub fn subscribe(&mut self, kind: Kind, name: &[u8]) -> Result<(), BrokerError> {
+        self.check_may_read()?;
+        let max = if kind == Kind::Pattern {
+            PATTERN_BYTES_MAX
+        } else {
+            CHANNEL_BYTES_MAX
+        };
+        if name.len() > max {
+            return Err(BrokerError::Invalid {
+                field: "subscription",
+                problem: format!("at most {max} bytes, not {}", name.len()),
+            });
+        }
+        if self.subscribed(kind).contains(name) {
+            return Ok(());
+        }
+        let name = Bytes::copy_from_slice(name);
+        let count: usize = self.subscribed.iter().map(BTreeSet::len).sum();
+        let (subscriptions, vhost) = (self.broker.subscriptions(), &self.client().vhost);
+        if count >= SUBSCRIPTIONS_MAX || !subscriptions.add(vhost, kind, &name, &self.mailbox) {
+            return Err(Rejection::LimitExceeded(format!(
+                "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions, and a vhost as many patterns on one node"
+            ))
+            .into());
+        }
+        self.subscribed[kind as usize].insert(name);
+        Ok(())
+    }
+
+    /// Removes a subscription, if it has that one. Deliveries that wait stay.
+    pub fn unsubscribe(&mut self, kind: Kind, name: &[u8]) {
+        if self.subscribed[kind as usize].remove(name) {
+            self.broker
+                .subscriptions()
+                .remove(&self.client().vhost, kind, name, &self.mailbox);
+        }
+    }
+
+    /// Its subscriptions of one kind.
+    #[must_use]
+    pub fn subscribed(&self, kind: Kind) -> &BTreeSet<Bytes> {
+        &self.subscribed[kind as usize]
+    }
+
+    /// What anybody in its vhost is subscribed to on this node, each with the number of subscribers.
+    pub fn subscribers(&self, kind: Kind) -> Result<BTreeMap<Bytes, usize>, BrokerError> {
+        self.check_may_read()?;
+        Ok(self.broker.subscriptions().counts(&self.client().vhost, kind))
+    }
+
+    /// The oldest deliveries that wait, up to about so many bytes.
+    pub fn take(&self, bytes: usize) -> Result<Vec<Delivery>, Overflowed> {
+        self.mailbox.take(bytes)
+    }
+
+    /// Waits until [`take`](Self::take) fails or, with `for_deliveries`, has any. Cancel-safe.
+    pub async fn wait(&self, for_deliveries: bool) {
+        self.mailbox.wait(for_deliveries).await;
+    }
+
+    /// Changes when [`closed`](Self::closed) may have a reason.
+    #[must_use]
+    pub fn availability(&self) -> watch::Receiver<Availability> {
+        self.connection.availability()
+    }
+
+    /// Why it must close, if it must. A gateway asks before it passes deliveries on.
+    #[must_use]
+    pub fn closed(&self) -> Option<String> {
+        if let Availability::Closed(why) = &*self.availability().borrow() {
+            return Some(why.clone());
+        }
+        let is_subscribed = self.subscribed.iter().any(|names| !names.is_empty());
+        is_subscribed
+            .then(|| self.check_may_read().err())
+            .flatten()
+            .map(|refused| refused.to_string())
+    }
+
+    fn check_may_read(&self) -> Result<(), BrokerError> {
+        self.broker.rights()?.check(Action::Read, &self.exchange)
+    }
+}
+
+impl Drop for PubSub {
+    fn drop(&mut self) {
+        for (kind, names) in Kind::ALL.into_iter().zip(&self.subscribed) {
+            for name in names {
+                self.broker
+                    .subscriptions()
+                    .remove(&self.client().vhost, kind, name, &self.mailbox);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_number_of_frames_is_a_channel_and_a_body() {
+        for (frames, channel, body) in [
+            (&["news", "a b"][..], "news", "a b"),
+            (&["news a b"], "news", "a b"),
+            (&["news"], "news", ""),
+            (&["news eu", "a", "b"], "news eu", "ab"),
+            (&[], "", ""),
+        ] {
+            let message = Message::copied(frames, false);
+            assert_eq!(
+                (message.channel(), &message.body()[..]),
+                (channel.as_bytes(), body.as_bytes())
+            );
+        }
+    }
+}

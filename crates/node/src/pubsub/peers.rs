@@ -1,0 +1,118 @@
+//! Messages on their way to the other nodes: for each, one batch at a time, and none twice.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_core::ids::{NodeId, VhostName};
+use quorate_proto::internal::forward_client::ForwardClient;
+use quorate_proto::internal::{BroadcastMessage, BroadcastRequest};
+use quorate_raft::Consensus;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::Instant;
+
+use super::{MAILBOX_BYTES_MAX, Message, Subscriptions};
+
+/// A batch is closed at this size.
+const BATCH_BYTES: usize = 1 << 20;
+/// A batch that is not answered by then is given up.
+const SEND_WITHIN: Duration = Duration::from_secs(5);
+/// How long the list of members is used before it is read again.
+const MEMBERS_FOR: Duration = Duration::from_millis(200);
+
+type Outgoing = (VhostName, Arc<Message>, OwnedSemaphorePermit);
+
+#[derive(Default)]
+pub(crate) struct Peers(Mutex<Members>);
+
+#[derive(Default)]
+struct Members {
+    read_at: Option<Instant>,
+    /// The queue of each, and the bytes that are free in it.
+    queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<Semaphore>)>,
+}
+
+impl Peers {
+    /// A node for which [`MAILBOX_BYTES_MAX`] wait misses the message.
+    pub(super) fn send(&self, consensus: &Consensus, vhost: &VhostName, message: &Arc<Message>) {
+        let weight = u32::try_from(message.weight()).unwrap_or(u32::MAX);
+        let mut members = self.0.lock();
+        if members.read_at.is_none_or(|at| at.elapsed() > MEMBERS_FOR) {
+            members.read(consensus);
+        }
+        for (queue, free) in members.queues.values() {
+            if let Ok(bytes) = free.clone().try_acquire_many_owned(weight) {
+                // The task ends only with its sender.
+                let _ = queue.send((vhost.clone(), message.clone(), bytes));
+            }
+        }
+    }
+}
+
+impl Members {
+    fn read(&mut self, consensus: &Consensus) {
+        let mut before = std::mem::take(&mut self.queues);
+        for member in consensus.status().members {
+            let node = member.node_id;
+            let start = || {
+                let (queue, outgoing) = mpsc::unbounded_channel();
+                tokio::spawn(run(consensus.clone(), node, outgoing));
+                (queue, Arc::new(Semaphore::new(MAILBOX_BYTES_MAX)))
+            };
+            if node != consensus.node_id() {
+                self.queues
+                    .insert(node, before.remove(&node).unwrap_or_else(start));
+            }
+        }
+        self.read_at = Some(Instant::now());
+    }
+}
+
+async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedReceiver<Outgoing>) {
+    while let Some(first) = outgoing.recv().await {
+        let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        while let Some((vhost, message, _)) = next {
+            bytes += message.weight() + vhost.as_str().len();
+            messages.push(BroadcastMessage {
+                vhost: vhost.as_str().to_owned(),
+                frames: message.frames.clone(),
+                is_sharded: message.is_sharded,
+            });
+            next = (bytes < BATCH_BYTES).then(|| outgoing.try_recv().ok()).flatten();
+        }
+        let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
+            continue;
+        };
+        let envelope = Some(consensus.envelope(node));
+        let sent = tokio::time::timeout(
+            SEND_WITHIN,
+            client.broadcast(BroadcastRequest { envelope, messages }),
+        )
+        .await;
+        if !matches!(sent, Ok(Ok(_))) {
+            tracing::debug!(node = node.0, "a node may have missed pub/sub messages");
+            // A node that is down would otherwise be dialled for each message.
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+impl Subscriptions {
+    /// Delivers what another node has sent.
+    pub(crate) fn receive(&self, messages: Vec<BroadcastMessage>) {
+        if self.is_empty() {
+            return;
+        }
+        for BroadcastMessage {
+            vhost,
+            frames,
+            is_sharded,
+        } in messages
+        {
+            if let Ok(vhost) = VhostName::new(&vhost) {
+                self.deliver(&vhost, &Arc::new(Message::copied(&frames, is_sharded)));
+            }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Connections to the native API of any node, on behalf of a client of this one.
+//!
+//! The HTTP API makes its calls over these. One to this node stays in memory. One to another node is a stream on its peer
+//! port, so it needs no client address and no certificate of the client: this node vouches for where the client is and
+//! for the name in its certificate. The node that is called checks the login and the permissions as for any connection.
+
+use std::io;
+use std::net::SocketAddr;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
+use quorate_core::ids::NodeId;
+use quorate_proto::internal::forward_client::ForwardClient;
+use quorate_proto::internal::{RelayBytes, RelayOpen};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::sync::{Mutex, mpsc};
+use tonic::{Status, Streaming};
+
+use crate::broker::Broker;
+
+/// Names this node while it is not a member, and so has no address in the cluster.
+const THIS_NODE: &str = "this-node:1";
+/// The buffer of each direction.
+const BUFFER_BYTES: usize = 64 * 1024;
+
+/// The client that a relayed connection is for.
+#[derive(Clone, Debug)]
+pub struct RelayedClient {
+    /// Its end of its connection.
+    pub address: SocketAddr,
+    /// The common name of its verified certificate.
+    pub certificate_name: Option<String>,
+}
+
+type Incoming = (DuplexStream, RelayedClient);
+
+pub(crate) struct Relays {
+    incoming: mpsc::Sender<Incoming>,
+    waiting: Mutex<mpsc::Receiver<Incoming>>,
+}
+
+impl Default for Relays {
+    fn default() -> Self {
+        let (incoming, waiting) = mpsc::channel(64);
+        Self {
+            incoming,
+            waiting: Mutex::new(waiting),
+        }
+    }
+}
+
+impl Broker {
+    /// What [`open_relay`](Self::open_relay) takes for this node.
+    #[must_use]
+    pub fn relay_address(&self) -> String {
+        let own = self
+            .status()
+            .members
+            .into_iter()
+            .find(|member| member.node_id == self.consensus().node_id());
+        own.map_or(THIS_NODE.to_owned(), |member| member.client_address)
+    }
+
+    /// A connection to the native API of the member with this client address.
+    pub async fn open_relay(&self, address: &str, client: RelayedClient) -> io::Result<DuplexStream> {
+        let member = self
+            .status()
+            .members
+            .into_iter()
+            .find(|member| member.client_address == address);
+        match member.map(|member| member.node_id) {
+            Some(node) if node != self.consensus().node_id() => self.open_remote(node, client).await,
+            None if address != THIS_NODE => Err(io::Error::other("no member has this client address")),
+            _ => self.open_local(client).await,
+        }
+    }
+
+    /// The next connection that is relayed to this node, for the native gateway to serve. Cancel-safe.
+    pub async fn accept_relay(&self) -> (DuplexStream, RelayedClient) {
+        let next = self.relays().waiting.lock().await.recv().await;
+        next.expect("the sender lives as long as the receiver")
+    }
+
+    async fn open_local(&self, client: RelayedClient) -> io::Result<DuplexStream> {
+        if self.is_draining() {
+            return Err(io::Error::other("the node is shutting down"));
+        }
+        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+        self.relays()
+            .incoming
+            .send((far, client))
+            .await
+            .map_err(io::Error::other)?;
+        Ok(near)
+    }
+
+    async fn open_remote(&self, node: NodeId, client: RelayedClient) -> io::Result<DuplexStream> {
+        let channel = self
+            .consensus()
+            .peer_channel(node)
+            .ok_or(io::ErrorKind::NotFound)?;
+        let open = RelayBytes {
+            open: Some(RelayOpen {
+                envelope: Some(self.consensus().envelope(node)),
+                client_address: client.address.to_string(),
+                certificate_name: client.certificate_name,
+            }),
+            bytes: Bytes::new(),
+        };
+        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
+        let (reader, writer) = tokio::io::split(far);
+        let answer = ForwardClient::new(channel)
+            .relay(stream::iter([open]).chain(read(reader)))
+            .await;
+        let answer = answer.map_err(|status| io::Error::other(status.message().to_owned()))?;
+        tokio::spawn(write(answer.into_inner(), writer));
+        Ok(near)
+    }
+
+    /// Serves the stream of another node, after its first message.
+    pub(crate) async fn serve_relay(
+        &self,
+        open: RelayOpen,
+        incoming: Streaming<RelayBytes>,
+    ) -> Result<BoxStream<'static, Result<RelayBytes, Status>>, Status> {
+        let client = RelayedClient {
+            address: open
+                .client_address
+                .parse()
+                .map_err(|_| Status::invalid_argument("the client's address is malformed"))?,
+            certificate_name: open.certificate_name,
+        };
+        let near = self
+            .open_local(client)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let (reader, writer) = tokio::io::split(near);
+        tokio::spawn(write(incoming, writer));
+        Ok(read(reader).map(Ok).boxed())
+    }
+}
+
+fn read(reader: tokio::io::ReadHalf<DuplexStream>) -> impl Stream<Item = RelayBytes> + Send + use<> {
+    stream::unfold((reader, BytesMut::new()), |(mut reader, mut buffer)| async {
+        if buffer.capacity() < BUFFER_BYTES / 16 {
+            buffer.reserve(BUFFER_BYTES / 2);
+        }
+        reader
+            .read_buf(&mut buffer)
+            .await
+            .ok()
+            .filter(|count| *count > 0)?;
+        let bytes = buffer.split().freeze();
+        Some((RelayBytes { open: None, bytes }, (reader, buffer)))
+    })
+}
+
+async fn write(mut incoming: Streaming<RelayBytes>, mut writer: tokio::io::WriteHalf<DuplexStream>) {
+    while let Ok(Some(part)) = incoming.message().await
+        && writer.write_all(&part.bytes).await.is_ok()
+    {}
+    // The other half may keep the pipe open.
+    let _ = writer.shutdown().await;
+}
