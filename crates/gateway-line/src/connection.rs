@@ -1,0 +1,397 @@
+//! The loop of one connection: requests, their answers in order, and deliveries.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::Write as _;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_node::access::{LOGIN_BYTES_MAX, LOGIN_WITHIN, Origin};
+use quorate_node::broker::{Publication, Publish, Published};
+use quorate_node::config::BODY_BYTES_MAX;
+use quorate_node::connection::{Availability, Connection as Handle, Pending, Subscription};
+use quorate_node::content::Content;
+use quorate_node::listener::{Accepted, Buffered, Step};
+use quorate_node::session::Event;
+use quorate_node::types::{ConsumerId, Rejection, Reply, Role, Settlement, Target, Token, Verdict};
+use quorate_node::{Broker, BrokerError, Reason};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::request::{self, Request, encode, invalid};
+
+/// Requests that wait for their answers; beyond, the socket is not read.
+const IN_FLIGHT_MAX: usize = 2048;
+const SUBSCRIPTIONS_MAX: u32 = 1_000;
+/// Most deliveries that wait for `ACK` or `NACK`.
+const HELD_MAX: usize = 100_000;
+/// How long a connection that ends waits for the release of what it held.
+const RELEASE_WITHIN: Duration = Duration::from_secs(2);
+
+struct Connection {
+    socket: Buffered,
+    broker: Broker,
+    origin: Origin,
+    certificate_name: Option<String>,
+    /// None until it has logged in.
+    handle: Option<Handle>,
+    answers: VecDeque<Answer>,
+    subscriptions: u32,
+    /// By the id that was shown and the number of the delivery: messages of different queues may have the same id.
+    held: BTreeMap<(String, u64), Token>,
+    deliveries: u64,
+}
+
+enum Answer {
+    /// What follows `OK`, or the error.
+    Known(Result<String, BrokerError>),
+    /// With the id to show. None is that of the message that is published.
+    Pending(Pending, Option<String>),
+}
+
+enum End {
+    /// The client said `QUIT`.
+    Quit,
+    /// The client has closed its socket. What it held counts as failed.
+    Closed,
+    /// The last line for the client.
+    Refused(Reason, String),
+}
+
+pub(crate) async fn serve(socket: Accepted, address: SocketAddr, broker: Broker) {
+    let mut connection = Box::new(Connection {
+        certificate_name: socket.certificate_name().map(str::to_owned),
+        socket: Buffered::new(socket),
+        broker,
+        origin: Origin {
+            protocol: "line",
+            address,
+        },
+        handle: None,
+        answers: VecDeque::new(),
+        subscriptions: 0,
+        held: BTreeMap::new(),
+        deliveries: 0,
+    });
+    if connection.certificate_name.is_some() || connection.broker.require_role(Role::User).is_ok() {
+        // A failure is repeated, and told, at the first request.
+        let _ = Box::pin(connection.login(None)).await;
+    }
+    let Err(end) = Box::pin(connection.run()).await;
+    Box::pin(connection.finish(end)).await;
+}
+
+impl Connection {
+    async fn run(&mut self) -> Result<std::convert::Infallible, End> {
+        let login_by = Instant::now() + LOGIN_WITHIN;
+        loop {
+            self.write_answers();
+            self.take_requests().await?;
+            self.write_answers();
+            self.deliver().await?;
+            let mut availability = self.handle.as_ref().map(Handle::availability);
+            if let Some(Availability::Closed(why)) =
+                availability.as_mut().map(|now| now.borrow_and_update().clone())
+            {
+                return Err(End::Refused(Reason::SessionLost, why));
+            }
+            let (may_read, can_deliver) = (self.answers.len() < IN_FLIGHT_MAX, self.socket.can_deliver());
+            tokio::select! {
+                Some(()) = async { self.answers.front_mut()?.wait().await; Some(()) } => {}
+                Some(()) = async { self.handle.as_ref()?.wait_for_event().await; Some(()) }, if can_deliver => {}
+                Some(_) = async { Some(watch::Receiver::changed(availability.as_mut()?).await) } => {}
+                () = tokio::time::sleep_until(login_by), if self.handle.is_none() => {
+                    return Err(End::Refused(Reason::LoginRefused, format!("no AUTH within {LOGIN_WITHIN:?}")));
+                }
+                step = self.socket.step(may_read) => if step == Step::Closed {
+                    return Err(End::Closed);
+                },
+            }
+        }
+    }
+
+    async fn take_requests(&mut self) -> Result<(), End> {
+        loop {
+            let limit = if self.handle.is_some() {
+                BODY_BYTES_MAX
+            } else {
+                LOGIN_BYTES_MAX
+            };
+            let answer = match request::take(&mut self.socket.input, limit) {
+                Ok(None) => return Ok(()),
+                Ok(Some(Request::Quit)) => return Err(End::Quit),
+                Ok(Some(request)) => Box::pin(self.on_request(request)).await,
+                Err(mistake)
+                    if mistake.error.reason() == Reason::MessageTooLarge && self.handle.is_none() =>
+                {
+                    return Err(End::Refused(Reason::LoginRefused, "send AUTH first".to_owned()));
+                }
+                Err(mistake) if mistake.is_fatal => return Err(mistake.error.into()),
+                Err(mistake) => Err(mistake.error),
+            };
+            self.answers
+                .push_back(answer.unwrap_or_else(|error| Answer::Known(Err(error))));
+        }
+    }
+
+    async fn on_request(&mut self, request: Request) -> Result<Answer, BrokerError> {
+        match request {
+            Request::Publish { queue, id, body } => return self.publish(&queue, id, body).await,
+            Request::Ack(id) => return self.settle(id, Verdict::Ack),
+            Request::Nack(id) => {
+                return self.settle(
+                    id,
+                    Verdict::Nack {
+                        delay: None,
+                        reason: String::new(),
+                    },
+                );
+            }
+            Request::Subscribe {
+                queue,
+                worker,
+                prefetch,
+            } => self.subscribe(&queue, worker, prefetch).await?,
+            Request::Auth { .. } if self.subscriptions > 0 => {
+                return Err(invalid("AUTH comes before SUBSCRIBE"));
+            }
+            Request::Auth { user, password } => self.login(Some((&user, &password))).await?,
+            Request::Ping | Request::Quit => {}
+        }
+        Ok(Answer::Known(Ok(String::new())))
+    }
+
+    async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
+        let (broker, vhost) = self
+            .broker
+            .login_to_vhost(password, self.certificate_name.as_deref(), self.origin)
+            .await?;
+        self.handle = Some(broker.connect(vhost, String::new()).await?);
+        Ok(())
+    }
+
+    async fn logged_in(&mut self) -> Result<(&mut Handle, &mut Buffered), BrokerError> {
+        if self.handle.is_none() {
+            Box::pin(self.login(None)).await?;
+        }
+        Ok((
+            self.handle.as_mut().expect("the login has set it"),
+            &mut self.socket,
+        ))
+    }
+
+    async fn publish(&mut self, queue: &str, id: Option<String>, body: Bytes) -> Result<Answer, BrokerError> {
+        let (handle, socket) = self.logged_in().await?;
+        let queue = handle.queue_name(queue)?;
+        // Waiting would keep the acks behind this request from freeing the space that it waits for.
+        if let Availability::Blocked(why) = &*handle.availability().borrow() {
+            return Err(handle.blocked_error(why));
+        }
+        let content = Content {
+            body,
+            dedup_id: id.clone().unwrap_or_default(),
+            ..Content::default()
+        };
+        let submit = async {
+            handle.ensure_queue(&queue).await?;
+            let messages = vec![Publication {
+                content,
+                ..Publication::default()
+            }];
+            handle
+                .publish(Publish {
+                    id: None,
+                    target: Target::Queue(queue),
+                    messages,
+                })
+                .await
+        };
+        Ok(Answer::Pending(socket.during(submit).await?, id))
+    }
+
+    async fn subscribe(&mut self, queue: &str, name: String, credit: u32) -> Result<(), BrokerError> {
+        if self.subscriptions == SUBSCRIPTIONS_MAX {
+            return Err(Rejection::LimitExceeded(format!(
+                "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions"
+            ))
+            .into());
+        }
+        // Its OK is written before its first message.
+        self.wait_for_answers().await;
+        let consumer = ConsumerId(self.subscriptions + 1);
+        let (handle, socket) = self.logged_in().await?;
+        let queue = handle.queue_name(queue)?;
+        let subscribe = async {
+            handle.ensure_queue(&queue).await?;
+            handle
+                .subscribe(Subscription {
+                    consumer,
+                    queue,
+                    credit,
+                    lease: None,
+                    name,
+                    priority: 0,
+                    exclusive: false,
+                })
+                .await
+        };
+        socket.during(subscribe).await?;
+        self.subscriptions += 1;
+        Ok(())
+    }
+
+    fn settle(&mut self, id: String, verdict: Verdict) -> Result<Answer, BrokerError> {
+        let oldest = self
+            .held
+            .range((id.clone(), 0)..=(id.clone(), u64::MAX))
+            .next()
+            .map(|(key, _)| key.clone());
+        let (Some(handle), Some(token)) = (&self.handle, oldest.and_then(|key| self.held.remove(&key)))
+        else {
+            return Err(invalid(format!(
+                "this connection holds no message {}",
+                encode(&id)
+            )));
+        };
+        Ok(Answer::Pending(
+            handle.settle_one(Settlement { token, verdict }),
+            Some(id),
+        ))
+    }
+
+    async fn deliver(&mut self) -> Result<(), End> {
+        let Some(handle) = &mut self.handle else {
+            return Ok(());
+        };
+        if handle.is_detached() {
+            self.socket.during(Box::pin(handle.reattach())).await?;
+        }
+        while self.socket.can_deliver()
+            && let Some(event) = handle.next_event()
+        {
+            let leased = match event {
+                Event::Deliver { leased, .. } => leased,
+                // There is no line for it that a client would not take for an answer.
+                Event::Cancelled { queue, .. } => {
+                    return Err(End::Refused(
+                        Reason::ConsumerCancelled,
+                        format!("queue {queue} was deleted"),
+                    ));
+                }
+            };
+            let Some(Content { body, dedup_id, .. }) = handle.content(&leased).await else {
+                continue;
+            };
+            if self.held.len() == HELD_MAX {
+                return Err(End::Refused(
+                    Reason::LimitExceeded,
+                    format!("{HELD_MAX} messages wait for ACK; use a smaller prefetch"),
+                ));
+            }
+            let id = if dedup_id.is_empty() {
+                leased.message.to_string()
+            } else {
+                dedup_id
+            };
+            let output = &mut self.socket.output;
+            let _ = writeln!(
+                output,
+                "MESSAGE {} {} {}",
+                encode(leased.queue.as_str()),
+                encode(&id),
+                body.len()
+            );
+            output.extend_from_slice(&body);
+            output.push(b'\n');
+            self.deliveries += 1;
+            self.held.insert((id, self.deliveries), leased.token);
+        }
+        Ok(())
+    }
+
+    fn write_answers(&mut self) {
+        while let Some(result) = self.answers.front_mut().and_then(Answer::take) {
+            self.answers.pop_front();
+            match result {
+                Ok(id) if id.is_empty() => self.socket.output.extend_from_slice(b"OK\n"),
+                Ok(id) => drop(writeln!(self.socket.output, "OK {}", encode(&id))),
+                Err(error) => self.write_error(error.reason(), &error.to_string()),
+            }
+        }
+    }
+
+    fn write_error(&mut self, reason: Reason, text: &str) {
+        let _ = writeln!(
+            self.socket.output,
+            "ERR {} {}",
+            reason.name(),
+            text.replace(char::is_control, " ")
+        );
+    }
+
+    async fn wait_for_answers(&mut self) {
+        self.write_answers();
+        while let Some(answer) = self.answers.front_mut() {
+            self.socket.during(answer.wait()).await;
+            self.write_answers();
+        }
+    }
+
+    /// Every request is answered first: `printf … | nc` closes its side as soon as it has written.
+    async fn finish(mut self: Box<Self>, end: End) {
+        self.wait_for_answers().await;
+        if let Some(mut handle) = self.handle.take().filter(|_| !matches!(end, End::Closed)) {
+            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
+        }
+        match end {
+            End::Quit => self.socket.output.extend_from_slice(b"OK\n"),
+            End::Closed if self.socket.input.is_empty() => {}
+            End::Closed => self.write_error(
+                Reason::InvalidArgument,
+                "the last request is incomplete; a line, and a body, ends with a newline",
+            ),
+            End::Refused(reason, text) => {
+                tracing::info!(client = %self.origin.address, reason = ?text, "closing a line protocol connection");
+                self.write_error(reason, &text);
+            }
+        }
+        self.socket.close().await;
+    }
+}
+
+impl Answer {
+    /// Cancel-safe.
+    async fn wait(&mut self) {
+        if let Self::Pending(pending, id) = self {
+            *self = Self::Known(shown(pending.await, id.take()));
+        }
+    }
+
+    fn take(&mut self) -> Option<Result<String, BrokerError>> {
+        match self {
+            Self::Known(result) => Some(std::mem::replace(result, Ok(String::new()))),
+            Self::Pending(pending, id) => Some(shown(pending.try_take()?, id.take())),
+        }
+    }
+}
+
+fn shown(reply: Result<Reply, BrokerError>, id: Option<String>) -> Result<String, BrokerError> {
+    match (reply?, id) {
+        (Reply::Published(published), None) => Ok(Published::from(published)
+            .ids
+            .iter()
+            .map(ToString::to_string)
+            .collect()),
+        (Reply::Settled(results), id) => {
+            results.into_iter().next().transpose()?;
+            Ok(id.unwrap_or_default())
+        }
+        (_, id) => Ok(id.unwrap_or_default()),
+    }
+}
+
+impl From<BrokerError> for End {
+    fn from(error: BrokerError) -> Self {
+        Self::Refused(error.reason(), error.to_string())
+    }
+}
