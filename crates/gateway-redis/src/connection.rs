@@ -1,0 +1,257 @@
+//! The loop of one connection, and the commands that are about the connection.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use quorate_node::access::{LOGIN_BYTES_MAX, LOGIN_WITHIN, Origin};
+use quorate_node::config::BODY_BYTES_MAX;
+use quorate_node::listener::{Accepted, Buffered, Step};
+use quorate_node::pubsub::{Kind, PubSub};
+use quorate_node::types::Role;
+use quorate_node::{Broker, BrokerError};
+use tokio::time::Instant;
+
+use crate::clients::Listed;
+use crate::error::{Error, Result, shown};
+use crate::resp::{Parser, Writer};
+
+/// The release of Redis whose pub/sub is served. Clients choose their commands by it.
+const REDIS_VERSION: &str = "7.0.0";
+const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + 64 * 1024;
+
+pub(crate) struct Connection {
+    pub(crate) socket: Buffered,
+    pub(crate) is_resp3: bool,
+    pub(crate) listed: Listed,
+    /// None until it has logged in.
+    pub(crate) handle: Option<PubSub>,
+    broker: Broker,
+    origin: Origin,
+    certificate_name: Option<String>,
+    login_by: Instant,
+}
+
+pub(crate) async fn serve(socket: Accepted, address: SocketAddr, broker: Broker, listed: Listed) {
+    let mut connection = Connection {
+        certificate_name: socket.certificate_name().map(str::to_owned),
+        socket: Buffered::new(socket),
+        is_resp3: false,
+        listed,
+        handle: None,
+        broker,
+        origin: Origin {
+            protocol: "redis",
+            address,
+        },
+        login_by: Instant::now() + LOGIN_WITHIN,
+    };
+    // A failure is repeated, and told, at the first command.
+    let _ = connection.login_without_password().await;
+    if let Err(error) = Box::pin(connection.run()).await {
+        tracing::info!(client = %address, reason = ?error.0, "closing a Redis connection");
+        connection.reply().error(&error);
+    }
+    drop((connection.handle, connection.listed));
+    connection.socket.close().await;
+}
+
+impl Connection {
+    /// Ok if the client has ended it, or `CLIENT KILL`.
+    async fn run(&mut self) -> Result<()> {
+        let (mut parser, mut last_name) = (Parser::default(), Vec::new());
+        loop {
+            while !self.socket.is_output_full()
+                && let Some(mut command) = parser.take(
+                    &mut self.socket.input,
+                    if self.handle.is_some() {
+                        COMMAND_BYTES_MAX
+                    } else {
+                        LOGIN_BYTES_MAX
+                    },
+                )?
+            {
+                let name = command.remove(0).to_ascii_uppercase();
+                if name == b"QUIT" {
+                    self.reply().simple("OK");
+                    return Ok(());
+                }
+                if name != last_name {
+                    self.listed.set_command(&name);
+                    last_name = name[..name.len().min(64)].to_vec();
+                }
+                if let Err(error) = self.on_command(&name, command).await {
+                    self.reply().error(&error);
+                }
+            }
+            let mut availability = self.handle.as_ref().map(PubSub::availability);
+            self.deliver(false)?;
+            let can_deliver = self.socket.can_deliver();
+            tokio::select! {
+                Some(()) = async { self.handle.as_ref()?.wait(can_deliver).await; Some(()) } => {}
+                Some(_) = async { Some(availability.as_mut()?.changed().await) } => {}
+                () = self.listed.killed() => return Ok(()),
+                () = tokio::time::sleep_until(self.login_by), if self.handle.is_none() => {
+                    return Err(Error(format!("NOAUTH no AUTH within {LOGIN_WITHIN:?}")));
+                }
+                step = self.socket.step(true) => if step == Step::Closed {
+                    return Ok(());
+                },
+            }
+        }
+    }
+
+    async fn on_command(&mut self, name: &[u8], arguments: Vec<Bytes>) -> Result<()> {
+        // In RESP2 a reply could not be told from a message.
+        let is_restricted = !self.is_resp3 && self.is_subscribed();
+        if is_restricted && !name.ends_with(b"SUBSCRIBE") && !matches!(name, b"PING" | b"RESET") {
+            return Err(Error::new(format_args!(
+                "Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+                shown(name)
+            )));
+        }
+        if !matches!(name, b"AUTH" | b"HELLO" | b"RESET") {
+            self.login_without_password().await?;
+        }
+        match (name, &arguments[..]) {
+            (b"PUBLISH" | b"SPUBLISH", [_, _]) => self.publish(arguments, name == b"SPUBLISH").await?,
+            (b"SUBSCRIBE", [_, ..]) => self.subscribe(Kind::Channel, name, &arguments)?,
+            (b"PSUBSCRIBE", [_, ..]) => self.subscribe(Kind::Pattern, name, &arguments)?,
+            (b"SSUBSCRIBE", [_, ..]) => self.subscribe(Kind::Shard, name, &arguments)?,
+            (b"UNSUBSCRIBE", _) => self.unsubscribe(Kind::Channel, name, arguments)?,
+            (b"PUNSUBSCRIBE", _) => self.unsubscribe(Kind::Pattern, name, arguments)?,
+            (b"SUNSUBSCRIBE", _) => self.unsubscribe(Kind::Shard, name, arguments)?,
+            (b"PUBSUB", [question, rest @ ..]) => self.on_pubsub(&question.to_ascii_uppercase(), rest)?,
+            (b"CLIENT", [action, rest @ ..]) => self.on_client(&action.to_ascii_uppercase(), rest)?,
+            (b"HELLO", _) => Box::pin(self.hello(&arguments)).await?,
+            (b"AUTH", [password] | [_, password]) => {
+                let user = if arguments.len() == 2 {
+                    &arguments[0][..]
+                } else {
+                    b""
+                };
+                Box::pin(self.auth(user, password)).await?;
+                self.reply().simple("OK");
+            }
+            (b"PING", [] | [_]) if is_restricted => {
+                _ = self.reply().array(2).bulk("pong").bulk(arguments.concat());
+            }
+            (b"PING", []) => self.reply().simple("PONG"),
+            (b"PING" | b"ECHO", [text]) => _ = self.reply().bulk(text),
+            (b"INFO", _) => _ = self.reply().bulk(info()),
+            // Channels do not belong to a database, and there are no keys to flush.
+            (b"SELECT", [_]) | (b"FLUSHDB", _) => self.reply().simple("OK"),
+            (b"RESET", []) => {
+                (self.handle, self.is_resp3, self.login_by) = (None, false, Instant::now() + LOGIN_WITHIN);
+                self.listed.reset();
+                let _ = self.login_without_password().await;
+                self.reply().simple("RESET");
+            }
+            (
+                b"PUBLISH" | b"SPUBLISH" | b"SUBSCRIBE" | b"PSUBSCRIBE" | b"SSUBSCRIBE" | b"PUBSUB"
+                | b"CLIENT" | b"AUTH" | b"PING" | b"ECHO" | b"SELECT" | b"RESET",
+                _,
+            ) => return Err(Error::arguments(name)),
+            _ => {
+                return Err(Error::new(format_args!(
+                    "unknown command '{}': Quorate serves only the pub/sub commands of Redis",
+                    shown(name)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn hello(&mut self, arguments: &[Bytes]) -> Result<()> {
+        let is_resp3 = match arguments.first().map(|version| &version[..]) {
+            None => self.is_resp3,
+            Some(b"2") => false,
+            Some(b"3") => true,
+            Some(_) => return Err(Error("NOPROTO unsupported protocol version".to_owned())),
+        };
+        let mut options = arguments.get(1..).unwrap_or_default();
+        loop {
+            options = match options {
+                [] => break,
+                [option, user, password, rest @ ..] if option.eq_ignore_ascii_case(b"AUTH") => {
+                    self.auth(user, password).await?;
+                    rest
+                }
+                [option, name, rest @ ..] if option.eq_ignore_ascii_case(b"SETNAME") => {
+                    self.listed.set_name(name)?;
+                    rest
+                }
+                _ => return Err(Error::new("Syntax error in HELLO option")),
+            };
+        }
+        self.login_without_password().await?;
+        self.is_resp3 = is_resp3;
+        let id = self.listed.id;
+        let mut reply = self.reply();
+        reply
+            .map(7)
+            .bulk("server")
+            .bulk("redis")
+            .bulk("version")
+            .bulk(REDIS_VERSION);
+        reply
+            .bulk("proto")
+            .integer(if is_resp3 { 3 } else { 2 })
+            .bulk("id")
+            .integer(id);
+        reply
+            .bulk("mode")
+            .bulk("standalone")
+            .bulk("role")
+            .bulk("master")
+            .bulk("modules")
+            .array(0);
+        Ok(())
+    }
+
+    /// Clients that are given only a password name no user, or `default`. That password is an API token.
+    async fn auth(&mut self, user: &[u8], password: &[u8]) -> Result<()> {
+        if self.is_subscribed() {
+            return Err(Error::new("AUTH comes before SUBSCRIBE"));
+        }
+        let is_token = user == b"default" && password.starts_with(b"qrt_");
+        Ok(self
+            .login(Some((if is_token { b"" } else { user }, password)))
+            .await?)
+    }
+
+    async fn login_without_password(&mut self) -> Result<()> {
+        if self.handle.is_some() {
+            return Ok(());
+        }
+        if self.certificate_name.is_none() && self.broker.require_role(Role::User).is_err() {
+            return Err(Error("NOAUTH Authentication required.".to_owned()));
+        }
+        Ok(Box::pin(self.login(None)).await?)
+    }
+
+    async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
+        let (broker, vhost) = self
+            .broker
+            .login_to_vhost(password, self.certificate_name.as_deref(), self.origin)
+            .await?;
+        self.listed
+            .set_owner(self.handle.insert(broker.connect_pubsub(vhost).await?).client());
+        Ok(())
+    }
+
+    pub(crate) fn reply(&mut self) -> Writer<'_> {
+        Writer {
+            output: &mut self.socket.output,
+            is_resp3: self.is_resp3,
+        }
+    }
+}
+
+fn info() -> String {
+    format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:quorate\r\nquorate_version:{}\r\nredis_mode:standalone\r\n\
+         arch_bits:{}\r\n\r\n# Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
+        env!("CARGO_PKG_VERSION"),
+        usize::BITS
+    )
+}

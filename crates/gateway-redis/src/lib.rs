@@ -1,0 +1,40 @@
+//! The pub/sub commands of Redis, in RESP2 and RESP3. `docs/redis.md` lists them.
+//!
+//! Each connection is one task over a [`quorate_node::pubsub::PubSub`].
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `resp` | bytes to commands, and replies to bytes |
+//! | `connection` | the loop, and the commands about the connection |
+//! | `pubsub` | publishing, subscribing and deliveries |
+//! | `clients` | `CLIENT`, and the connections that it lists |
+//! | `error` | the table of error prefixes |
+
+#![forbid(unsafe_code)]
+// The futures of a connection are nested more deeply than the compiler allows by default.
+#![recursion_limit = "256"]
+
+mod clients;
+mod connection;
+mod error;
+mod pubsub;
+mod resp;
+
+use std::sync::Arc;
+
+use quorate_node::Broker;
+use quorate_node::listener::{Listener, Opening, Task};
+
+const OPENING: Opening = Opening {
+    is_complete: None,
+    needs_tls: b"-ERR this port needs TLS; use rediss://\r\n",
+};
+
+/// Serves clients until `shutdown` resolves and their connections are closed.
+#[inline(never)]
+pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
+    let clients = Arc::new(clients::Clients::default());
+    let serve =
+        move |socket, address| connection::serve(socket, address, broker.clone(), clients.add(address));
+    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
+}

@@ -1,0 +1,144 @@
+//! Publishing, subscribing, deliveries, and `PUBSUB`.
+
+use bytes::Bytes;
+use quorate_node::pubsub::{self, Delivery, Kind, Message, PATTERN_BYTES_MAX, PubSub};
+
+use crate::connection::Connection;
+use crate::error::{Error, Result, shown};
+use crate::resp::Writer;
+
+/// Deliveries that are taken under one lock.
+const TAKE_BYTES: usize = 256 * 1024;
+
+impl Connection {
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.handle
+            .as_ref()
+            .is_some_and(|handle| count(handle, Kind::Channel) + count(handle, Kind::Shard) > 0)
+    }
+
+    pub(crate) async fn publish(&mut self, frames: Vec<Bytes>, is_sharded: bool) -> Result<()> {
+        let handle = self.handle.as_ref().expect("the command has logged in");
+        let receivers = self
+            .socket
+            .during(handle.publish(Message { frames, is_sharded }))
+            .await?;
+        self.reply().integer(receivers);
+        Ok(())
+    }
+
+    pub(crate) fn subscribe(&mut self, kind: Kind, command: &[u8], names: &[Bytes]) -> Result<()> {
+        for name in names {
+            self.logged_in().subscribe(kind, name)?;
+            self.confirm(kind, command, Some(name));
+        }
+        Ok(())
+    }
+
+    /// Without names, from all of the kind.
+    pub(crate) fn unsubscribe(&mut self, kind: Kind, command: &[u8], mut names: Vec<Bytes>) -> Result<()> {
+        if names.is_empty() {
+            names.extend(self.logged_in().subscribed(kind).iter().cloned());
+        }
+        if names.is_empty() {
+            self.confirm(kind, command, None);
+        }
+        for name in &names {
+            self.logged_in().unsubscribe(kind, name);
+            // No message of a subscription follows its end.
+            self.deliver(true)?;
+            self.confirm(kind, command, Some(name));
+        }
+        Ok(())
+    }
+
+    fn confirm(&mut self, kind: Kind, command: &[u8], name: Option<&[u8]>) {
+        let (count, is_subscribed) = (count(self.logged_in(), kind), self.is_subscribed());
+        self.listed.set_subscribed(is_subscribed);
+        self.reply()
+            .push(3)
+            .bulk(command.to_ascii_lowercase())
+            .optional(name)
+            .integer(count);
+    }
+
+    /// Writes what waits: all of it, or as much as the client keeps up with. An error ends the connection.
+    pub(crate) fn deliver(&mut self, all: bool) -> Result<()> {
+        let Some(handle) = &self.handle else { return Ok(()) };
+        if let Some(why) = handle.closed() {
+            return Err(Error::new(why));
+        }
+        let bytes = match (all, self.socket.can_deliver()) {
+            (true, _) => usize::MAX,
+            (false, true) => TAKE_BYTES,
+            (false, false) => 0,
+        };
+        let mut writer = Writer {
+            output: &mut self.socket.output,
+            is_resp3: self.is_resp3,
+        };
+        for Delivery { message, pattern } in handle.take(bytes).map_err(Error::new)? {
+            match pattern {
+                Some(pattern) => writer.push(4).bulk("pmessage").bulk(pattern),
+                None if message.is_sharded => writer.push(3).bulk("smessage"),
+                None => writer.push(3).bulk("message"),
+            };
+            writer.bulk(message.channel()).bulk(message.body());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_pubsub(&mut self, question: &[u8], arguments: &[Bytes]) -> Result<()> {
+        let kind = match question {
+            b"NUMPAT" => Kind::Pattern,
+            b"SHARDCHANNELS" | b"SHARDNUMSUB" => Kind::Shard,
+            _ => Kind::Channel,
+        };
+        let mut subscribers = self.logged_in().subscribers(kind)?;
+        let mut reply = self.reply();
+        match (question, arguments) {
+            (b"NUMPAT", []) => _ = reply.integer(subscribers.len()),
+            (b"CHANNELS" | b"SHARDCHANNELS", [pattern]) if pattern.len() > PATTERN_BYTES_MAX => {
+                return Err(Error::new(format_args!(
+                    "a pattern has at most {PATTERN_BYTES_MAX} bytes"
+                )));
+            }
+            (b"CHANNELS" | b"SHARDCHANNELS", [] | [_]) => {
+                subscribers
+                    .retain(|channel, _| arguments.iter().all(|pattern| pubsub::matches(pattern, channel)));
+                subscribers
+                    .keys()
+                    .fold(reply.array(subscribers.len()), |reply, channel| {
+                        reply.bulk(channel)
+                    });
+            }
+            (b"NUMSUB" | b"SHARDNUMSUB", channels) => {
+                reply.array(2 * channels.len());
+                for channel in channels {
+                    reply
+                        .bulk(channel)
+                        .integer(subscribers.get(channel).copied().unwrap_or(0));
+                }
+            }
+            _ => {
+                return Err(Error::new(format_args!(
+                    "unknown subcommand or wrong number of arguments for 'pubsub|{}'",
+                    shown(question)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn logged_in(&mut self) -> &mut PubSub {
+        self.handle.as_mut().expect("the command has logged in")
+    }
+}
+
+/// As Redis counts: channels and patterns together, and sharded channels apart.
+fn count(handle: &PubSub, kind: Kind) -> usize {
+    match kind {
+        Kind::Shard => handle.subscribed(kind).len(),
+        _ => handle.subscribed(Kind::Channel).len() + handle.subscribed(Kind::Pattern).len(),
+    }
+}
