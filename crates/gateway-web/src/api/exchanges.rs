@@ -1,0 +1,197 @@
+//! Exchanges and their bindings.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::Path;
+use futures_util::TryStreamExt as _;
+use quorate_client::{Binding, DeleteExchange, Destination, ExchangeSettings, HeaderMatch};
+use serde::Deserialize;
+use serde_json::json;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::{Answer, Routes, changed, listed};
+use crate::caller::Caller;
+use crate::input::{Input, Query, With as _, duration};
+use crate::problem::{Problem, Result};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ExchangeInput {
+    /// `direct`, `fanout`, `topic` or `headers`. A new exchange needs it, and it cannot be changed.
+    kind: Option<String>,
+    alternate_exchange: Option<String>,
+    dedup_window_ms: Option<u64>,
+    dedup_max_ids: Option<u32>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Conditions {
+    /// Refuse if it has bindings.
+    if_unused: Option<bool>,
+}
+
+/// It leads to a `queue` or to an `exchange`.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct BindingInput {
+    queue: Option<String>,
+    exchange: Option<String>,
+    #[serde(default)]
+    routing_key: String,
+    headers: Option<HeaderMatchInput>,
+}
+
+/// What a headers exchange compares.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct HeaderMatchInput {
+    /// One condition is enough.
+    any: bool,
+    headers: BTreeMap<String, String>,
+    present: Vec<String>,
+}
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_exchanges))
+        .routes(routes!(
+            show_exchange,
+            declare_exchange,
+            update_exchange,
+            delete_exchange
+        ))
+        .routes(routes!(bind))
+        .routes(routes!(unbind))
+}
+
+/// List all exchanges with their bindings.
+#[utoipa::path(get, path = "/api/v1/exchanges")]
+async fn list_exchanges(Caller(client): Caller) -> Answer {
+    let exchanges: Vec<_> = client.list_exchanges().try_collect().await?;
+    listed("exchanges", exchanges.iter().map(quorate_json::exchange))
+}
+
+/// Show an exchange with its bindings.
+#[utoipa::path(get, path = "/api/v1/exchanges/{exchange}")]
+async fn show_exchange(Caller(client): Caller, Path(exchange): Path<String>) -> Answer {
+    Ok(Json(quorate_json::exchange(
+        &client.describe_exchange(&exchange).await?,
+    )))
+}
+
+/// Create an exchange, or check that it has this kind and these settings.
+#[utoipa::path(put, path = "/api/v1/exchanges/{exchange}", request_body = ExchangeInput)]
+async fn declare_exchange(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Input(input): Input<ExchangeInput>,
+) -> Answer {
+    let kind = input.kind.as_deref().unwrap_or_default().parse()?;
+    let declared = client
+        .declare_exchange(&exchange, kind)
+        .settings(input.into())
+        .send()
+        .await?;
+    changed(
+        json!({ "exchange": exchange, "created": declared.created }),
+        &declared.commit,
+    )
+}
+
+/// Change settings of an exchange.
+#[utoipa::path(patch, path = "/api/v1/exchanges/{exchange}", request_body = ExchangeInput)]
+async fn update_exchange(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Input(input): Input<ExchangeInput>,
+) -> Answer {
+    if input.kind.is_some() {
+        return Err(Problem::invalid("the kind of an exchange cannot be changed"));
+    }
+    let commit = client
+        .update_exchange(&exchange)
+        .settings(input.into())
+        .send()
+        .await?;
+    changed(json!({ "exchange": exchange }), &commit)
+}
+
+/// Delete an exchange with its bindings.
+#[utoipa::path(delete, path = "/api/v1/exchanges/{exchange}", params(Conditions))]
+async fn delete_exchange(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Query(conditions): Query<Conditions>,
+) -> Answer {
+    let call = client
+        .delete_exchange(&exchange)
+        .with_flag(conditions.if_unused == Some(true), DeleteExchange::if_unused);
+    changed(json!({ "exchange": exchange }), &call.send().await?)
+}
+
+/// Route messages from an exchange to a queue or to another exchange.
+#[utoipa::path(post, path = "/api/v1/exchanges/{exchange}/bind", request_body = BindingInput)]
+async fn bind(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Input(input): Input<BindingInput>,
+) -> Answer {
+    let binding = input.of(exchange)?;
+    let bound = client.bind(binding.clone()).await?;
+    changed(
+        json!({ "binding": quorate_json::binding(&binding), "created": bound.created }),
+        &bound.commit,
+    )
+}
+
+/// Remove a binding.
+#[utoipa::path(post, path = "/api/v1/exchanges/{exchange}/unbind", request_body = BindingInput)]
+async fn unbind(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Input(input): Input<BindingInput>,
+) -> Answer {
+    let binding = input.of(exchange)?;
+    changed(
+        json!({ "binding": quorate_json::binding(&binding) }),
+        &client.unbind(binding).await?,
+    )
+}
+
+impl BindingInput {
+    fn of(self, source: String) -> Result<Binding> {
+        let destination = match (self.queue, self.exchange) {
+            (Some(queue), None) => Destination::Queue(queue),
+            (None, Some(exchange)) => Destination::Exchange(exchange),
+            _ => return Err(Problem::invalid("give either a queue or an exchange")),
+        };
+        let headers = self.headers.map(
+            |HeaderMatchInput {
+                 any,
+                 headers,
+                 present,
+             }| HeaderMatch {
+                any,
+                headers,
+                present,
+            },
+        );
+        Ok(Binding::new(source, destination)
+            .routing_key(self.routing_key)
+            .with(headers, Binding::headers))
+    }
+}
+
+impl From<ExchangeInput> for ExchangeSettings {
+    fn from(input: ExchangeInput) -> Self {
+        Self {
+            alternate_exchange: input.alternate_exchange,
+            dedup_window: duration(input.dedup_window_ms),
+            dedup_max_ids: input.dedup_max_ids,
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Queues.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::Path;
+use futures_util::TryStreamExt as _;
+use quorate_client::{DeleteQueue, MessageState, Overflow, QueueSettings};
+use serde::Deserialize;
+use serde_json::json;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::{Answer, Routes, changed, listed};
+use crate::caller::Caller;
+use crate::input::{Input, Query, With as _, duration};
+
+/// As a queue shows them. One that is not given has its default, or stays as it is.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct QueueSettingsInput {
+    lease_ms: Option<u64>,
+    max_deliveries: Option<u32>,
+    dead_letter_queue: Option<String>,
+    dead_letter_exchange: Option<String>,
+    dead_letter_routing_key: Option<String>,
+    max_length: Option<u64>,
+    max_bytes: Option<u64>,
+    overflow: Option<OverflowInput>,
+    message_ttl_ms: Option<u64>,
+    backoff_initial_ms: Option<u64>,
+    backoff_max_ms: Option<u64>,
+    priority_ageing_ms: Option<u64>,
+    group_concurrency: Option<u32>,
+    group_weights: Option<BTreeMap<String, u32>>,
+    single_active_consumer: Option<bool>,
+    dedup_window_ms: Option<u64>,
+    dedup_max_ids: Option<u32>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+enum OverflowInput {
+    Reject,
+    DropHead,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Conditions {
+    /// Refuse if it holds messages.
+    if_empty: Option<bool>,
+    /// Refuse if it has consumers.
+    if_unused: Option<bool>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Purge {
+    /// Of `ready`, `delayed` and `dead`; the first two if not given.
+    states: Option<Vec<String>>,
+}
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_queues))
+        .routes(routes!(show_queue, declare_queue, update_queue, delete_queue))
+        .routes(routes!(list_consumers))
+        .routes(routes!(explain_queue))
+        .routes(routes!(pause_queue))
+        .routes(routes!(resume_queue))
+        .routes(routes!(purge_queue))
+}
+
+/// List all queues with what they hold.
+#[utoipa::path(get, path = "/api/v1/queues")]
+async fn list_queues(Caller(client): Caller) -> Answer {
+    let queues: Vec<_> = client.list_queues().try_collect().await?;
+    listed("queues", queues.iter().map(quorate_json::queue))
+}
+
+/// Show the settings and counts of a queue.
+#[utoipa::path(get, path = "/api/v1/queues/{queue}")]
+async fn show_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
+    Ok(Json(quorate_json::queue_details(
+        &client.queue_details(&queue).await?,
+    )))
+}
+
+/// Create a queue, or check that it has these settings.
+#[utoipa::path(put, path = "/api/v1/queues/{queue}", request_body = QueueSettingsInput)]
+async fn declare_queue(
+    Caller(client): Caller,
+    Path(queue): Path<String>,
+    Input(settings): Input<QueueSettingsInput>,
+) -> Answer {
+    let declared = client
+        .declare_queue(&queue)
+        .settings(settings.into())
+        .send()
+        .await?;
+    changed(
+        json!({ "queue": queue, "created": declared.created }),
+        &declared.commit,
+    )
+}
+
+/// Change settings of a queue.
+#[utoipa::path(patch, path = "/api/v1/queues/{queue}", request_body = QueueSettingsInput)]
+async fn update_queue(
+    Caller(client): Caller,
+    Path(queue): Path<String>,
+    Input(settings): Input<QueueSettingsInput>,
+) -> Answer {
+    let commit = client
+        .update_queue(&queue)
+        .settings(settings.into())
+        .send()
+        .await?;
+    changed(json!({ "queue": queue }), &commit)
+}
+
+/// Delete a queue with all its messages.
+#[utoipa::path(delete, path = "/api/v1/queues/{queue}", params(Conditions))]
+async fn delete_queue(
+    Caller(client): Caller,
+    Path(queue): Path<String>,
+    Query(conditions): Query<Conditions>,
+) -> Answer {
+    let call = client
+        .delete_queue(&queue)
+        .with_flag(conditions.if_empty == Some(true), DeleteQueue::if_empty)
+        .with_flag(conditions.if_unused == Some(true), DeleteQueue::if_unused);
+    let deleted = call.send().await?;
+    changed(
+        json!({ "queue": queue, "deleted": deleted.count }),
+        &deleted.commit,
+    )
+}
+
+/// List the consumers of a queue, of every protocol.
+#[utoipa::path(get, path = "/api/v1/queues/{queue}/consumers")]
+async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
+    Ok(Json(quorate_json::consumers(
+        &queue,
+        &client.list_consumers(&queue).await?,
+    )))
+}
+
+/// Say why nothing is delivered from a queue.
+#[utoipa::path(get, path = "/api/v1/queues/{queue}/explain")]
+async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
+    Ok(Json(quorate_json::explanation(
+        &client.explain_queue(&queue).await?,
+    )))
+}
+
+/// Stop delivering the messages of a queue.
+#[utoipa::path(post, path = "/api/v1/queues/{queue}/pause")]
+async fn pause_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
+    changed(json!({ "queue": queue }), &client.pause_queue(&queue).await?)
+}
+
+/// Deliver the messages of a queue again.
+#[utoipa::path(post, path = "/api/v1/queues/{queue}/resume")]
+async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
+    changed(json!({ "queue": queue }), &client.resume_queue(&queue).await?)
+}
+
+/// Remove the messages of a queue that nobody holds.
+#[utoipa::path(post, path = "/api/v1/queues/{queue}/purge", request_body = Purge)]
+async fn purge_queue(
+    Caller(client): Caller,
+    Path(queue): Path<String>,
+    Input(Purge { states }): Input<Purge>,
+) -> Answer {
+    let states: Vec<MessageState> = match states {
+        Some(states) => states
+            .iter()
+            .map(|state| state.parse())
+            .collect::<Result<_, _>>()?,
+        None => vec![MessageState::Ready, MessageState::Delayed],
+    };
+    let purged = client.purge_queue(&queue).states(states).send().await?;
+    changed(json!({ "queue": queue, "purged": purged.count }), &purged.commit)
+}
+
+impl From<QueueSettingsInput> for QueueSettings {
+    fn from(input: QueueSettingsInput) -> Self {
+        Self {
+            lease: duration(input.lease_ms),
+            max_deliveries: input.max_deliveries,
+            dead_letter_queue: input.dead_letter_queue,
+            dead_letter_exchange: input.dead_letter_exchange,
+            dead_letter_routing_key: input.dead_letter_routing_key,
+            max_length: input.max_length,
+            max_bytes: input.max_bytes,
+            overflow: input.overflow.map(|overflow| match overflow {
+                OverflowInput::Reject => Overflow::Reject,
+                OverflowInput::DropHead => Overflow::DropHead,
+            }),
+            message_ttl: duration(input.message_ttl_ms),
+            backoff_initial: duration(input.backoff_initial_ms),
+            backoff_max: duration(input.backoff_max_ms),
+            priority_ageing: duration(input.priority_ageing_ms),
+            group_concurrency: input.group_concurrency,
+            group_weights: input.group_weights,
+            single_active_consumer: input.single_active_consumer,
+            dedup_window: duration(input.dedup_window_ms),
+            dedup_max_ids: input.dedup_max_ids,
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Keeps a page of another origin from using the API through its visitor's browser.
+//!
+//! A browser names the page in `Origin`, except on a plain `GET`, whose answer the page cannot read. A page can also point
+//! its own domain name at this node (DNS rebinding) and so be of the same origin. It gets no credentials that way, so
+//! `Host` is checked for as long as callers need none.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
+use quorate_client::Reason;
+use quorate_node::types::Role;
+
+use crate::Web;
+use crate::problem::{Problem, Result};
+
+/// The origins and the host names that are trusted.
+#[derive(Clone, Debug, Default)]
+pub struct Sites {
+    origins: Vec<String>,
+    hosts: Vec<String>,
+}
+
+impl Sites {
+    /// From the settings.
+    ///
+    /// # Errors
+    ///
+    /// If an origin is not a URL with a scheme and a host.
+    pub fn new<'a>(
+        origins: impl Iterator<Item = &'a String>,
+        hosts: impl Iterator<Item = &'a String>,
+    ) -> Result<Self, String> {
+        let origins = origins.map(|text| text.trim()).filter(|text| !text.is_empty());
+        let origin = |text| {
+            origin_of(text).ok_or_else(|| format!("{text:?} is not of the form https://app.example.com"))
+        };
+        Ok(Self {
+            origins: origins.map(origin).collect::<Result<_, _>>()?,
+            hosts: hosts.filter_map(|host| name_of(host.trim())).collect(),
+        })
+    }
+
+    /// Nobody on the internet controls an address, a name without a dot, or one under `localhost`.
+    fn has_host(&self, host: &str) -> bool {
+        name_of(host).is_some_and(|name| {
+            name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+                || !name.contains('.')
+                || name.ends_with(".localhost")
+                || self.hosts.contains(&name)
+        })
+    }
+
+    /// Whether a URL is of this node's own origin, or of a trusted one.
+    fn has_page(&self, url: &str, host: &str) -> bool {
+        origin_of(url).is_some_and(|origin| {
+            self.origins.contains(&origin)
+                || origin
+                    .split_once("://")
+                    .is_some_and(|(_, own)| own.eq_ignore_ascii_case(host))
+        })
+    }
+
+    /// For a `GET` that takes messages: a browser has to show which page asks.
+    pub(crate) fn check_known_page(&self, headers: &HeaderMap) -> Result<()> {
+        let is_known = !text(headers, "user-agent").starts_with("Mozilla/")
+            || matches!(text(headers, "sec-fetch-site"), "same-origin" | "none")
+            || ["origin", "referer"]
+                .iter()
+                .any(|name| self.has_page(text(headers, name), text(headers, "host")));
+        is_known.then_some(()).ok_or_else(foreign_page)
+    }
+}
+
+/// A layer around all routes.
+pub(crate) async fn guard(State(web): State<Arc<Web>>, request: Request, next: Next) -> Result<Response> {
+    let headers = request.headers();
+    let (host, origin) = (text(headers, "host"), headers.get(header::ORIGIN).cloned());
+    if headers.contains_key(header::HOST)
+        && !web.sites.has_host(host)
+        && web.broker.require_role(Role::User).is_ok()
+    {
+        return Err(Problem::new(
+            Reason::AccessRefused,
+            format!(
+                "this node is not known as {host:?}; start it with that name in --web-host, or enable authentication"
+            ),
+        ));
+    }
+    if origin.is_some() && !web.sites.has_page(text(headers, "origin"), host) {
+        return Err(foreign_page());
+    }
+    let mut response = if request.method() == Method::OPTIONS && origin.is_some() {
+        let mut allowed = HeaderMap::new();
+        allowed.insert(
+            header::ACCESS_CONTROL_ALLOW_METHODS,
+            HeaderValue::from_static("GET, POST, PUT, PATCH, DELETE"),
+        );
+        allowed.extend(
+            headers
+                .get(header::ACCESS_CONTROL_REQUEST_HEADERS)
+                .map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone())),
+        );
+        (StatusCode::NO_CONTENT, allowed).into_response()
+    } else {
+        next.run(request).await
+    };
+    let headers = response.headers_mut();
+    headers.extend(origin.map(|origin| (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin)));
+    for (name, value) in [
+        ("access-control-expose-headers", "retry-after"),
+        ("cache-control", "no-store"),
+        ("cross-origin-resource-policy", "same-origin"),
+        ("x-content-type-options", "nosniff"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    Ok(response)
+}
+
+fn foreign_page() -> Problem {
+    Problem::new(
+        Reason::AccessRefused,
+        "the request comes from a page of another origin; allow that with --web-origin",
+    )
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers
+        .get(name)
+        .and_then(|value| value.to_str().ok())
+        .unwrap_or_default()
+}
+
+/// As a browser writes it: in lower case, and without the default port.
+fn origin_of(url: &str) -> Option<String> {
+    let url: Uri = url.to_ascii_lowercase().parse().ok()?;
+    let (scheme, host) = (url.scheme_str()?, url.host().filter(|host| !host.contains('*'))?);
+    Some(match (scheme, url.port_u16()) {
+        (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
+        (_, Some(port)) => format!("{scheme}://{host}:{port}"),
+    })
+}
+
+fn name_of(host: &str) -> Option<String> {
+    Some(host.parse::<Authority>().ok()?.host().to_ascii_lowercase())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_own_and_configured_sites_are_trusted() {
+        let (origins, hosts) = (
+            [" https://App.example.com:443/".to_owned()],
+            ["mq.example.com".to_owned()],
+        );
+        let sites = Sites::new(origins.iter(), hosts.iter()).unwrap();
+        for host in [
+            "localhost:7407",
+            "10.0.0.1",
+            "[::1]:7407",
+            "quorate-1:7407",
+            "MQ.example.com:80",
+        ] {
+            assert!(sites.has_host(host), "{host}");
+        }
+        for host in [
+            "other.example",
+            "localhost.example",
+            "127.0.0.1.example",
+            "example.",
+            "",
+        ] {
+            assert!(!sites.has_host(host), "{host}");
+        }
+        for page in ["https://app.example.com", "http://localhost:7407/queues"] {
+            assert!(sites.has_page(page, "localhost:7407"), "{page}");
+        }
+        for page in [
+            "null",
+            "http://app.example.com",
+            "http://localhost:3000",
+            "http://localhost:7407@other.example",
+        ] {
+            assert!(!sites.has_page(page, "localhost:7407"), "{page}");
+        }
+        assert!(Sites::new(["*".to_owned()].iter(), [].iter()).is_err());
+    }
+}

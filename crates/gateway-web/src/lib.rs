@@ -1,0 +1,82 @@
+//! The HTTP API: `/topics/NAME`, `/api/v1`, server-sent events and a WebSocket. `docs/http.md` describes it.
+//!
+//! It does what the command line does, the way the command line does it: through a [`quorate_client::Client`], whose
+//! connections are [relayed](quorate_node::relay) to this node and to the others. So every node serves, a leader change is
+//! a pause, each call is checked by the node that executes it, and the answers are the command line's JSON.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `browsers` | which web pages may call: `Origin`, `Host`, CORS |
+//! | `caller` | the login and the vhost of a request, and the client that acts for them |
+//! | `input` | queries and JSON bodies |
+//! | `problem` | errors as `application/problem+json`, and the table of status codes |
+//! | `api` | the operations, and their OpenAPI document |
+//! | `socket` | the WebSocket |
+
+#![forbid(unsafe_code)]
+// The futures of a call are nested more deeply than the compiler allows by default.
+#![recursion_limit = "256"]
+
+mod api;
+mod browsers;
+mod caller;
+mod input;
+mod problem;
+mod socket;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::middleware;
+use quorate_node::Broker;
+use quorate_node::listener::{Listener, Task};
+use tokio::sync::watch;
+
+pub use self::browsers::Sites;
+
+/// When the node shuts down, requests have this long to end.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+
+/// What all requests share.
+struct Web {
+    broker: Broker,
+    sites: Sites,
+    clients: caller::Clients,
+    is_stopping: watch::Sender<bool>,
+}
+
+/// Serves clients until `shutdown` resolves and their requests are answered.
+#[inline(never)]
+pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -> Task {
+    let web = Arc::new(Web {
+        broker,
+        sites,
+        clients: caller::Clients::default(),
+        is_stopping: watch::Sender::new(false),
+    });
+    let router = api::router()
+        .layer(middleware::map_response(problem::describe))
+        .layer(middleware::from_fn_with_state(web.clone(), browsers::guard))
+        .with_state(web.clone());
+    Box::pin(async move {
+        let stop = async {
+            shutdown.await;
+            web.is_stopping.send_replace(true);
+            web.clients.clear();
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            _ = quorate_gateway_http::serve_router(listener, router, web.stopping()) => {}
+            () = stop => {}
+            () = web.clients.expire() => {}
+        }
+    })
+}
+
+impl Web {
+    /// Resolves when the node begins to shut down.
+    fn stopping(&self) -> impl Future<Output = ()> + use<> {
+        let mut is_stopping = self.is_stopping.subscribe();
+        async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
+    }
+}

@@ -1,0 +1,139 @@
+//! Errors as `application/problem+json` (RFC 9457), and the table of status codes.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use quorate_client::{Error, Reason};
+use quorate_node::BrokerError;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+pub(crate) const CONTENT_TYPE: &str = "application/problem+json";
+
+pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
+
+/// Why a request did not succeed.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Problem {
+    /// The name of the status.
+    title: &'static str,
+    status: u16,
+    /// For programs, such as `QUEUE_FULL`.
+    reason: &'static str,
+    /// For people.
+    detail: String,
+    /// The same request may succeed later.
+    retryable: bool,
+    /// The outcome is unknown: the request may have taken effect.
+    may_have_applied: bool,
+    /// The names and values that `detail` speaks of.
+    context: BTreeMap<String, String>,
+}
+
+fn status(reason: Reason) -> StatusCode {
+    use Reason::*;
+    match reason {
+        InvalidArgument | HeadersTooLarge => StatusCode::BAD_REQUEST,
+        LoginRefused => StatusCode::UNAUTHORIZED,
+        AccessRefused => StatusCode::FORBIDDEN,
+        QueueNotFound | ExchangeNotFound | MessageNotFound | VhostNotFound | UserNotFound => {
+            StatusCode::NOT_FOUND
+        }
+        MessageTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        QueueFull | Overloaded | ResourcesLow => StatusCode::TOO_MANY_REQUESTS,
+        NotLeader | NoLeader | ShuttingDown | UpgradePending => StatusCode::SERVICE_UNAVAILABLE,
+        UnknownOutcome => StatusCode::GATEWAY_TIMEOUT,
+        Internal | Other => StatusCode::INTERNAL_SERVER_ERROR,
+        // The request is well-formed, and the state does not allow it.
+        _ => StatusCode::CONFLICT,
+    }
+}
+
+impl Problem {
+    pub(crate) fn new(reason: Reason, detail: impl Into<String>) -> Self {
+        Self::with_status(status(reason), reason, detail.into())
+    }
+
+    pub(crate) fn invalid(detail: impl Display) -> Self {
+        Self::new(Reason::InvalidArgument, detail.to_string())
+    }
+
+    fn with_status(status: StatusCode, reason: Reason, detail: String) -> Self {
+        Self {
+            title: status.canonical_reason().unwrap_or_default(),
+            status: status.as_u16(),
+            reason: reason.as_str(),
+            detail,
+            retryable: matches!(status.as_u16(), 429 | 503 | 504),
+            may_have_applied: reason == Reason::UnknownOutcome,
+            context: BTreeMap::new(),
+        }
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Refused(refusal) => Self {
+                context: refusal.context,
+                ..Self::new(refusal.reason, refusal.message)
+            },
+            Error::Invalid(problem) => Self::invalid(problem),
+            Error::Unknown { .. } => Self::new(Reason::UnknownOutcome, error.to_string()),
+            _ => Self::new(Reason::NoLeader, error.to_string()),
+        }
+    }
+}
+
+/// Of a login, which is all that this gateway asks of its own node.
+impl From<BrokerError> for Problem {
+    fn from(error: BrokerError) -> Self {
+        let reason = if matches!(error, BrokerError::LoginRefused(_)) {
+            Reason::LoginRefused
+        } else {
+            Reason::Overloaded
+        };
+        Self::new(reason, error.to_string())
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        let extra = match self.status {
+            401 => Some((
+                header::WWW_AUTHENTICATE,
+                HeaderValue::from_static("Basic realm=\"quorate\""),
+            )),
+            429 | 503 => Some((header::RETRY_AFTER, HeaderValue::from_static("1"))),
+            _ => None,
+        };
+        let mut response = (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], Json(self)).into_response();
+        response.headers_mut().extend(extra);
+        response
+    }
+}
+
+/// Turns the router's own refusals, which are plain text or empty, into problems.
+pub(crate) async fn describe(response: Response) -> Response {
+    let status = response.status();
+    if !status.is_client_error()
+        || response
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|kind| kind == CONTENT_TYPE)
+    {
+        return response;
+    }
+    let text = axum::body::to_bytes(response.into_body(), 4096)
+        .await
+        .unwrap_or_default();
+    let detail = match text.is_empty() {
+        true => "there is no such operation; GET /openapi.json lists them".to_owned(),
+        false => String::from_utf8_lossy(&text).into_owned(),
+    };
+    Problem::with_status(status, Reason::InvalidArgument, detail).into_response()
+}
