@@ -47,10 +47,12 @@ COPY --from=build /quorate /usr/local/bin/quorate
 USER quorate
 WORKDIR /var/lib/quorate
 VOLUME /var/lib/quorate
-# 7400 clients (gRPC), 7401 other nodes (gRPC; never publish it), 7480 health and metrics (HTTP), 5672 AMQP
-EXPOSE 5672 7400 7401 7480
+# 7400 clients (gRPC), 7401 other nodes (gRPC; never publish it), 7480 health and metrics (HTTP), 5672 AMQP,
+# 7407 HTTP API, 7402 line protocol, 6379 Redis, 7405 and 7406 ZeroMQ
+EXPOSE 5672 6379 7400 7401 7402 7405 7406 7407 7480
 # The server listens on loopback unless told otherwise; in a container that would reach nobody.
-ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/quorate QUORATE_AMQP_PORT=5672
+ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=7407 \
+    QUORATE_LINE_PORT=7402 QUORATE_REDIS_PORT=6379 QUORATE_ZMQ_IN_PORT=7405 QUORATE_ZMQ_OUT_PORT=7406
 # Ready: takes part in a cluster that has a leader. Needs no curl: bash opens the connection.
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 \
     CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${QUORATE_HTTP_PORT:-7480} && printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ code _ <&3 && [ \"$code\" = 200 ]"]

@@ -15,7 +15,8 @@
 #   on the host                        127.0.0.1:7400, 127.0.0.1:7410, 127.0.0.1:7420
 #   on the network `deploy_cluster`    quorate-1:7400, quorate-2:7400, quorate-3:7400
 #
-# AMQP is on 5672, 5673 and 5674 of the host, and on 5672 of each service.
+# AMQP is on 5672, 5673 and 5674 of the host, and on 5672 of each service. The other protocols are on the host
+# where `quorate dev` has them, and on their usual ports of each service.
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:local}
@@ -45,17 +46,20 @@ services:
     <<: *node
     command: serve --name quorate-1 --advertise-peer quorate-1:7401 --advertise-client 127.0.0.1:7400
     volumes: ["quorate-1:/var/lib/quorate"]
-    ports: ["127.0.0.1:7400:7400", "127.0.0.1:7480:7480", "127.0.0.1:5672:5672"]
+    ports: ["127.0.0.1:7400:7400", "127.0.0.1:7480:7480", "127.0.0.1:5672:5672",
+      "127.0.0.1:7402:7402", "127.0.0.1:7404:6379", "127.0.0.1:7405-7407:7405-7407"]
   quorate-2:
     <<: *node
     command: serve --name quorate-2 --advertise-peer quorate-2:7401 --advertise-client 127.0.0.1:7410
     volumes: ["quorate-2:/var/lib/quorate"]
-    ports: ["127.0.0.1:7410:7400", "127.0.0.1:7490:7480", "127.0.0.1:5673:5672"]
+    ports: ["127.0.0.1:7410:7400", "127.0.0.1:7490:7480", "127.0.0.1:5673:5672",
+      "127.0.0.1:7412:7402", "127.0.0.1:7414:6379", "127.0.0.1:7415-7417:7405-7407"]
   quorate-3:
     <<: *node
     command: serve --name quorate-3 --advertise-peer quorate-3:7401 --advertise-client 127.0.0.1:7420
     volumes: ["quorate-3:/var/lib/quorate"]
-    ports: ["127.0.0.1:7420:7400", "127.0.0.1:7500:7480", "127.0.0.1:5674:5672"]
+    ports: ["127.0.0.1:7420:7400", "127.0.0.1:7500:7480", "127.0.0.1:5674:5672",
+      "127.0.0.1:7422:7402", "127.0.0.1:7424:6379", "127.0.0.1:7425-7427:7405-7407"]
 
 networks:
   cluster: {}

@@ -19,6 +19,7 @@ use std::time::Duration;
 use clap::Args;
 use clap::builder::BoolishValueParser;
 use quorate_gateway_grpc::ClientAliases;
+use quorate_gateway_web::Sites;
 use quorate_load::Size;
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
@@ -28,6 +29,7 @@ use quorate_node::types::{MachineVersion, Secret, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::Fatal;
+use crate::gateways::Protocol;
 use crate::log_engine::LogEngine;
 use crate::runtime;
 use crate::span::Span;
@@ -109,6 +111,51 @@ pub(crate) struct Settings {
     /// A second port for AMQP, which `quorate dev` uses for 5672
     #[arg(long, value_name = "PORT", hide = true)]
     extra_amqp_port: Option<u16>,
+    /// Port for the HTTP API, usually 7407; 0 picks one [default: none]
+    #[arg(long, env = "QUORATE_WEB_PORT", hide_env_values = true, value_name = "PORT")]
+    web_port: Option<u16>,
+    /// Port for the line protocol, usually 7402; 0 picks one [default: none]
+    #[arg(long, env = "QUORATE_LINE_PORT", hide_env_values = true, value_name = "PORT")]
+    line_port: Option<u16>,
+    /// Port for Redis pub/sub, usually 6379; 0 picks one [default: none]
+    #[arg(long, env = "QUORATE_REDIS_PORT", hide_env_values = true, value_name = "PORT")]
+    redis_port: Option<u16>,
+    /// Port for ZeroMQ PUB sockets, usually 7405; 0 picks one [default: none]
+    #[arg(
+        long,
+        env = "QUORATE_ZMQ_IN_PORT",
+        hide_env_values = true,
+        value_name = "PORT"
+    )]
+    zmq_in_port: Option<u16>,
+    /// Port for ZeroMQ SUB sockets, usually 7406; 0 picks one [default: none]
+    #[arg(
+        long,
+        env = "QUORATE_ZMQ_OUT_PORT",
+        hide_env_values = true,
+        value_name = "PORT"
+    )]
+    zmq_out_port: Option<u16>,
+    /// Web pages that may use the HTTP API, such as https://app.example.com [default: none]
+    #[arg(
+        long,
+        env = "QUORATE_WEB_ORIGIN",
+        hide_env_values = true,
+        value_name = "ORIGIN,…",
+        value_delimiter = ','
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    web_origin: Option<Vec<String>>,
+    /// Further domain names under which the HTTP API serves callers without a login [default: none]
+    #[arg(
+        long,
+        env = "QUORATE_WEB_HOST",
+        hide_env_values = true,
+        value_name = "NAME,…",
+        value_delimiter = ','
+    )]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    web_host: Option<Vec<String>>,
 
     /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
     /// between nodes. SIGHUP reloads the files [default: none]
@@ -132,12 +179,13 @@ pub(crate) struct Settings {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_client_ca: Option<PathBuf>,
-    /// Refuse TLS clients of the native and AMQP ports that have no certificate
+    /// Refuse TLS clients that have no certificate, except on the health port
     /// [default: false]
     #[arg(long, env = "QUORATE_TLS_REQUIRE_CLIENT_CERT", hide_env_values = true, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_require_client_cert: Option<bool>,
-    /// Ports that also accept plain text: peer, client, amqp, http [default: none]
+    /// Ports that also accept plain text: peer, client, amqp, http, web,
+    /// line, redis, zmq [default: none]
     #[arg(long, env = "QUORATE_TLS_OPTIONAL", hide_env_values = true, value_name = "PORT,…", value_delimiter = ',', value_parser = port_kind)]
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_optional: Option<Vec<Port>>,
@@ -445,6 +493,13 @@ impl Settings {
             http_port: self.http_port.or(other.http_port),
             amqp_port: self.amqp_port.or(other.amqp_port),
             extra_amqp_port: self.extra_amqp_port.or(other.extra_amqp_port),
+            web_port: self.web_port.or(other.web_port),
+            line_port: self.line_port.or(other.line_port),
+            redis_port: self.redis_port.or(other.redis_port),
+            zmq_in_port: self.zmq_in_port.or(other.zmq_in_port),
+            zmq_out_port: self.zmq_out_port.or(other.zmq_out_port),
+            web_origin: self.web_origin.or(other.web_origin),
+            web_host: self.web_host.or(other.web_host),
             tls_cert: self.tls_cert.or(other.tls_cert),
             tls_key: self.tls_key.or(other.tls_key),
             tls_ca: self.tls_ca.or(other.tls_ca),
@@ -493,6 +548,13 @@ impl Settings {
             http_port: Some(7480),
             amqp_port: None,
             extra_amqp_port: None,
+            web_port: None,
+            line_port: None,
+            redis_port: None,
+            zmq_in_port: None,
+            zmq_out_port: None,
+            web_origin: None,
+            web_host: None,
             tls_cert: None,
             tls_key: None,
             tls_ca: None,
@@ -536,7 +598,9 @@ pub(crate) struct Config {
     pub(crate) client_port: u16,
     pub(crate) client_aliases: ClientAliases,
     pub(crate) http_port: u16,
-    pub(crate) amqp_ports: Vec<u16>,
+    /// The listeners that are off until their port is set.
+    pub(crate) ports: Vec<(Protocol, u16)>,
+    pub(crate) web_sites: Sites,
     tls_settings: Option<TlsSettings>,
     /// Set by [`load_certificates`](Self::load_certificates).
     pub(crate) tls: Option<Tls>,
@@ -664,11 +728,23 @@ impl Config {
             client_port: known(settings.client_port, "client-port")?,
             client_aliases: client_aliases(known(settings.client_alias.clone(), "client-alias")?)?,
             http_port: known(settings.http_port, "http-port")?,
-            amqp_ports: settings
-                .amqp_port
-                .into_iter()
-                .chain(settings.extra_amqp_port)
-                .collect(),
+            ports: [
+                (Protocol::Amqp, settings.amqp_port),
+                (Protocol::Amqp, settings.extra_amqp_port),
+                (Protocol::Web, settings.web_port),
+                (Protocol::Line, settings.line_port),
+                (Protocol::Redis, settings.redis_port),
+                (Protocol::ZmqIn, settings.zmq_in_port),
+                (Protocol::ZmqOut, settings.zmq_out_port),
+            ]
+            .into_iter()
+            .filter_map(|(protocol, port)| Some((protocol, port?)))
+            .collect(),
+            web_sites: Sites::new(
+                settings.web_origin.iter().flatten(),
+                settings.web_host.iter().flatten().chain(&settings.advertise_host),
+            )
+            .or_else(|problem| refuse("web-origin", &problem))?,
             tls_settings: tls_settings(&settings)?,
             tls: None,
             reset_admin: None,

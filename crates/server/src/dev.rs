@@ -17,6 +17,14 @@ use crate::signals::Signals;
 const NODES: u16 = 3;
 const FIRST_PORT: u16 = 7400;
 const AMQP_OFFSET: u16 = 3;
+/// The setting of each further port, its distance from a node's client port, and how its address is shown.
+const OTHER_PORTS: [(&str, u16, &str); 5] = [
+    ("web-port", 7, "web http://"),
+    ("line-port", 2, "line "),
+    ("redis-port", 4, "redis://"),
+    ("zmq-in-port", 5, "zmq-in tcp://"),
+    ("zmq-out-port", 6, "zmq-out tcp://"),
+];
 /// Where `amqp://localhost` leads.
 const STANDARD_AMQP_PORT: u16 = 5672;
 
@@ -27,7 +35,9 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
     data: PathBuf,
     /// Client port of the first node; the others follow at +10 and +20, peer
-    /// ports at +1, AMQP ports at +3, HTTP ports at +80. With the default, AMQP is
+    /// ports at +1, the line protocol at +2, AMQP at +3, Redis at +4, ZeroMQ at +5
+    /// and +6, the HTTP API at +7, health and metrics at +80.
+    /// With the default, AMQP is
     /// also on 5672, 5673 and 5674 where those are free
     #[arg(
         long,
@@ -59,6 +69,9 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             urls += &format!(" amqp://127.0.0.1:{standard}");
         }
         amqp_urls.push(urls);
+        for (setting, offset, _) in OTHER_PORTS {
+            builder = builder.setting_of(node, setting, (ports[node].client + offset).to_string());
+        }
     }
     let starting = builder
         .binary(this_program()?)
@@ -73,13 +86,15 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     // Unknown when the cluster requires logins.
     let leader = cluster.leader_now().await;
     for (node, amqp) in amqp_urls.iter().enumerate() {
-        let Ports { peer, http, .. } = cluster.ports(node);
+        let Ports { client, peer, http } = cluster.ports(node);
         let role = leader.map_or("", |leader| if node == leader { "leads" } else { "follows" });
         println!(
             "node {node}  clients {}  {amqp}  peers 127.0.0.1:{peer}  http://127.0.0.1:{http}/metrics  pid {}  {role}",
             cluster.endpoint(node),
             cluster.process_id(node).unwrap_or_default(),
         );
+        let others = OTHER_PORTS.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset));
+        println!("        {}", others.join("  "));
     }
     println!("data and logs below {}; Ctrl-C stops all", args.data.display());
 

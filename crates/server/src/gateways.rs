@@ -1,8 +1,11 @@
 //! The listeners of a node and what serves them.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use quorate_gateway_grpc::ClientAliases;
+use quorate_gateway_web::Sites;
+use quorate_gateway_zmq::Peers;
 use quorate_node::Broker;
 use quorate_node::listener::Listener;
 use quorate_node::tls::Port;
@@ -14,13 +17,39 @@ use crate::config::Config;
 use crate::descriptors::ConnectionLimits;
 use crate::exit::{Exit, Fatal};
 
+/// What a listener serves that is off until its port is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Amqp,
+    Web,
+    Line,
+    Redis,
+    ZmqIn,
+    ZmqOut,
+}
+
+impl Protocol {
+    /// Its name in the log and in the ready file, and its kind of port.
+    fn describe(self) -> (&'static str, Port) {
+        match self {
+            Self::Amqp => ("amqp", Port::Amqp),
+            Self::Web => ("web", Port::Web),
+            Self::Line => ("line", Port::Line),
+            Self::Redis => ("redis", Port::Redis),
+            Self::ZmqIn => ("zmq_in", Port::Zmq),
+            Self::ZmqOut => ("zmq_out", Port::Zmq),
+        }
+    }
+}
+
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
     client: Listener,
     client_aliases: ClientAliases,
     http: Listener,
     /// Their connections count against the limit of the client listener.
-    amqp: Vec<Listener>,
+    others: Vec<(Protocol, Listener)>,
+    web_sites: Sites,
 }
 
 /// Everything that answers clients.
@@ -46,29 +75,33 @@ impl Listeners {
         );
         let tls = config.tls.as_ref();
         let client = Listener::new(client, limits.client).with_tls(tls, Port::Client);
-        let mut amqp = Vec::new();
-        for port in &config.amqp_ports {
-            amqp.push(
-                client
-                    .sharing_limit(bind("amqp", SocketAddr::new(config.bind, *port)).await?)
-                    .with_tls(tls, Port::Amqp),
-            );
+        let mut others = Vec::new();
+        for &(protocol, port) in &config.ports {
+            let (name, kind) = protocol.describe();
+            let tcp = bind(name, SocketAddr::new(config.bind, port)).await?;
+            others.push((protocol, client.sharing_limit(tcp).with_tls(tls, kind)));
         }
         Ok(Self {
             client,
-            amqp,
+            others,
+            web_sites: config.web_sites.clone(),
             client_aliases: config.client_aliases.clone(),
             http: Listener::new(http, limits.http).with_tls(tls, Port::Http),
         })
     }
 
-    /// Of native clients, of health and metrics, and of AMQP.
-    pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, Option<SocketAddr>) {
+    /// Of native clients, of health and metrics, and of the others by name.
+    pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, BTreeMap<&'static str, SocketAddr>) {
         let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
         (
             address(&self.client),
             address(&self.http),
-            self.amqp.first().map(address),
+            // Of two for one protocol, the first.
+            self.others
+                .iter()
+                .rev()
+                .map(|(protocol, listener)| (protocol.describe().0, address(listener)))
+                .collect(),
         )
     }
 
@@ -77,14 +110,18 @@ impl Listeners {
         let (stop_pages, pages_stopped) = watch::channel(false);
         let mut clients = JoinSet::new();
         let mut pages = JoinSet::new();
-        for listener in self.amqp {
-            let amqp = quorate_gateway_amqp::serve(
-                listener,
-                broker.clone(),
-                Box::pin(told(clients_stopped.clone())),
-            );
+        for (protocol, listener) in self.others {
+            let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
+            let served = match protocol {
+                Protocol::Amqp => quorate_gateway_amqp::serve(listener, broker, stop),
+                Protocol::Web => quorate_gateway_web::serve(listener, self.web_sites.clone(), broker, stop),
+                Protocol::Line => quorate_gateway_line::serve(listener, broker, stop),
+                Protocol::Redis => quorate_gateway_redis::serve(listener, broker, stop),
+                Protocol::ZmqIn => quorate_gateway_zmq::serve(listener, Peers::Publishers, broker, stop),
+                Protocol::ZmqOut => quorate_gateway_zmq::serve(listener, Peers::Subscribers, broker, stop),
+            };
             clients.spawn(async {
-                amqp.await;
+                served.await;
                 Ok(())
             });
         }

@@ -84,7 +84,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     // Every address before any data: a second node on this machine by mistake
     // ends here.
     let listeners = Listeners::bind(&config).await?;
-    let (client, http, amqp) = listeners.addresses();
+    let (client, http, others) = listeners.addresses();
     let node = Node::start(config.node(client)?)
         .await
         .map_err(|error| exit::not_started(&error))?;
@@ -93,14 +93,14 @@ async fn serve(config: Config) -> Result<(), Fatal> {
         client,
         peer: node.peer_addr(),
         http,
-        amqp,
+        others,
     };
     if let Some(path) = &config.ready_file {
         ready
             .write(path)
             .map_err(|error| Fatal::usage(format!("ready-file {}: {error}", path.display())))?;
     }
-    info!(%client, peer = %ready.peer, %http, amqp = amqp.map(tracing::field::display), "listening");
+    info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
 
     // Until somebody wants it to stop, or it has to.
     let _security = security::start(&config, &node, hangups);

@@ -14,8 +14,9 @@ pub(crate) struct Ready {
     pub(crate) client: SocketAddr,
     pub(crate) peer: SocketAddr,
     pub(crate) http: SocketAddr,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) amqp: Option<SocketAddr>,
+    /// `amqp`, `web` and the others whose port is set.
+    #[serde(flatten)]
+    pub(crate) others: std::collections::BTreeMap<&'static str, SocketAddr>,
 }
 
 impl Ready {
@@ -44,7 +45,7 @@ mod tests {
             client: address(1),
             peer: address(2),
             http: address(3),
-            amqp: None,
+            others: Default::default(),
         };
         ready.write(&path).expect("a writable directory");
         let json: serde_json::Value =
