@@ -24,6 +24,7 @@ mod many_queues;
 mod membership;
 mod overuse;
 mod power_loss;
+mod protocols;
 mod recovery;
 mod recreate;
 mod requests;

@@ -13,6 +13,9 @@ from .broker import HOST, PORT, amqp_url, is_listening
 from .paths import CACHE, ROOT
 from .process import HarnessError, Process, call, wait_for
 
+# From a node's client port, as in `quorate dev`.
+PORT_OFFSETS = {"line": 2, "redis": 4, "zmq-in": 5, "zmq-out": 6, "web": 7}
+
 
 def binary() -> Path:
     return Path(os.environ.get("QUORATE_BIN", ROOT / "target" / "release" / "quorate")).resolve()
@@ -31,6 +34,9 @@ class Node:
         self.log = logs / f"{self.name}.log"
         self.process: Process | None = None
 
+    def port(self, name: str) -> int:
+        return self.client_port + PORT_OFFSETS[name]
+
     def start(self, peers: str) -> None:
         flags = {
             "name": self.name,
@@ -40,6 +46,8 @@ class Node:
             "peer-port": self.peer_port,
             "http-port": self.client_port + 80,
             "amqp-port": self.amqp_port,
+            "extra-amqp-port": self.client_port + 3,
+            **{f"{name}-port": self.port(name) for name in PORT_OFFSETS},
         }
         command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
         self.process = Process(command, self.log)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .cluster import binary
-from .suites import PROJECT, THIRD_PARTY
+from .suites import PROJECT, REDIS, THIRD_PARTY
 from .suites.suite import Suite
 
 
@@ -22,10 +22,10 @@ class Options:
 
 
 def parse() -> Options:
-    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *PROJECT)}
+    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *REDIS, *PROJECT)}
     parser = argparse.ArgumentParser(
         prog="tests/interop/run",
-        description="Run AMQP client suites against three nodes of $QUORATE_BIN "
+        description="Run client suites against three nodes of $QUORATE_BIN "
         "(default: target/release/quorate).",
     )
     parser.add_argument("--suite", metavar="A,B", help=f"of {', '.join(by_name)} (default: all)")
@@ -41,7 +41,7 @@ def parse() -> Options:
     parser.add_argument("--rabbitmq", metavar="DIR", type=Path, help="test the RabbitMQ installed in DIR")
     given = parser.parse_args()
 
-    default = THIRD_PARTY if given.rabbitmq or given.write_docs else (*THIRD_PARTY, *PROJECT)
+    default = THIRD_PARTY if given.rabbitmq or given.write_docs else (*THIRD_PARTY, *REDIS, *PROJECT)
     names = given.suite.split(",") if given.suite else [suite.name for suite in default]
     if unknown := [name for name in names if name not in by_name]:
         parser.error(f"no suite is called {unknown[0]!r}; choose from {', '.join(by_name)}")
@@ -50,8 +50,8 @@ def parse() -> Options:
 
     if given.rabbitmq:
         targets = ["rabbitmq"]
-        if any(suite in PROJECT for suite in suites):
-            parser.error("--rabbitmq runs third-party suites only")
+        if any(suite not in THIRD_PARTY for suite in suites):
+            parser.error("--rabbitmq runs third-party AMQP suites only")
         if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
             parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
     elif not os.access(binary(), os.X_OK):

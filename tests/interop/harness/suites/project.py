@@ -1,7 +1,9 @@
 """The project's own tests, in tests/interop/project. Each test starts a cluster."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
+from .. import fetch
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
@@ -9,14 +11,25 @@ from .pytest_runner import run_pytest
 from .suite import Context, Suite
 
 
-def _suite(name: str, test_count: int) -> Suite:
+def _suite(name: str, test_count: int, packages: dict[str, str] | None = None) -> Suite:
+    """`packages` has the Debian package of each program that it needs."""
+
+    def prepare() -> Path:
+        for program, package in (packages or {}).items():
+            fetch.require(program, package)
+        return INTEROP
+
     def run(context: Context) -> Iterator[Result]:
         env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs)}
         return run_pytest(context, [f"project/test_{name}.py"], env, test_timeout_s=600)
 
-    return Suite(name, name, test_count, timeout_s=900, prepare=lambda: INTEROP, run=run)
+    return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
 
 
+CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
+OPENAPI = _suite("openapi", 1)
+PAGES = _suite("pages", 4, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
+ZEROMQ = _suite("zeromq", 3)
 EXAMPLES = _suite("examples", 2)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)

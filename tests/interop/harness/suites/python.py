@@ -1,4 +1,4 @@
-"""The integration tests in the source distributions of py-amqp, kombu and Celery."""
+"""The integration tests in the source distributions of py-amqp, kombu, Celery and redis-py."""
 
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +26,7 @@ class Source:
 _AMQP = Source("amqp", "5.4.2", "9362660c4a31150cf18e78cae2ce8aa1e929fc6c6739e69f6dd5dbea9c3edc82")
 _KOMBU = Source("kombu", "5.7.0", "31e62fdfd2381caa3422f8e02b84a491d9a2180ddda74507b57f4cb1e1c2c2c9")
 _CELERY = Source("celery", "5.7.0", "6a5dfcf6662287204f009a02002b9e66c83d4105e47ebabdc7079108772fc6f0")
+_REDIS = Source("redis", "8.2.1", "5006c60d5f9d2e907cd8e6c6c86353cac4e98373a3325f12bbfca8d160c5f9c7")
 
 _ENV = {
     "RABBITMQ_HOST": HOST,
@@ -74,3 +75,22 @@ CELERY_TASKS = _suite(
     63,
     ["-p", "celery.contrib.pytest", "t/integration/test_tasks.py"],
 )
+
+
+def _redis_suite(protocol: int) -> Suite:
+    arguments = [
+        *("tests/test_pubsub.py", "tests/test_asyncio/test_pubsub.py", "-m", "not onlycluster"),
+        *(f"--redis-url=redis://{HOST}:7404/0", f"--protocol={protocol}"),
+        # It needs a Redis Cluster, and lacks the mark.
+        "--deselect=tests/test_asyncio/test_pubsub.py::TestPubSubSubscriberModeProtocol::"
+        "test_subscriber_mode_rejects_regular_command_after_ssubscribe",
+        # Some wait for a message for a fraction of a second.
+        "--reruns=2",
+    ]
+    return _suite(
+        f"redis-py-resp{protocol}", f"redis-py {_REDIS.version}, RESP{protocol}", _REDIS, 470, arguments
+    )
+
+
+REDIS_PY_RESP2 = _redis_suite(2)
+REDIS_PY_RESP3 = _redis_suite(3)

@@ -1,0 +1,89 @@
+"""examples/chat in headless Chromium."""
+
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+from selenium.webdriver import Chrome, ChromeOptions, ChromeService, Keys
+
+from harness.broker import HOST, is_listening
+from harness.cluster import Cluster
+from harness.paths import ROOT
+from harness.process import Process, wait_for
+
+CHAT = ROOT / "examples" / "chat"
+HTML = "<img src=x onerror=document.body.remove()> <b>bold</b>"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Chrome]:
+    options = ChromeOptions()
+    for argument in (
+        "--headless",
+        "--no-sandbox",
+        "--disable-dev-shm-usage",
+        "--disable-background-networking",
+    ):
+        options.add_argument(argument)
+    with Chrome(options, ChromeService("/usr/bin/chromedriver")) as browser:
+        yield browser
+
+
+class Page:
+    def __init__(self, browser: Chrome, port: int, name: str) -> None:
+        wait_for("the chat server", lambda: is_listening(port))
+        browser.switch_to.new_window("tab")
+        browser.get(f"http://{HOST}:{port}/")
+        browser.find_element("id", "name").send_keys(name)
+        self._browser = browser
+        self._window = browser.current_window_handle
+
+    def say(self, text: str) -> None:
+        self._browser.switch_to.window(self._window)
+        self._browser.find_element("id", "text").send_keys(text, Keys.ENTER)
+
+    def wait_for(self, lines: list[str]) -> None:
+        self._browser.switch_to.window(self._window)
+        messages = self._browser.find_element("id", "messages")
+        wait_for(f"the lines {lines}", lambda: sorted(messages.text.splitlines()) == sorted(lines))
+
+    def close(self) -> None:
+        self._browser.switch_to.window(self._window)
+        self._browser.get("about:blank")
+
+
+@pytest.mark.parametrize("via", ["amqp", "redis", "zeromq"])
+def test_a_new_page_sees_everything(cluster: Cluster, logs: Path, browser: Chrome, via: str) -> None:
+    with ExitStack() as stack:
+
+        def start(name: str, *arguments: str) -> Process:
+            return stack.enter_context(Process([sys.executable, *arguments], logs / f"{name}.log", cwd=CHAT))
+
+        def open_page(port: int, name: str) -> Page:
+            page = Page(browser, port, name)
+            stack.callback(page.close)
+            return page
+
+        # The first server's own node is the one that is killed.
+        cluster.make_leader(cluster.nodes[0])
+        history = start("history", "history.py", f"--database={logs}/chat.sqlite")
+        for node in (0, 1):
+            start(f"server-{node}", "server.py", f"--via={via}", f"--port={8080 + node}", f"--node={node}")
+        wait_for("the history's binding", lambda: "chat.history" in cluster.cli("exchange", "list", "--json"))
+        first, second = open_page(8080, "first"), open_page(8081, "second")
+
+        first.say(HTML)
+        second.wait_for([f"first: {HTML}"])
+        history.stop(signal.SIGKILL)
+        cluster.nodes[0].stop(signal.SIGKILL)
+        second.say("the leader is gone")
+        first.say("so is the history")
+        everything = [f"first: {HTML}", "second: the leader is gone", "first: so is the history"]
+        second.wait_for(everything)
+        first.wait_for(everything)
+
+        start("history", "history.py", f"--database={logs}/chat.sqlite")
+        open_page(8081, "third").wait_for(everything)

@@ -1,0 +1,171 @@
+//! The HTTP API.
+
+use anyhow::Result;
+use quorate_test_cluster::Cluster;
+use serde_json::{Value, json};
+
+use super::Nodes;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_message_goes_through_its_life_on_any_node() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let queue = "/api/v1/queues/a%2Fb%20%C3%BC";
+    let first = nodes
+        .http(0, "POST /topics/a/b%20%C3%BC\nIdempotency-Key: \"k\"", "{}")
+        .await?;
+    assert_eq!(
+        (first.status, &first.json["queue"]),
+        (201, &json!("a/b ü")),
+        "{}",
+        first.json
+    );
+    let id = &first.json["message_id"];
+    assert_eq!(
+        &nodes
+            .http(1, "POST /topics/a%2Fb%20%C3%BC\nIdempotency-Key: k", "{}")
+            .await?
+            .json["message_id"],
+        id
+    );
+
+    let ok = async |node, request: &str, body: Value| {
+        let response = nodes.http(node, request, body.to_string()).await?;
+        anyhow::ensure!(response.status == 200, "{request}: {}", response.json);
+        Ok(response.json)
+    };
+    ok(2, &format!("PATCH {queue}"), json!({ "max_length": 1 })).await?;
+    let full = nodes.http(2, "POST /topics/a/b%20%C3%BC", "").await?;
+    assert_eq!((full.status, &full.json["reason"]), (429, &json!("QUEUE_FULL")));
+    assert!(full.head.contains("retry-after: 1") && full.head.contains("application/problem+json"));
+
+    let lease = format!("POST {queue}/lease");
+    let token = ok(0, &lease, json!({})).await?["deliveries"][0]["token"].take();
+    ok(1, "POST /api/v1/extend", json!({ "token": token })).await?;
+    ok(
+        2,
+        "POST /api/v1/dead-letter",
+        json!({ "token": token, "reason": "broken" }),
+    )
+    .await?;
+    assert_eq!(
+        nodes
+            .http(0, "POST /api/v1/ack", json!({ "token": token }).to_string())
+            .await?
+            .json["reason"],
+        "STALE_LEASE"
+    );
+    assert_eq!(
+        ok(1, &format!("GET {queue}/messages?state=dead"), json!({})).await?["messages"][0]["last_error"],
+        "broken"
+    );
+    assert_eq!(
+        ok(2, &format!("POST {queue}/redrive"), json!({})).await?["redriven"],
+        1
+    );
+    let token = ok(0, &lease, json!({})).await?["deliveries"][0]["token"].take();
+    assert_eq!(
+        ok(1, "POST /api/v1/ack", json!({ "tokens": [token] })).await?["results"][0]["result"],
+        "acked"
+    );
+    assert_eq!(
+        ok(2, &format!("GET {queue}"), json!({})).await?["counts"]["acked"],
+        1
+    );
+    assert_eq!(
+        &ok(0, "GET /api/v1/trace?dedup_id=k", json!({})).await?["events"][0]["message_id"],
+        id
+    );
+    assert_eq!(
+        ok(1, "GET /api/v1/cluster", json!({})).await?["nodes"]
+            .as_array()
+            .map(Vec::len),
+        Some(3)
+    );
+
+    for (request, body, status) in [
+        ("GET /api/v1/queues/none", "", 404),
+        ("GET /api/v1/queues?vhost=none", "", 404),
+        ("GET /api/v1/nothing", "", 404),
+        ("GET /topics/a", "", 405),
+        ("GET /api/v1/queues/%FF", "", 400),
+        ("PUT /api/v1/queues/a", r#"{"max_lenght": 1}"#, 400),
+        ("DELETE /api/v1/queues/a?if_emtpy=true", "", 400),
+    ] {
+        let problem = nodes.http(0, request, body).await?.json;
+        assert_eq!(problem["status"], status, "{request}: {problem}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_page_of_another_origin_gets_nothing() -> Result<()> {
+    let nodes = Nodes::of(
+        Cluster::builder(1).setting("web-origin", "https://app.example"),
+        1,
+    )
+    .await?;
+    for (request, status) in [
+        ("POST /topics/a\nOrigin: http://localhost", 201),
+        ("POST /topics/a\nOrigin: https://app.example", 201),
+        ("OPTIONS /topics/a\nOrigin: https://app.example", 204),
+        ("POST /topics/a\nOrigin: https://other.example", 403),
+        ("POST /topics/a\nOrigin: null", 403),
+        ("OPTIONS /topics/a\nOrigin: https://other.example", 403),
+        ("GET /api/v1/ws\nOrigin: https://other.example", 403),
+        ("GET /api/v1/queues\nHost: other.example", 403),
+        (
+            "GET /api/v1/queues/a/events\nUser-Agent: Mozilla/5.0\nAccept: text/event-stream",
+            403,
+        ),
+    ] {
+        let response = nodes.http(0, request, "").await?;
+        assert_eq!(
+            (response.status, response.head.contains("allow-origin")),
+            (status, status != 403),
+            "{request}"
+        );
+    }
+    for port in ["line", "redis"] {
+        let mut socket = nodes.connect(0, port).await?;
+        socket
+            .send("POST / HTTP/1.1\r\nHost: localhost\r\n\r\nPUBLISH a - 1\nx\n")
+            .await?;
+        assert!(
+            socket
+                .rest()
+                .await?
+                .trim_end()
+                .ends_with("this is HTTP; use the web port")
+        );
+    }
+    assert_eq!(
+        nodes.http(0, "GET /api/v1/queues/a", "").await?.json["counts"]["published"],
+        2
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_that_breaks_uses_up_an_attempt_and_one_that_is_closed_does_not() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let follower = (nodes.cluster().leader().await? + 1) % 3;
+    nodes.http(follower, "POST /topics/jobs", "a").await?;
+    for (attempt, is_closed) in [(1, true), (1, false)] {
+        let mut websocket = nodes.websocket(follower).await?;
+        websocket
+            .ask(json!({ "op": "subscribe", "queue": "jobs", "lease_ms": 600_000 }))
+            .await?;
+        assert_eq!(websocket.next().await?["delivery"]["attempt"], attempt);
+        if is_closed {
+            websocket.0.close(None).await?;
+        }
+    }
+    for attempt in [2, 3] {
+        let mut events = nodes.connect(follower, "web").await?;
+        events
+            .send("GET /api/v1/queues/jobs/events?lease_ms=600000 HTTP/1.1\r\n\r\n")
+            .await?;
+        assert_eq!(events.event().await?["attempt"], attempt);
+    }
+    Ok(())
+}
