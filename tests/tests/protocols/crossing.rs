@@ -137,8 +137,13 @@ async fn bodies_cross_all_protocols_byte_for_byte() -> Result<()> {
             )
             .await?;
         assert_eq!(body_of(&leased.json["deliveries"][0])?, body);
-        assert_eq!(body_of(&websocket.next().await?["delivery"])?, body);
-        assert_eq!(body_of(&events.event().await?)?, body);
+        for delivery in [websocket.next().await?["delivery"].take(), events.event().await?] {
+            assert_eq!(body_of(&delivery)?, body);
+            let acked = websocket
+                .ask(json!({ "op": "ack", "token": delivery["token"] }))
+                .await?;
+            assert_eq!(acked["result"]["results"][0]["result"], "acked");
+        }
         assert!(line.line().await?.starts_with("MESSAGE line "));
         line.expect([&body[..], b"\n"].concat()).await?;
     }

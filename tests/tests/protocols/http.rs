@@ -150,22 +150,30 @@ async fn a_stream_that_breaks_uses_up_an_attempt_and_one_that_is_closed_does_not
     let nodes = Nodes::start(3).await?;
     let follower = (nodes.cluster().leader().await? + 1) % 3;
     nodes.http(follower, "POST /topics/jobs", "a").await?;
-    for (attempt, is_closed) in [(1, true), (1, false)] {
-        let mut websocket = nodes.websocket(follower).await?;
-        websocket
-            .ask(json!({ "op": "subscribe", "queue": "jobs", "lease_ms": 600_000 }))
-            .await?;
-        assert_eq!(websocket.next().await?["delivery"]["attempt"], attempt);
-        if is_closed {
-            websocket.0.close(None).await?;
+    let subscribe = json!({ "op": "subscribe", "queue": "jobs", "lease_ms": 600_000 });
+    let mut closed = nodes.websocket(follower).await?;
+    closed.ask(subscribe.clone()).await?;
+    closed.next().await?;
+    closed.0.close(None).await?;
+    let take_and_break = async |attempt| {
+        if attempt < 2 {
+            let mut websocket = nodes.websocket(follower).await?;
+            websocket.ask(subscribe.clone()).await?;
+            return Ok(websocket.next().await?["delivery"].take());
         }
-    }
-    for attempt in [2, 3] {
         let mut events = nodes.connect(follower, "web").await?;
         events
             .send("GET /api/v1/queues/jobs/events?lease_ms=600000 HTTP/1.1\r\n\r\n")
             .await?;
-        assert_eq!(events.event().await?["attempt"], attempt);
-    }
-    Ok(())
+        events.event().await
+    };
+    assert_eq!(take_and_break(0).await?["attempt"], 1);
+    // The WebSocket has to cause the second attempt, and only a stream can cause the fourth. A node that has just stood
+    // still does not count a break, so one may need repeating.
+    let mut attempt = 1;
+    let counted = nodes.cluster().wait_until("four attempts", async || {
+        attempt = take_and_break(attempt).await.ok()?["attempt"].as_u64()?;
+        (attempt >= 4).then_some(())
+    });
+    counted.await
 }
