@@ -16,6 +16,10 @@ use super::{MAILBOX_BYTES_MAX, Message, Subscriptions};
 
 /// A batch is closed at this size.
 const BATCH_BYTES: usize = 1 << 20;
+/// After a batch that was not full. A call for each message would cost more than its local deliveries.
+const PAUSE: Duration = Duration::from_millis(1);
+/// A node that is down would otherwise be dialled for each message.
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
 /// A batch that is not answered by then is given up.
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 /// How long the list of members is used before it is read again.
@@ -92,8 +96,9 @@ async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedRe
         .await;
         if !matches!(sent, Ok(Ok(_))) {
             tracing::debug!(node = node.0, "a node may have missed pub/sub messages");
-            // A node that is down would otherwise be dialled for each message.
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+        } else if bytes < BATCH_BYTES {
+            tokio::time::sleep(PAUSE).await;
         }
     }
 }
