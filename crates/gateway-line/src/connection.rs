@@ -339,6 +339,13 @@ impl Connection {
 
     /// Every request is answered first: `printf … | nc` closes its side as soon as it has written.
     async fn finish(mut self: Box<Self>, end: End) {
+        if matches!(end, End::Refused(Reason::SessionLost, _)) {
+            // A node that is cut off gets no answers, and its client has to move on.
+            let _ = tokio::time::timeout(RELEASE_WITHIN, self.wait_for_answers()).await;
+            for _ in 0..std::mem::take(&mut self.answers).len() {
+                self.write_error(Reason::UnknownOutcome, "the connection ends before the answer");
+            }
+        }
         self.wait_for_answers().await;
         if let Some(mut handle) = self.handle.take().filter(|_| !matches!(end, End::Closed)) {
             let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
