@@ -45,9 +45,11 @@ def _read(report: Path) -> Iterator[Result]:
         if "name" not in case.attrib:
             continue
         test = f"{case.get('classname', '').rpartition('.')[2]}.{case.get('name')}"
+        # Two files may have a test of the same name.
+        key = (case.get("classname"), test)
         problems = [*case.iter("failure"), *case.iter("error")]
         if problems:
-            results[test] = Result(test, Outcome.FAILED, problems[0].get("message", ""))
+            results[key] = Result(test, Outcome.FAILED, problems[0].get("message", ""))
         else:
-            results[test] = Result(test, Outcome.PASSED if case.find("skipped") is None else Outcome.SKIPPED)
+            results[key] = Result(test, Outcome.PASSED if case.find("skipped") is None else Outcome.SKIPPED)
     yield from results.values()

@@ -76,19 +76,23 @@ CELERY_TASKS = _suite(
     ["-p", "celery.contrib.pytest", "t/integration/test_tasks.py"],
 )
 
+_REDIS_FILES = ("tests/test_pubsub.py", "tests/test_asyncio/test_pubsub.py")
+# It needs a Redis Cluster, and lacks the mark for that.
+_REDIS_CLUSTER_TEST = (
+    "TestPubSubSubscriberModeProtocol::test_subscriber_mode_rejects_regular_command_after_ssubscribe"
+)
+
 
 def _redis_suite(protocol: int) -> Suite:
     arguments = [
-        *("tests/test_pubsub.py", "tests/test_asyncio/test_pubsub.py", "-m", "not onlycluster"),
+        *(*_REDIS_FILES, "-m", "not onlycluster"),
         *(f"--redis-url=redis://{HOST}:7404/0", f"--protocol={protocol}"),
-        # It needs a Redis Cluster, and lacks the mark.
-        "--deselect=tests/test_asyncio/test_pubsub.py::TestPubSubSubscriberModeProtocol::"
-        "test_subscriber_mode_rejects_regular_command_after_ssubscribe",
+        *(f"--deselect={file}::{_REDIS_CLUSTER_TEST}" for file in _REDIS_FILES),
         # Some wait for a message for a fraction of a second.
         "--reruns=2",
     ]
     return _suite(
-        f"redis-py-resp{protocol}", f"redis-py {_REDIS.version}, RESP{protocol}", _REDIS, 470, arguments
+        f"redis-py-resp{protocol}", f"redis-py {_REDIS.version}, RESP{protocol}", _REDIS, 534, arguments
     )
 
 
