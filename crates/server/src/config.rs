@@ -136,7 +136,7 @@ pub(crate) struct Settings {
         value_name = "PORT"
     )]
     zmq_out_port: Option<u16>,
-    /// Web pages that may use the HTTP API, such as https://app.example.com [default: none]
+    /// Web pages that may use the HTTP API, such as `https://app.example.com` [default: none]
     #[arg(
         long,
         env = "QUORATE_WEB_ORIGIN",
