@@ -75,11 +75,14 @@ async fn a_leader_change_is_a_pause() -> Result<()> {
     );
     worker.expect("MESSAGE jobs 1 1\na\n").await?;
     nodes.amqp.nodes.kill(leader).await?;
-    let (acked, published) = tokio::join!(
-        worker.ask("ACK 1", "OK 1"),
-        nodes.http(follower, "POST /topics/jobs\nIdempotency-Key: 2", "b")
-    );
-    acked?;
-    assert_eq!(published?.status, 201);
-    worker.expect("MESSAGE jobs 2 1\nb\n").await
+    worker.send("ACK 1\n").await?;
+    let published = nodes
+        .http(follower, "POST /topics/jobs\nIdempotency-Key: 2", "b")
+        .await?;
+    assert_eq!(published.status, 201);
+    // The next message may come before the answer to the ack.
+    let mut lines = [worker.line().await?, worker.line().await?, worker.line().await?];
+    lines.sort();
+    assert_eq!(lines, ["MESSAGE jobs 2 1", "OK 1", "b"]);
+    Ok(())
 }
