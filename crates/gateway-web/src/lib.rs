@@ -36,6 +36,8 @@ pub use self::browsers::Sites;
 
 /// When the node shuts down, requests have this long to end.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
+/// A client that does not take a message within this time is dropped.
+const SEND_WITHIN: Duration = Duration::from_secs(60);
 
 /// What all requests share.
 struct Web {

@@ -19,6 +19,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
+use crate::SEND_WITHIN;
 use crate::api::consume::{Action, Settle, Subscription};
 use crate::api::publish::Publish;
 use crate::caller::{OwnClient, Visitor};
@@ -28,8 +29,6 @@ use crate::problem::{Problem, Result};
 const SUBSCRIPTIONS_MAX: usize = 100;
 /// A ping keeps proxies from closing an idle connection, and finds a client that has gone.
 const PING_EVERY: Duration = Duration::from_secs(20);
-/// A client that does not take a message within this time is dropped.
-const SEND_WITHIN: Duration = Duration::from_secs(60);
 
 struct Connection {
     visitor: Visitor,
@@ -182,7 +181,7 @@ impl Connection {
     }
 }
 
-/// A delivery, or the end of a subscription. Cancel-safe. No queue starves another: each has at most its prefetch ready.
+/// A delivery, or the end of a subscription. Cancel-safe. Of several queues that have one, the first by name is taken.
 async fn next_event(consumers: &mut BTreeMap<String, Consumer>) -> Value {
     let (queue, next) = poll_fn(|context| {
         let ready =

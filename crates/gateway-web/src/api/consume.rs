@@ -7,15 +7,17 @@ use axum::extract::Path;
 use axum::http::HeaderMap;
 use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use futures_util::stream;
+use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, Consume, Consumer, Lease, Verdict};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::mpsc;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use super::{Answer, Routes, listed};
-use crate::caller::{Caller, Visitor};
+use crate::SEND_WITHIN;
+use crate::caller::{Caller, OwnClient, Visitor};
 use crate::input::{Input, Query, With as _, duration};
 use crate::problem::{Problem, Result};
 
@@ -135,25 +137,39 @@ async fn events(
     visitor.web.sites.check_known_page(&headers)?;
     let own = visitor.login_alone().await?;
     let consumer = subscription.open(&own.client, queue).await?;
-    // One tuple, whose parts are dropped in their order.
-    let events = stream::unfold((own, consumer, visitor.web), |mut state| async move {
+    let (sender, mut receiver) = mpsc::channel(1);
+    tokio::spawn(forward(own, consumer, sender, visitor.web.stopping()));
+    let events = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<_, Infallible>);
+    Ok(Sse::new(events).keep_alive(KeepAlive::default()))
+}
+
+/// A task, because a response is not polled while its client does not read, and deliveries would pile up unnoticed.
+async fn forward(
+    own: OwnClient,
+    mut consumer: Consumer,
+    events: mpsc::Sender<Event>,
+    stopping: impl Future<Output = ()>,
+) {
+    tokio::pin!(stopping);
+    loop {
         let next = tokio::select! {
-            next = state.1.next() => next,
-            () = state.2.stopping() => None,
+            next = consumer.next() => next,
+            () = &mut stopping => None,
+            () = events.closed() => break,
         };
         let event = match next {
             Some(Ok(delivery)) => Event::default().data(quorate_json::delivery(&delivery).to_string()),
             Some(Err(error)) => Event::default()
                 .event("problem")
                 .data(json!(Problem::from(error)).to_string()),
-            None => {
-                state.1.close().await;
-                return None;
-            }
+            None => return consumer.close().await,
         };
-        Some((Ok::<_, Infallible>(event), state))
-    });
-    Ok(Sse::new(events).keep_alive(KeepAlive::default()))
+        if events.send_timeout(event, SEND_WITHIN).await.is_err() {
+            break;
+        }
+    }
+    // Before the consumer, so that its session counts as broken.
+    drop(own);
 }
 
 impl Subscription {
