@@ -18,13 +18,13 @@ pub struct AuthArgs {
 
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
-    /// Enforce logins and permissions on all nodes, and disable guest. It needs an admin with a password
+    /// Enforce logins and permissions on all nodes, and disable guest. Requires an admin with a password
     #[command(after_help = "Example:\n  quorate auth enable")]
     Enable,
-    /// Let every caller do everything again
+    /// Stop enforcing logins and permissions: every client has full access
     #[command(after_help = "Example:\n  quorate auth disable --user alice")]
     Disable,
-    /// Say whether logins and permissions are enforced
+    /// Show whether logins and permissions are enforced
     #[command(after_help = "Example:\n  quorate auth status")]
     Status,
 }

@@ -13,9 +13,13 @@ use crate::values::header;
 
 /// Arguments of `bind`.
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  quorate bind orders invoices --key '*.paid'\n  \
+#[command(
+    // Clap lists a required group before the positional arguments, which would put the queue first.
+    override_usage = "quorate bind [OPTIONS] <EXCHANGE> <QUEUE|--to-exchange <EXCHANGE>>",
+    after_help = "Examples:\n  quorate bind orders invoices --key '*.paid'\n  \
     quorate bind by-header eu-orders --header region=eu --present vat-id\n  \
-    quorate bind orders --to-exchange audit --key '#'")]
+    quorate bind orders --to-exchange audit --key '#'"
+)]
 pub struct BindArgs {
     #[command(flatten)]
     pub(crate) options: Options,
@@ -41,23 +45,23 @@ pub struct UnbindArgs {
 #[command(group = ArgGroup::new("destination").required(true).args(["queue", "to_exchange"]))]
 #[command(group = ArgGroup::new("match").multiple(true).args(["header", "present"]))]
 struct BindingArgs {
-    /// Exchange that it leads from
+    /// Source exchange
     exchange: String,
-    /// Queue that it leads to
+    /// Destination queue
     queue: Option<String>,
-    /// Exchange that it leads to
+    /// Destination exchange, instead of a queue
     #[arg(long, value_name = "EXCHANGE")]
     to_exchange: Option<String>,
-    /// Key of a direct exchange; pattern of a topic exchange, where * is one word and # any number
+    /// Binding key for a direct exchange, or pattern for a topic exchange (* is one word, # any number of words)
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
-    /// Of a headers exchange: this header with this value; may be repeated
+    /// For a headers exchange: match this header with this value; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
-    /// Of a headers exchange: this header with any value; may be repeated
+    /// For a headers exchange: match this header with any value; may be repeated
     #[arg(long, value_name = "NAME")]
     present: Vec<String>,
-    /// One of the headers is enough [default: all of them]
+    /// Match if any of the headers matches [default: all must match]
     #[arg(long, requires = "match")]
     any: bool,
 }

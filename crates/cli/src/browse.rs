@@ -21,13 +21,13 @@ use crate::values::{messages, state};
 pub struct BrowseArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Queue to look at
+    /// Queue to browse
     queue: String,
-    /// In these states: ready, delayed, leased, dead [default: all]
+    /// Only messages in these states: ready, delayed, leased, dead [default: all]
     #[arg(long, value_name = "STATE,…", value_delimiter = ',', value_parser = state(&["ready", "delayed", "leased", "dead"]),
         hide_possible_values = true, help_heading = "Which messages")]
     state: Vec<MessageState>,
-    /// Show headers and body too
+    /// Also show headers and body
     #[arg(long)]
     body: bool,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub struct BrowseArgs {
     part: PartArgs,
     #[command(flatten)]
     filter: FilterArgs,
-    /// Set free by the redrive of this number
+    /// Only messages that were redriven by the redrive with this number
     #[arg(long, value_name = "REDRIVE")]
     redrive: Option<u64>,
 }
@@ -52,12 +52,12 @@ pub struct ScheduleArgs {
 
 #[derive(Debug, Subcommand)]
 enum ScheduleCommand {
-    /// Show the delayed messages of a queue, the next one first
+    /// List the delayed messages of a queue, earliest first
     #[command(after_help = "Example:\n  quorate schedule list reminders")]
     List {
-        /// Queue to look at
+        /// Name of the queue
         queue: String,
-        /// Most messages to show
+        /// Maximum number of messages to show
         #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..))]
         limit: u64,
     },
@@ -66,10 +66,10 @@ enum ScheduleCommand {
 /// Whose state is looked at.
 #[derive(Debug, Args)]
 pub(crate) struct ViewArgs {
-    /// Ask any node for its own state, which may be behind: works without a leader
+    /// Read the local state of any node; works without a leader, but may be stale
     #[arg(long, conflicts_with = "at")]
     local: bool,
-    /// Ask the node at this client address for its own state
+    /// Read the local state of the node at this client address
     #[arg(long, value_name = "HOST:PORT")]
     at: Option<String>,
 }
@@ -77,10 +77,10 @@ pub(crate) struct ViewArgs {
 /// How much is shown, and from where.
 #[derive(Debug, Args)]
 struct PartArgs {
-    /// Most messages to show
+    /// Maximum number of messages to show
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
-    /// Go on from this position, where the part before ended
+    /// Continue from this position, as printed after the previous page
     #[arg(long, value_name = "POSITION", default_value_t = 0, hide_default_value = true)]
     from: u64,
 }

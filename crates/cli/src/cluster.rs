@@ -25,37 +25,37 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show all nodes, as each of them sees itself
+    /// Show the status that each node reports
     #[command(after_help = "Example:\n  quorate cluster status")]
     Status,
-    /// Bring in a node that was started without peers and waits
+    /// Add a node that was started without peers and is waiting to join
     #[command(after_help = "Example:\n  quorate cluster add 10.0.0.4:7401")]
     Add {
-        /// Its peer address, host:port
+        /// Peer address of the new node, as host:port
         peer_address: String,
     },
-    /// Remove a member for good; its id is never used again
+    /// Remove a member permanently; its id is never reused
     #[command(after_help = "Example:\n  quorate cluster remove node-4")]
     Remove {
-        /// Its id, name or client address
+        /// Id, name or client address of the member
         node: String,
     },
-    /// Hand leadership to another voter
+    /// Transfer leadership to another voter
     #[command(after_help = "Example:\n  quorate cluster transfer-leader node-2")]
     TransferLeader {
-        /// Its id, name or client address [default: the most advanced one]
+        /// Id, name or client address of the new leader [default: the most up-to-date voter]
         node: Option<String>,
     },
     /// Write all queues and messages to a file, for `quorate serve --restore`
     #[command(after_help = "Example:\n  quorate cluster backup quorate.backup")]
     Backup {
-        /// Replaced only when the new backup is whole
+        /// File to write; an existing file is replaced only when the new backup is complete
         file: PathBuf,
     },
     /// Write a snapshot now
     #[command(after_help = "Example:\n  quorate cluster snapshot")]
     Snapshot {
-        /// Client addresses of the nodes [default: all that answer]
+        /// Client addresses of the nodes [default: all that respond]
         address: Vec<String>,
     },
 }

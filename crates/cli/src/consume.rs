@@ -26,24 +26,24 @@ pub struct ConsumeArgs {
     pub(crate) options: Options,
     /// Queue to consume
     queue: String,
-    /// Run this in a shell for each message, one after the other: the body is on its standard
-    /// input, the rest in QUORATE_* variables. Exit status 0 acks the message, any other nacks it.
-    /// 126 and 127 (cannot run) give the message back and stop
+    /// Run this shell command for each message, one at a time. The body is on its standard input, the properties are in
+    /// QUORATE_* variables. Exit status 0 acks the message; 126 and 127 (cannot run) release it and stop consuming; any
+    /// other status nacks it
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
-    /// Most messages held at a time: 1 to 65,535 [default: 64; with --exec 1]
+    /// Maximum number of unsettled messages: 1 to 65,535 [default: 64; with --exec 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=CREDIT_MAX as i64))]
     prefetch: Option<u32>,
-    /// Stop after that many messages
+    /// Stop after this many messages
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Give this consumer nothing while one of a higher priority can take it [default: 0]
+    /// Consumer priority: receive messages only while no consumer of a higher priority can take them [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// Lease them for that long, and extend the leases while they are held: 100ms to 12h [default: the queue's]
+    /// Lease duration, 100ms to 12h; leases are extended while the messages are held [default: the queue's]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     lease: Option<Duration>,
-    /// Stop when no message has come for that long
+    /// Stop when no message has arrived for this long
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     idle_exit: Option<Duration>,
     /// Stop when no message is ready

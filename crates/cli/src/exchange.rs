@@ -25,18 +25,18 @@ pub struct ExchangeArgs {
 
 #[derive(Debug, Subcommand)]
 enum ExchangeCommand {
-    /// Make an exchange, or check that it is of this kind with these settings
+    /// Create an exchange, or check that the existing one has this kind and these settings
     #[command(after_help = "Example:\n  quorate exchange declare orders --kind topic --dedup-window 5m")]
     Declare {
         /// Name of the exchange: 1 to 255 bytes
         exchange: String,
-        /// How it chooses among its bindings
+        /// How messages are matched to bindings
         #[arg(long)]
         kind: KindArg,
         #[command(flatten)]
         settings: SettingsArgs,
     },
-    /// List all exchanges with what they have routed
+    /// List all exchanges with their routing counts
     #[command(after_help = "Example:\n  quorate exchange list")]
     List,
     /// Show settings, counts and bindings of an exchange
@@ -56,12 +56,12 @@ enum ExchangeCommand {
         #[command(flatten)]
         settings: SettingsArgs,
     },
-    /// Delete an exchange with the bindings from and to it
+    /// Delete an exchange and all bindings from and to it
     #[command(after_help = "Example:\n  quorate exchange delete orders --if-unused")]
     Delete {
         /// Name of the exchange
         exchange: String,
-        /// Refuse if a binding leads from or to it
+        /// Refuse if the exchange is the source or destination of a binding
         #[arg(long)]
         if_unused: bool,
     },
@@ -69,26 +69,26 @@ enum ExchangeCommand {
 
 #[derive(Debug, Args)]
 struct SettingsArgs {
-    /// Exchange that takes what this one has no route for; '' = none [new exchange: '']
+    /// Exchange that receives unroutable messages; '' = none [new exchange: '']
     #[arg(long, value_name = "EXCHANGE")]
     alternate: Option<String>,
-    /// Remember dedup ids for that long; 0s = not at all [new exchange: 0s]
+    /// How long dedup ids are kept; 0s = no deduplication [new exchange: 0s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     dedup_window: Option<Duration>,
-    /// Remember at most so many, the oldest go: 1 to 1,000,000 [new exchange: 100,000]
+    /// Maximum number of dedup ids kept, oldest evicted first: 1 to 1,000,000 [new exchange: 100,000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     dedup_max_ids: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum KindArg {
-    /// To bindings whose key is the routing key
+    /// Route to bindings whose key equals the routing key
     Direct,
-    /// To all bindings
+    /// Route to all bindings
     Fanout,
-    /// To bindings whose key matches word for word: * is one word, # any number
+    /// Route to bindings whose pattern matches the routing key: * is one word, # any number of words
     Topic,
-    /// To bindings whose headers fit
+    /// Route to bindings that match the message's headers
     Headers,
 }
 

@@ -13,25 +13,25 @@ use crate::values::{duration, header};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Which messages")]
 pub(crate) struct FilterArgs {
-    /// Published longer ago than this, by the clock of this machine
+    /// Only messages published longer ago than this, by this machine's clock
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     older_than: Option<Duration>,
-    /// Published no longer ago than this
+    /// Only messages published no longer ago than this
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     newer_than: Option<Duration>,
-    /// With this header; may be repeated
+    /// Only messages with this header; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
-    /// Of this group
+    /// Only messages of this group
     #[arg(long)]
     group: Option<String>,
-    /// With this dedup id
+    /// Only messages with this dedup id
     #[arg(long, value_name = "DEDUP_ID")]
     dedup_id: Option<String>,
-    /// Dead letters of this reason
+    /// Only messages that were dead-lettered for this reason
     #[arg(long, value_parser = ["rejected", "max-deliveries", "expired", "dropped-by-limit"])]
     reason: Option<String>,
-    /// With this message id; may be repeated
+    /// Only the message with this id; may be repeated
     #[arg(long, value_name = "MESSAGE_ID")]
     id: Vec<String>,
 }

@@ -19,13 +19,13 @@ pub struct LeaseArgs {
     pub(crate) options: Options,
     /// Queue to lease from
     queue: String,
-    /// Most messages: 1 to 1,000
+    /// Maximum number of messages: 1 to 1,000
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     max: u32,
-    /// Wait that long for a first message: up to 60s
+    /// How long to wait for the first message: up to 60s
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
-    /// Lease them for that long: 100ms to 12h [default: the queue's]
+    /// Lease duration: 100ms to 12h [default: the queue's]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     lease: Option<Duration>,
 }

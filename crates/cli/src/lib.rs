@@ -82,49 +82,49 @@ use options::{Context, Options};
 /// The commands, to be flattened into a program's own.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Declare, look at, change, pause, empty and delete queues
+    /// Declare, inspect, update, pause, purge and delete queues
     Queue(queue::QueueArgs),
-    /// Declare, look at, change and delete exchanges
+    /// Declare, inspect, update and delete exchanges
     Exchange(exchange::ExchangeArgs),
-    /// Lead messages from an exchange to a queue or another exchange
+    /// Bind a queue or another exchange to an exchange
     Bind(binding::BindArgs),
     /// Remove a binding
     Unbind(binding::UnbindArgs),
-    /// Publish a message, or many
+    /// Publish one or more messages
     Publish(publish::PublishArgs),
-    /// Lease messages, to be settled by their tokens
+    /// Lease messages and print the tokens that settle them
     Lease(lease::LeaseArgs),
-    /// Done with leased messages: they leave their queue
+    /// Acknowledge leased messages, which removes them from their queue
     Ack(settle::AckArgs),
-    /// Failed with leased messages: they come again
+    /// Report leased messages as failed: retry them, or dead-letter them after the last attempt
     Nack(settle::NackArgs),
-    /// Give leased messages back, without counting an attempt
+    /// Return leased messages to their queue without counting an attempt
     Release(settle::ReleaseArgs),
-    /// Take leased messages out of circulation
+    /// Dead-letter leased messages without further attempts
     DeadLetter(settle::DeadLetterArgs),
-    /// Prolong leases
+    /// Extend leases
     Extend(settle::ExtendArgs),
-    /// Ack leases and publish messages as one: all of it, or nothing
+    /// Ack leases and publish messages in one atomic transaction
     Transact(transact::TransactArgs),
-    /// Print messages as they come, or run a program for each
+    /// Print messages as they arrive, or run a command for each
     Consume(consume::ConsumeArgs),
-    /// Look at messages of a queue without touching them
+    /// List the messages of a queue without consuming them
     Browse(browse::BrowseArgs),
-    /// Look at a message, delete, move or reschedule it
+    /// Show, delete, move or reschedule individual messages
     Message(message::MessageArgs),
-    /// Look at what is to come
+    /// List delayed messages
     Schedule(browse::ScheduleArgs),
-    /// Give dead letters another chance, or take that back
+    /// Requeue dead letters, or undo a redrive
     Redrive(redrive::RedriveArgs),
-    /// Where is my message? What happened to it, and when
+    /// Show the history of a message
     Trace(trace::TraceArgs),
-    /// Look at a cluster, and change its members
+    /// Show cluster status, change members, and write backups and snapshots
     Cluster(cluster::ClusterArgs),
     /// Add, list and delete vhosts
     Vhost(vhost::VhostArgs),
     /// Add, list and delete users, and change their passwords and roles
     User(user::UserArgs),
-    /// Set what users may do in a vhost
+    /// Set, clear and list the permissions of users in vhosts
     Permission(permission::PermissionArgs),
     /// Create, list and revoke API tokens
     Token(token::TokenArgs),
@@ -139,13 +139,13 @@ pub enum Command {
 /// The commands by what they are for, in the order in which to show them.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Queues and exchanges", &["queue", "exchange", "bind", "unbind"]),
-    ("Publish and work", &["publish", "consume", "lease"]),
+    ("Publish and consume", &["publish", "consume", "lease"]),
     (
-        "End a lease",
+        "Settle leases",
         &["ack", "nack", "release", "dead-letter", "extend", "transact"],
     ),
     (
-        "Look and operate",
+        "Inspect and manage messages",
         &["browse", "message", "schedule", "redrive", "trace"],
     ),
     ("Cluster", &["cluster", "vhost", "connections"]),

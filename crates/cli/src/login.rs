@@ -14,7 +14,7 @@ pub struct LoginOptions {
     /// Log in as this user
     #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true, help_heading = HEADING)]
     pub(crate) user: Option<String>,
-    /// Its password. Other users of this machine can see a flag [env: QUORATE_PASSWORD]
+    /// Password of that user. Flags are visible to other users of this machine [env: QUORATE_PASSWORD]
     #[arg(long, allow_hyphen_values = true, global = true, help_heading = HEADING)]
     pub(crate) password: Option<String>,
     /// Read the password from the first line of this file
@@ -32,7 +32,7 @@ pub struct LoginOptions {
     /// Present this client certificate; its common name is the user, unless another login is given
     #[arg(long, env = "QUORATE_TLS_CERT", value_name = "FILE", global = true, help_heading = HEADING)]
     tls_cert: Option<PathBuf>,
-    /// The private key of that certificate
+    /// Private key of the client certificate
     #[arg(long, env = "QUORATE_TLS_KEY", value_name = "FILE", global = true, help_heading = HEADING)]
     tls_key: Option<PathBuf>,
 }

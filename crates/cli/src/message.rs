@@ -24,24 +24,24 @@ pub struct MessageArgs {
 
 #[derive(Debug, Subcommand)]
 enum MessageCommand {
-    /// Show all that is known of a message, with headers and body
+    /// Show a message with its state, headers and body
     #[command(
         override_usage = "quorate message get [OPTIONS] <QUEUE> <MESSAGE_ID|--dedup-id <DEDUP_ID>>",
         group = ArgGroup::new("which").required(true).args(["message_id", "dedup_id"]),
         after_help = "Examples:\n  quorate message get jobs 17-0\n  quorate message get jobs --dedup-id order-9",
     )]
     Get {
-        /// Queue that it is in
+        /// Queue that holds the message
         queue: String,
-        /// Its id
+        /// Id of the message
         message_id: Option<String>,
-        /// The dedup id that it was published with
+        /// Select the message by its dedup id instead
         #[arg(long)]
         dedup_id: Option<String>,
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Delete messages that nobody holds; this cancels the schedule of a delayed one
+    /// Delete messages that are not leased; for a delayed message this cancels its delivery
     #[command(
         override_usage = "quorate message delete [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>>",
         visible_alias = "cancel",
@@ -52,7 +52,7 @@ enum MessageCommand {
         #[command(flatten)]
         chosen: ChosenArgs,
     },
-    /// Move messages that nobody holds to the end of another queue
+    /// Move messages that are not leased to the tail of another queue
     #[command(
         override_usage = "quorate message move [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>> --to <QUEUE>",
         after_help = "Example:\n  quorate message move jobs 17-0 --to parked"
@@ -60,11 +60,11 @@ enum MessageCommand {
     Move {
         #[command(flatten)]
         chosen: ChosenArgs,
-        /// Queue to move them to
+        /// Destination queue
         #[arg(long, value_name = "QUEUE")]
         to: String,
     },
-    /// Let ready or delayed messages be ready at another time
+    /// Change the delivery time of ready or delayed messages
     #[command(
         override_usage = "quorate message reschedule [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>> <--delay <DURATION>|--deliver-at <MOMENT>>",
         group = ArgGroup::new("when").required(true).args(["delay", "deliver_at"]),
@@ -74,14 +74,14 @@ enum MessageCommand {
     Reschedule {
         #[command(flatten)]
         chosen: ChosenArgs,
-        /// This long from now
+        /// Deliver after this delay, counted from now
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         delay: Option<Duration>,
-        /// At this moment: RFC 3339, or milliseconds since 1970
+        /// Deliver at this time: RFC 3339, or milliseconds since 1970
         #[arg(long, value_name = "MOMENT", value_parser = delivery_moment)]
         deliver_at: Option<u64>,
     },
-    /// Let delayed messages be ready at once
+    /// Make delayed messages ready immediately
     #[command(
         override_usage = "quorate message run-now [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>>",
         after_help = "Example:\n  quorate message run-now reminders --dedup-id order-9"
@@ -96,11 +96,11 @@ enum MessageCommand {
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("which").required(true).multiple(true).args(["message_id", "dedup_id"]))]
 struct ChosenArgs {
-    /// Queue that they are in
+    /// Queue that holds the messages
     queue: String,
-    /// Their ids
+    /// Ids of the messages
     message_id: Vec<String>,
-    /// The dedup id that one was published with; may be repeated
+    /// Select a message by its dedup id; may be repeated
     #[arg(long)]
     dedup_id: Vec<String>,
 }

@@ -20,8 +20,8 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Nodes to ask, separated by commas; one that answers is enough
-    /// [default: 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
+    /// Client addresses of nodes, separated by commas; one reachable node is enough [default:
+    /// 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
     #[arg(
         long,
         env = "QUORATE_ENDPOINT",
@@ -35,11 +35,11 @@ pub(crate) struct Options {
     #[arg(long, env = "QUORATE_VHOST", value_name = "NAME", global = true)]
     pub(crate) vhost: Option<String>,
 
-    /// JSON instead of text: one object, or one per line
+    /// Print JSON instead of text: one object, or one per line
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Most time for a call with all its repeats [default: 10s; for `cluster add` 5m]
+    /// Timeout of a request, including its retries [default: 10s; 5m for `cluster add`, `backup` and `snapshot`]
     #[arg(long, value_name = "DURATION", value_parser = duration, global = true)]
     pub(crate) timeout: Option<Duration>,
 

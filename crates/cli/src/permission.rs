@@ -20,9 +20,10 @@ pub struct PermissionArgs {
 
 #[derive(Debug, Subcommand)]
 enum PermissionCommand {
-    /// Replace what a user may do in the vhost of --vhost
+    /// Replace the permissions of a user in the vhost given by --vhost
     ///
-    /// A pattern is a regular expression over the names of queues and exchanges. It is not anchored. One that is left out matches nothing.
+    /// A pattern is an unanchored regular expression over the names of queues and exchanges. An omitted pattern matches
+    /// nothing.
     #[command(
         after_help = "Example:\n  quorate permission set alice --vhost shop --write '^orders$' --read '.*'"
     )]
@@ -30,20 +31,20 @@ enum PermissionCommand {
     Set {
         /// Name of the user
         name: String,
-        /// Declare, change and delete
+        /// Names that the user may declare, change and delete
         #[arg(long, value_name = "PATTERN", group = "patterns")]
         configure: Option<String>,
-        /// Publish, and be the target of a binding, a move or a dead letter
+        /// Names that the user may publish to, or use as the target of a binding, a move or dead letters
         #[arg(long, value_name = "PATTERN", group = "patterns")]
         write: Option<String>,
-        /// Consume, browse, trace and purge, and be the source of a binding
+        /// Names that the user may consume, browse, trace and purge, or use as the source of a binding
         #[arg(long, value_name = "PATTERN", group = "patterns")]
         read: Option<String>,
-        /// The pattern for those of the three that are left out
+        /// Default pattern for --configure, --write and --read
         #[arg(long, value_name = "PATTERN", group = "patterns")]
         all: Option<String>,
     },
-    /// Close the vhost of --vhost to a user, and end that user's connections to it
+    /// Remove a user's access to the vhost given by --vhost, and close the user's connections to it
     #[command(after_help = "Example:\n  quorate permission clear alice --vhost shop")]
     Clear {
         /// Name of the user

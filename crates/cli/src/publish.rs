@@ -34,41 +34,41 @@ pub struct PublishArgs {
     /// Exchange to publish to, instead of a queue
     #[arg(long)]
     exchange: Option<String>,
-    /// By which a direct or topic exchange routes
+    /// Routing key for a direct or topic exchange
     #[arg(long, value_name = "KEY", conflicts_with = "queue")]
     routing_key: Option<String>,
-    /// Refuse it if it has no route [default: it is dropped]
+    /// Refuse an unroutable message [default: drop it]
     #[arg(long, conflicts_with = "queue")]
     mandatory: bool,
-    /// The body, as text
+    /// Message body, as text
     #[arg(long, value_name = "TEXT", conflicts_with = "file")]
     body: Option<String>,
-    /// A file with the body; - is standard input
+    /// Read the body from this file; - is standard input
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    /// Publish that many messages: of the given body, or numbered
+    /// Publish this many messages: copies of the given body, or numbered messages if there is none
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Fill numbered messages up to this size, like 1KiB
+    /// Pad numbered messages to this size, such as 1KiB
     #[arg(long, value_name = "SIZE", value_parser = size, requires = "count", conflicts_with_all = ["body", "file"])]
     size: Option<u64>,
-    /// Deliver them no earlier than this from now
+    /// Delay delivery by this long
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     delay: Option<Duration>,
-    /// Deliver them no earlier than this moment: RFC 3339, or milliseconds since 1970
+    /// Delay delivery until this time: RFC 3339, or milliseconds since 1970
     #[arg(long, value_name = "MOMENT", value_parser = delivery_moment)]
     deliver_at: Option<u64>,
-    /// Let them expire if they were not leased within this
+    /// Time to live: the message expires if it is not leased within this time
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     ttl: Option<Duration>,
-    /// 0 to 9; higher ones are leased first
+    /// Priority from 0 to 9; higher priorities are delivered first
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=9))]
     priority: Option<u32>,
-    /// Deliver them in order with others of this group
-    // Empty would stand for none, which is not what a script means whose variable is empty.
+    /// Message group; the messages of a group are delivered in order
+    // An empty value would mean no group, and usually comes from an unset variable in a script.
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
-    /// Take it only once, as long as the queue or exchange remembers this id
+    /// Deduplication id; a repeat within the dedup window of the queue or exchange is not stored again
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     dedup_id: Option<String>,
     /// Add a header; may be repeated

@@ -26,7 +26,7 @@ pub struct QueueArgs {
 
 #[derive(Debug, Subcommand)]
 enum QueueCommand {
-    /// Make a queue, or check that it has these settings
+    /// Create a queue, or check that the existing one has these settings
     #[command(
         after_help = "Examples:\n  quorate queue declare jobs --max-deliveries 5 --lease 30s\n  \
         quorate queue declare tenants --group-weight tenant-a=5 --dead-letter failed"
@@ -37,7 +37,7 @@ enum QueueCommand {
         #[command(flatten)]
         settings: Box<SettingsArgs>,
     },
-    /// List all queues with what they hold
+    /// List all queues with their message counts
     #[command(after_help = "Example:\n  quorate queue list")]
     List,
     /// Show settings and counts of a queue
@@ -46,13 +46,13 @@ enum QueueCommand {
         /// Name of the queue
         queue: String,
     },
-    /// List the consumers of a queue, of every protocol
+    /// List the consumers of a queue, across all protocols
     #[command(after_help = "Example:\n  quorate queue consumers jobs")]
     Consumers {
         /// Name of the queue
         queue: String,
     },
-    /// Say why nothing is delivered from a queue
+    /// Explain why a queue is not delivering messages
     #[command(after_help = "Example:\n  quorate queue explain jobs")]
     Explain {
         /// Name of the queue
@@ -70,24 +70,24 @@ enum QueueCommand {
         #[command(flatten)]
         settings: Box<SettingsArgs>,
     },
-    /// Stop giving out messages of a queue; its consumers stay
+    /// Pause delivery from a queue; its consumers stay connected
     #[command(after_help = "Example:\n  quorate queue pause jobs")]
     Pause {
         /// Name of the queue
         queue: String,
     },
-    /// Give out messages of a queue again
+    /// Resume delivery from a paused queue
     #[command(after_help = "Example:\n  quorate queue resume jobs")]
     Resume {
         /// Name of the queue
         queue: String,
     },
-    /// Remove messages of a queue that nobody holds
+    /// Remove the messages of a queue, except leased ones
     #[command(after_help = "Example:\n  quorate queue purge jobs --state delayed,dead")]
     Purge {
         /// Name of the queue
         queue: String,
-        /// Those in these states
+        /// States of the messages to remove
         #[arg(long, value_name = "STATE,…", value_delimiter = ',', value_parser = state(&["ready", "delayed", "dead"]),
             default_value = "ready,delayed")]
         state: Vec<MessageState>,
@@ -97,10 +97,10 @@ enum QueueCommand {
     Delete {
         /// Name of the queue
         queue: String,
-        /// Refuse if it holds messages in any state
+        /// Refuse if the queue holds messages in any state
         #[arg(long)]
         if_empty: bool,
-        /// Refuse if it has consumers
+        /// Refuse if the queue has consumers
         #[arg(long)]
         if_unused: bool,
     },

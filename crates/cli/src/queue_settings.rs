@@ -14,10 +14,10 @@ use crate::values::{bytes, duration, group_weight, size, span};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Settings")]
 pub(crate) struct SettingsArgs {
-    /// Lease of a delivery: 100ms to 12h [new queue: 30s]
+    /// Default lease duration: 100ms to 12h [new queue: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     lease: Option<Duration>,
-    /// Failed leases before a message is dead-lettered: 1 to 1,000, 0 = unlimited [new queue: 5]
+    /// Failed attempts before a message is dead-lettered: 1 to 1,000, 0 = unlimited [new queue: 5]
     #[arg(long, value_name = "N")]
     max_deliveries: Option<u32>,
     /// Queue that receives dead letters; '' = keep them in this queue's dead set [new queue: '']
@@ -29,53 +29,53 @@ pub(crate) struct SettingsArgs {
     /// Routing key of dead letters; '' = the message's own, or the name of this queue [new queue: '']
     #[arg(long, value_name = "KEY")]
     dead_letter_key: Option<String>,
-    /// Most messages ready, delayed or leased, 0 = unlimited [new queue: 0]
+    /// Maximum number of ready, delayed and leased messages, 0 = unlimited [new queue: 0]
     #[arg(long, value_name = "N")]
     max_length: Option<u64>,
-    /// Most bytes of those messages, like 1GiB, 0 = unlimited [new queue: 0]
+    /// Maximum total size of ready, delayed and leased messages, such as 1GiB, 0 = unlimited [new queue: 0]
     #[arg(long, value_name = "SIZE", value_parser = size)]
     max_bytes: Option<u64>,
-    /// What happens to a publish beyond a limit [new queue: reject]
+    /// What to do when a publish would exceed a limit [new queue: reject]
     #[arg(long)]
     overflow: Option<OverflowArg>,
-    /// Life of a message that is not leased, 0s = for ever [new queue: 0s]
+    /// Time to live of a message that is not leased, 0s = unlimited [new queue: 0s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     message_ttl: Option<Duration>,
-    /// Pause before a failed message is ready again [new queue: 0s]
+    /// Delay before the first retry of a failed message [new queue: 0s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     backoff_initial: Option<Duration>,
-    /// The pause doubles per attempt up to this [new queue: 60s]
+    /// Maximum retry delay; the delay doubles with each attempt [new queue: 60s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     backoff_max: Option<Duration>,
-    /// A waiting message rises by a priority each time this has passed, 0s = never [new queue: 0s]
+    /// Raise the priority of a waiting message by one per this interval, 0s = never [new queue: 0s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     priority_ageing: Option<Duration>,
-    /// Most messages of a group under way at a time: 1 (in order) to 1,000 [new queue: 1]
+    /// Maximum number of messages in flight per group: 1 (in order) to 1,000 [new queue: 1]
     #[arg(long, value_name = "N")]
     group_concurrency: Option<u32>,
-    /// Share of a group in deliveries: 1 to 1,000, others have 1; may be repeated, and replaces all
-    /// that were set
+    /// Weight of a group in deliveries: 1 to 1,000, other groups have 1; may be repeated, and replaces all existing
+    /// weights
     #[arg(long, value_name = "GROUP=N", value_parser = group_weight)]
     group_weight: Vec<(String, u32)>,
-    /// All groups have the same share
+    /// Remove all weights, so that every group has the same share
     #[arg(long, conflicts_with = "group_weight")]
     no_group_weights: bool,
-    /// One consumer at a time gets messages; =false ends that [new queue: false]
+    /// Deliver to one consumer at a time; =false turns this off [new queue: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     single_active_consumer: Option<bool>,
-    /// Remember dedup ids for that long, 0s = not at all [new queue: 5m]
+    /// How long dedup ids are kept, 0s = no deduplication [new queue: 5m]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     dedup_window: Option<Duration>,
-    /// Remember at most so many, the oldest go: 1 to 1,000,000 [new queue: 100,000]
+    /// Maximum number of dedup ids kept, oldest evicted first: 1 to 1,000,000 [new queue: 100,000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     dedup_max_ids: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum OverflowArg {
-    /// The publish is refused
+    /// Refuse the publish
     Reject,
-    /// Messages at the head make room
+    /// Drop messages from the head of the queue
     DropHead,
 }
 

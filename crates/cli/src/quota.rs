@@ -21,22 +21,22 @@ pub struct QuotaArgs {
 
 #[derive(Debug, Subcommand)]
 enum QuotaCommand {
-    /// Replace the quota of a vhost or a user. A limit that is left out is none
+    /// Replace the quota of a vhost or a user. An omitted limit is unlimited
     #[command(after_help = "Example:\n  quorate quota set vhost shop --queues 100 --bytes 10GiB")]
     #[command(group = ArgGroup::new("limits").required(true).multiple(true))]
     Set {
         #[command(flatten)]
         owner: Owner,
-        /// Most connections on each node
+        /// Maximum number of connections per node
         #[arg(long, value_name = "N", group = "limits")]
         connections: Option<u64>,
-        /// Most AMQP channels on each node
+        /// Maximum number of AMQP channels per node
         #[arg(long, value_name = "N", group = "limits")]
         channels: Option<u64>,
-        /// Most queues. A queue counts for the user who declared it
+        /// Maximum number of queues. A queue counts for the user who declared it
         #[arg(long, value_name = "N", group = "limits")]
         queues: Option<u64>,
-        /// Most bytes of the messages in those queues
+        /// Maximum total size of the messages in those queues
         #[arg(long, value_name = "SIZE", value_parser = values::size, group = "limits")]
         bytes: Option<u64>,
     },
@@ -50,10 +50,10 @@ enum QuotaCommand {
 
 #[derive(Debug, Args)]
 struct Owner {
-    /// What has the quota
+    /// Whether the quota applies to a vhost or a user
     #[arg(value_enum, ignore_case = true)]
     kind: Kind,
-    /// Its name
+    /// Name of the vhost or user
     name: String,
 }
 

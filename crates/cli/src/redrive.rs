@@ -29,17 +29,17 @@ pub struct RedriveArgs {
     pub(crate) options: Options,
     #[command(subcommand)]
     command: Option<RedriveCommand>,
-    /// Queue with dead letters: those of its dead set become ready again in their place, those that
-    /// came from other queues go back there
+    /// Queue that holds the dead letters. Messages in its dead set become ready at their original position; dead
+    /// letters from other queues return to those queues
     #[arg(required = true)]
     queue: Option<String>,
-    /// At most so many
+    /// Maximum number of messages to redrive
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     max: Option<u64>,
-    /// No faster than this, like 50/s
+    /// Maximum rate, such as 50/s
     #[arg(long, value_name = "N/s", value_parser = rate)]
     rate: Option<u32>,
-    /// Queue to send them all to, instead
+    /// Send all messages to this queue instead
     #[arg(long, value_name = "QUEUE")]
     to: Option<String>,
     #[command(flatten)]
@@ -48,12 +48,12 @@ pub struct RedriveArgs {
 
 #[derive(Debug, Subcommand)]
 enum RedriveCommand {
-    /// Take back what still waits of a redrive
+    /// Undo a redrive for the messages that are still waiting
     #[command(after_help = "Example:\n  quorate redrive undo jobs 1234")]
     Undo {
-        /// Queue where the messages are now
+        /// Queue that the messages were redriven to
         queue: String,
-        /// Number of the redrive, as it printed it
+        /// Number that the redrive printed
         redrive: u64,
     },
 }

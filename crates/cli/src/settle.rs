@@ -17,7 +17,7 @@ use crate::values::{duration, positive_duration};
 pub struct AckArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Tokens of the leases
+    /// Lease tokens
     #[arg(required = true)]
     token: Vec<String>,
 }
@@ -28,13 +28,13 @@ pub struct AckArgs {
 pub struct NackArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Tokens of the leases
+    /// Lease tokens
     #[arg(required = true)]
     token: Vec<String>,
-    /// Ready again after this [default: the queue's backoff]
+    /// Delay before the retry [default: the queue's backoff]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     delay: Option<Duration>,
-    /// Why, for the next holder to see; up to 1,024 bytes
+    /// Error text, shown to the next consumer; up to 1,024 bytes
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
 }
@@ -45,7 +45,7 @@ pub struct NackArgs {
 pub struct ReleaseArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Tokens of the leases
+    /// Lease tokens
     #[arg(required = true)]
     token: Vec<String>,
 }
@@ -56,10 +56,10 @@ pub struct ReleaseArgs {
 pub struct DeadLetterArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Tokens of the leases
+    /// Lease tokens
     #[arg(required = true)]
     token: Vec<String>,
-    /// Why; up to 1,024 bytes
+    /// Error text, kept with the dead letter; up to 1,024 bytes
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
 }
@@ -70,10 +70,10 @@ pub struct DeadLetterArgs {
 pub struct ExtendArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Tokens of the leases
+    /// Lease tokens
     #[arg(required = true)]
     token: Vec<String>,
-    /// Let the leases end this much from now: 100ms to 12h
+    /// New lease duration, counted from now: 100ms to 12h
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     by: Duration,
 }

@@ -23,15 +23,15 @@ pub struct TokenArgs {
 
 #[derive(Debug, Subcommand)]
 enum TokenCommand {
-    /// Make an API token with the rights of a user, and print it. It cannot be read again
+    /// Create an API token with the permissions of a user, and print it. It cannot be shown again
     #[command(after_help = "Example:\n  quorate token create alice deploy --ttl 30d")]
     Create {
-        /// Who it logs in
+        /// User that the token logs in as
         #[arg(value_name = "USER")]
         owner: String,
-        /// Names it in lists and for `revoke`
+        /// Name of the token, for `list` and `revoke`
         name: String,
-        /// It expires after this long [default: never]
+        /// Time until the token expires [default: never]
         #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
         ttl: Option<Duration>,
     },
@@ -41,10 +41,10 @@ enum TokenCommand {
     /// Delete a token, and close the connections that logged in with it
     #[command(after_help = "Example:\n  quorate token revoke alice deploy")]
     Revoke {
-        /// Whose
+        /// User who owns the token
         #[arg(value_name = "USER")]
         owner: String,
-        /// Which
+        /// Name of the token
         name: String,
     },
 }

@@ -24,12 +24,12 @@ use crate::values::header;
 pub struct TraceArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// The message
+    /// Id of the message
     message_id: Option<String>,
-    /// Every message that was published with this dedup id
+    /// Trace every message that was published with this dedup id
     #[arg(long)]
     dedup_id: Option<String>,
-    /// Every message that is in a queue now and has this header
+    /// Trace every message that is still in a queue and has this header
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Option<(String, String)>,
 }

@@ -21,7 +21,7 @@ pub struct TransactArgs {
     /// Token of a lease to ack; may be repeated
     #[arg(long, value_name = "TOKEN")]
     ack: Vec<String>,
-    /// A message to publish to a queue; may be repeated
+    /// Message to publish to a queue; may be repeated
     #[arg(long, value_name = "QUEUE=BODY", value_parser = queue_and_body)]
     publish: Vec<(String, String)>,
 }

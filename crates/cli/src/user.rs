@@ -33,17 +33,17 @@ enum UserCommand {
     Add {
         #[command(flatten)]
         credentials: Credentials,
-        /// A monitor sees metrics and all queues without their messages; an admin may do everything
+        /// A monitor can read metrics and see all queues, but not their messages; an admin has full access
         #[arg(long, default_value = "user", value_parser = role(), ignore_case = true)]
         role: Role,
-        /// The user logs in with a token or a certificate only
+        /// Set no password: the user logs in only with a token or a certificate
         #[arg(long)]
         no_password: bool,
     },
     /// List all users
     #[command(after_help = "Example:\n  quorate user list")]
     List,
-    /// Change the password of a user; open AMQP connections stay
+    /// Change the password of a user; open AMQP connections stay open
     #[command(after_help = "Example:\n  quorate user set-password alice")]
     SetPassword(Credentials),
     /// Change the role of a user
@@ -51,11 +51,11 @@ enum UserCommand {
     SetRole {
         /// Name of the user
         name: String,
-        /// Its new role
+        /// New role
         #[arg(value_parser = role(), ignore_case = true)]
         role: Role,
     },
-    /// Delete a user with its tokens, and close that user's connections
+    /// Delete a user and the user's tokens, and close the user's connections
     #[command(after_help = "Example:\n  quorate user delete guest")]
     Delete {
         /// Name of the user
@@ -67,7 +67,8 @@ enum UserCommand {
 struct Credentials {
     /// Name of the user: 1 to 255 bytes, without a colon
     name: String,
-    /// 1 to 1,024 bytes. Other users of this machine can see a flag [default: --password if there is no --user, or a line of standard input]
+    /// New password: 1 to 1,024 bytes. Flags are visible to other users of this machine [default: --password if there
+    /// is no --user, otherwise a line of standard input]
     #[arg(
         long,
         env = "QUORATE_NEW_PASSWORD",

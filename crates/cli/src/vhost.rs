@@ -19,7 +19,7 @@ pub struct VhostArgs {
 
 #[derive(Debug, Subcommand)]
 enum VhostCommand {
-    /// Make a vhost, unless it exists
+    /// Create a vhost, unless it exists
     #[command(after_help = "Example:\n  quorate vhost add shop")]
     Add {
         /// Name of the vhost: 1 to 255 bytes
@@ -33,7 +33,7 @@ enum VhostCommand {
     Delete {
         /// Name of the vhost
         name: String,
-        /// Delete it even if it holds messages
+        /// Delete the vhost even if it holds messages
         #[arg(long)]
         force: bool,
     },

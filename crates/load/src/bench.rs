@@ -22,62 +22,59 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Options of `quorate bench`.
 #[derive(Clone, Debug, Args)]
 pub struct BenchArgs {
-    /// Nodes to put the load on; without any, three are started for the bench
+    /// Client addresses of the cluster to measure; without this, three temporary local nodes are started
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub endpoint: Vec<String>,
-    /// Publishers, each with a stream of its own
+    /// Number of publishers, each with its own stream
     #[arg(long, default_value_t = 4)]
     publishers: usize,
-    /// Consumers, each with a stream of its own
+    /// Number of consumers, each with its own stream
     #[arg(long, default_value_t = 4)]
     consumers: usize,
-    /// Connections that the publishers and consumers are spread over, as if they were
-    /// in so many programs
+    /// Number of connections that the publishers and consumers share, to simulate separate programs
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     connections: u16,
-    /// Publishes of one publisher that wait for their confirm
+    /// Maximum number of unconfirmed publishes per publisher
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=WINDOW_MAX as i64))]
     window: u16,
-    /// Messages that one consumer holds unacked
+    /// Maximum number of unacked messages per consumer
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     prefetch: u16,
-    /// Bytes of a body
+    /// Size of a message body
     #[arg(long, default_value = "1KiB")]
     size: Size,
-    /// Messages per second of all publishers together, whether the cluster keeps
-    /// up or not; latencies then count from when a message was due
+    /// Total publish rate in messages per second, offered even if the cluster falls behind; latency is then measured
+    /// from the scheduled send time
     #[arg(long, value_name = "N")]
     rate: Option<f64>,
     /// Measure for this long
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, conflicts_with = "count")]
     duration: Duration,
-    /// Publish this many messages instead, without warm-up
+    /// Publish this many messages instead of running for --duration, without warm-up
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Load before the measurement
+    /// Run the load for this long before measuring
     #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
     warm_up: Duration,
-    /// Publish this many messages without consumers, and leave them unless
-    /// --drain is given as well
+    /// Publish this many messages without consumers; they stay in the queue unless --drain is also given
     #[arg(long, value_name = "N", conflicts_with_all = ["count", "duration"])]
     fill: Option<u64>,
-    /// Consume what is in the queue, without publishers
+    /// Consume the messages in the queue, without publishers
     #[arg(long, conflicts_with_all = ["count", "duration", "rate"])]
     drain: bool,
-    /// Queue to use; it is created if it is not there [default: bench for --fill
-    /// and --drain, else one that is deleted afterwards]
+    /// Queue to use, created if missing [default: bench for --fill and --drain, otherwise a temporary queue]
     #[arg(long)]
     queue: Option<String>,
     /// How long consumers may take to empty the queue at the end
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
-    /// Draw latencies and throughput of every second into this file, as SVG
+    /// Write an SVG plot of latency and throughput per second to this file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
-    /// Fill also where the disk seems to have too little room for it
+    /// Fill even if the disk seems to have too little free space
     #[arg(long, requires = "fill")]
     force: bool,
-    /// Print the report as JSON, and no progress
+    /// Print the report as JSON, without progress
     #[arg(long)]
     json: bool,
 }

@@ -25,16 +25,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How many messages are in the queue
+    /// Number of messages in the queue
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     messages: u64,
-    /// Bytes of a body
+    /// Size of a message body in bytes
     #[arg(long, default_value_t = 1024)]
     size: usize,
-    /// Leave the followers alone
+    /// Skip the replacement of a follower
     #[arg(long)]
     no_wipe: bool,
-    /// What the nodes keep their log in
+    /// Storage engine for the Raft log
     #[arg(long, default_value = "sled", value_parser = ["sled", "segments"])]
     log_engine: String,
 }

@@ -24,16 +24,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Length of the overload
+    /// Duration of the overload in seconds
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(10..))]
     seconds: u64,
-    /// Offered load, in parts of the peak
+    /// Offered load as a multiple of the peak throughput
     #[arg(long, default_value_t = 3.0)]
     times: f64,
-    /// Publishers that offer it, each with 1,000 publishes under way
+    /// Number of publishers, each with up to 1,000 publishes in flight
     #[arg(long, default_value_t = 160)]
     publishers: usize,
-    /// What the nodes keep their log in
+    /// Storage engine for the Raft log
     #[arg(long, default_value = "sled", value_parser = ["sled", "segments"])]
     log_engine: String,
 }

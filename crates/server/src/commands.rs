@@ -17,7 +17,7 @@ use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
 use crate::tls_init::TlsCommand;
 
-/// A message broker that keeps its promises while machines die.
+/// Quorate, a Raft-replicated message broker.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version = build_info::VERSION, arg_required_else_help = true)]
 pub(crate) struct Cli {
@@ -31,9 +31,9 @@ pub(crate) enum Command {
     Serve(Box<ServeArgs>),
     /// Run three nodes on this machine until Ctrl-C
     Dev(DevArgs),
-    /// Kill the leader of three nodes under load, and show that nothing is lost
+    /// Kill the leader of a three-node cluster under load, and verify that no message is lost
     Demo(DemoArgs),
-    /// Measure a cluster, and check that it loses nothing meanwhile
+    /// Measure throughput and latency, and verify that no message is lost
     Bench {
         #[command(flatten)]
         args: BenchArgs,
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         login: Box<LoginOptions>,
     },
-    /// Write certificates for a cluster and its clients
+    /// Create TLS certificates for a cluster and its clients
     #[command(subcommand)]
     Tls(TlsCommand),
     #[command(flatten)]
@@ -83,7 +83,7 @@ fn grouped(program: clap::Command) -> clap::Command {
     }
     program.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{header}Options:{header:#}\n{{options}}\n\n\
-         `quorate COMMAND --help` has options and examples of a command.\n"
+         `quorate COMMAND --help` shows the options and examples of a command.\n"
     ))
 }
 
@@ -165,8 +165,10 @@ mod tests {
         assert_eq!(grouped_names, names);
 
         let help = grouped(program.clone()).render_help().to_string();
-        let line = "  trace        Where is my message? What happened to it, and when";
-        let heading = help.find("\nLook and operate:\n").expect("there is a heading");
+        let line = "  trace        Show the history of a message";
+        let heading = help
+            .find("\nInspect and manage messages:\n")
+            .expect("there is a heading");
         let place = help.find(line).expect("there is a line for each command");
         let next = help.find("\nCluster:\n").expect("there is a heading");
         assert!(heading < place && place < next, "{help}");

@@ -29,13 +29,13 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(120);
 /// Options of `quorate demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
-    /// Messages to publish
+    /// Number of messages to publish
     #[arg(long, default_value_t = 20_000, value_name = "N", value_parser = clap::value_parser!(u64).range(2..))]
     messages: u64,
-    /// Bytes of a message
+    /// Size of a message body
     #[arg(long, default_value = "1KiB")]
     size: Size,
-    /// Keep the nodes' data and logs, and say where
+    /// Keep the nodes' data and logs, and print their directory
     #[arg(long)]
     keep: bool,
     #[command(flatten)]

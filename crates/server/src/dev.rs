@@ -31,14 +31,12 @@ const STANDARD_AMQP_PORT: u16 = 5672;
 /// Options of `quorate dev`.
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// Directory for the data and logs of the nodes; kept from one time to the next
+    /// Directory for the nodes' data and logs; kept between runs
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
     data: PathBuf,
-    /// Client port of the first node; the others follow at +10 and +20, peer
-    /// ports at +1, the line protocol at +2, AMQP at +3, Redis at +4, ZeroMQ at +5
-    /// and +6, the HTTP API at +7, health and metrics at +80.
-    /// With the default, AMQP is
-    /// also on 5672, 5673 and 5674 where those are free
+    /// Client port of the first node; the other nodes use +10 and +20. Relative to its client port, a node has its peer
+    /// port at +1, the line protocol at +2, AMQP at +3, Redis at +4, ZeroMQ at +5 and +6, the HTTP API at +7, and
+    /// health and metrics at +80. With the default, AMQP also listens on 5672, 5673 and 5674 if those are free
     #[arg(
         long,
         env = "QUORATE_FIRST_PORT",
@@ -47,7 +45,7 @@ pub(crate) struct DevArgs {
         value_name = "PORT"
     )]
     first_port: u16,
-    /// What the nodes log
+    /// Log filter of the nodes, such as info or debug
     #[arg(long, default_value = "info", value_name = "FILTER")]
     log: String,
     #[command(flatten)]

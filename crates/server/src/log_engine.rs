@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum LogEngine {
     /// A sled database
     Sled,
-    /// Append-only files: faster, and less is written to disk
+    /// Append-only files: faster, with fewer bytes written to disk
     Segments,
 }
 
@@ -26,8 +26,8 @@ impl From<LogEngine> for quorate_node::LogEngine {
 /// The option of the commands that start a local cluster.
 #[derive(Debug, Args)]
 pub(crate) struct LogEngineArgs {
-    /// What the nodes that are started keep their Raft log in; an existing data
-    /// directory keeps its engine [default: sled]
+    /// Storage engine for the Raft log of the started nodes; an existing data directory keeps its engine [default:
+    /// sled]
     #[arg(
         long,
         env = "QUORATE_LOG_ENGINE",

@@ -13,9 +13,9 @@ use crate::exit::{Exit, Fatal};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
-    /// A person.
+    /// Human-readable lines.
     Human,
-    /// A machine: one JSON object per line.
+    /// One JSON object per line.
     Json,
 }
 

@@ -23,23 +23,23 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TlsCommand {
-    /// Write a CA and a certificate for each node. What is in the directory already is kept, so it can add nodes and clients later
+    /// Create a CA and a certificate for each node. Existing files are kept, so run it again to add nodes and clients
     #[command(after_help = "Example:\n  quorate tls init a b c,10.0.0.3 --client alice")]
     Init(InitArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
-    /// One for each node: the host name or IP address that it advertises, and after commas its other ones
+    /// One argument per node: the host name or IP address that it advertises, then any others, separated by commas
     #[arg(value_name = "HOST[,HOST…]", required_unless_present = "client")]
     nodes: Vec<String>,
     /// Also write a client certificate for this user; may be repeated
     #[arg(long, value_name = "USER")]
     client: Vec<String>,
-    /// Where the files go
+    /// Output directory
     #[arg(long, default_value = "tls")]
     dir: PathBuf,
-    /// Days for which certificates are valid. The CA is for ten years
+    /// Validity of the certificates in days. The CA is valid for ten years
     #[arg(long, default_value_t = 730, value_parser = clap::value_parser!(u32).range(1..=i64::from(CA_DAYS)))]
     days: u32,
     /// Replace the named certificates if they exist
