@@ -82,7 +82,7 @@ pub(crate) async fn bind(args: BindArgs, context: &Context) -> Result<(), Failur
         },
         || match bound.created {
             true => format!("exchange {exchange} leads to {to} now\n"),
-            false => format!("exchange {exchange} leads to {to} already, by this binding\n"),
+            false => format!("exchange {exchange} already has this binding to {to}\n"),
         },
     )
 }
@@ -105,7 +105,7 @@ pub(crate) async fn unbind(args: UnbindArgs, context: &Context) -> Result<(), Fa
     let to = destination_text(&binding.destination);
     context.output.show(
         || json::with_commit(json!({ "binding": json::binding(&binding) }), &commit),
-        || format!("exchange {exchange} does not lead to {to} by this binding\n"),
+        || format!("this binding from exchange {exchange} to {to} is removed or did not exist\n"),
     )
 }
 

@@ -209,7 +209,7 @@ fn show(part: &Part, queue: &str, context: &Context) -> Result<(), Failure> {
     }
     context.output.bytes(part_text(part, now_ms()).as_bytes())?;
     if let Some(next) = part.next {
-        eprintln!("there may be more in queue {queue}: the same command with --from {next} goes on");
+        eprintln!("there may be more in queue {queue}: to continue, repeat the command with --from {next}");
     }
     Ok(())
 }

@@ -85,7 +85,9 @@ async fn status(context: &Context) -> Result<(), Failure> {
         Some(_) => Ok(()),
         None => Err(Failure::Partly {
             class: Class::Unreachable,
-            message: "no node leads: a majority of the voters must run and reach each other".to_owned(),
+            message:
+                "there is no leader: a majority of the voters must be running and able to reach each other"
+                    .to_owned(),
         }),
     }
 }
@@ -144,7 +146,7 @@ fn version_text(answers: &Answers) -> String {
     let newest = supported.max().unwrap_or(in_force);
     let mut text = format!("\nMachine version {in_force}.");
     if newest > in_force {
-        text += &format!(" Version {newest} follows when every member runs and supports it.");
+        text += &format!(" Version {newest} is activated once every member is running and supports it.");
         for (address, node) in answering(answers).filter(|(_, node)| node.machine_version_max < newest) {
             text += &format!(
                 "\n{address} supports versions up to {}.",
@@ -166,13 +168,13 @@ fn disk_text(answers: &Answers) -> String {
     ];
     let why = |part: &str| match part {
         "log" => {
-            "entries since the last snapshot, and some before it for followers that lag; sled gives unused space back at the next start, segments 16 MiB at a time"
+            "entries since the last snapshot, plus some for lagging followers; sled frees unused space at the next start, segments 16 MiB at a time"
         }
         "contents" => {
-            "bodies of messages that outlived the log, some in the files that the log left; given back by the file, when the next snapshot finds little in it needed"
+            "bodies of messages whose log entries were purged, some in former log files; a file is freed when a snapshot finds it mostly unused"
         }
-        "snapshots" => "the state as of the last snapshot; two of them while one is written",
-        "journal" => "what `quorate trace` knows; bounded by journal-bytes and journal-age",
+        "snapshots" => "the state as of the last snapshot; two copies while a new one is written",
+        "journal" => "message history for `quorate trace`; limited by journal-bytes and journal-age",
         _ => "",
     };
     let rows: Vec<_> = answering(answers)
@@ -273,10 +275,10 @@ fn status_text(answers: &Answers) -> String {
         let effect = if refusing.is_some() {
             "Publishes are refused"
         } else {
-            "A node is running out of room"
+            "A node is low on disk space or memory"
         };
         text.push_str(&format!(
-            "\n{effect}: {alarm}. Consume or purge messages, or give it more room.\n"
+            "\n{effect}: {alarm}. Consume or purge messages, or give the node more disk space or memory.\n"
         ));
     }
     text.extend(lost_majority_text(answers));
@@ -292,7 +294,7 @@ fn lost_majority_text(answers: &Answers) -> Option<String> {
     (leader(answers).is_none() && !voters.is_empty() && present <= voters.len() / 2).then(|| {
         format!(
             "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
-             lost for good, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
+             lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
              flags, and add empty nodes with `quorate cluster add`.\n",
             voters.len()
         )
@@ -312,7 +314,7 @@ fn problem_text(
         (Err(error), None) => return Some(silence_text(address, error)),
         (Err(error), Some(member)) => {
             return Some(format!(
-                "{}\nStart it again. If its data is lost, start it empty and run {add}; if it is gone for good, run \
+                "{}\nStart it again. If its data is lost, start it empty and run {add}; if it will not return, run \
                  `quorate cluster remove {}`. Both need a majority.",
                 silence_text(address, error),
                 quoted(&member.name)
@@ -384,7 +386,7 @@ async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
             .map(|member| format!("{} ({})", member.node_id, member.name))
             .collect();
         Failure::Usage(format!(
-            "no member is called {node:?}; there are: {}",
+            "no member is called {node:?}; the members are: {}",
             known.join(", ")
         ))
     })

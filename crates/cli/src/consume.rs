@@ -95,7 +95,7 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
     }
     Err(Failure::Partly {
         class: Class::Refused,
-        message: format!("{} not settled in time, and come again", messages(not_settled)),
+        message: format!("{} not settled in time; expect redelivery", messages(not_settled)),
     })
 }
 

@@ -123,7 +123,7 @@ async fn declare(
         },
         || match declared.created {
             true => format!("exchange {exchange} created\n"),
-            false => format!("exchange {exchange} exists, of this kind and with these settings\n"),
+            false => format!("exchange {exchange} already exists with this kind and these settings\n"),
         },
     )
 }
@@ -143,7 +143,8 @@ async fn list(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if rows.is_empty() {
-        let hint = context.hint("no exchanges; make one with `quorate exchange declare NAME --kind direct`");
+        let hint =
+            context.hint("no exchanges; create one with `quorate exchange declare NAME --kind direct`");
         eprintln!("{hint}");
         return Ok(());
     }

@@ -205,7 +205,7 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
     match error {
         Error::Refused(refusal) => refused_advice(refusal, subject),
         Error::Unknown { .. } => Some(
-            "It may have been applied. Look before you repeat it: `quorate queue show`, `quorate cluster status`."
+            "It may have been applied. Check with `quorate queue show` or `quorate cluster status` before you retry."
                 .to_owned(),
         ),
         Error::Unreachable { cause, .. } if cause.contains("TLS") || cause.contains("alert") => {
@@ -213,10 +213,10 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
         }
         Error::Unreachable {
             who: Sought::Node(_), ..
-        } => Some("`quorate cluster status` shows who answers, and at which client addresses.".to_owned()),
+        } => Some("`quorate cluster status` shows the reachable nodes and their client addresses.".to_owned()),
         Error::Unreachable { .. } => Some(
-            "`quorate cluster status` shows who answers: without a majority of the nodes there is no leader, and \
-             `quorate browse --local` still shows messages. Name nodes that run with --endpoint host:port,…; \
+            "`quorate cluster status` shows the reachable nodes. Without a majority there is no leader, but \
+             `quorate browse --local` still shows messages. Select running nodes with --endpoint host:port,…; \
              `quorate dev` starts a cluster on this machine."
                 .to_owned(),
         ),
@@ -240,11 +240,11 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         }
 
         Reason::VhostNotFound => {
-            Some("`quorate vhost list` shows what there is, and `quorate vhost add` makes one.".to_owned())
+            Some("`quorate vhost list` lists the vhosts, and `quorate vhost add` creates one.".to_owned())
         }
         // Of the calls that get this, only the delete of a vhost is not about one queue.
         Reason::QueueNotEmpty if subject.is_none() => Some(
-            "The vhost holds messages. Consume or purge them, or delete them with it by --force.".to_owned(),
+            "The vhost holds messages. Consume or purge them, or use --force to delete them too.".to_owned(),
         ),
         Reason::LoginRefused => {
             Some("Log in with --user and QUORATE_PASSWORD, with --api-token, or with --tls-cert.".to_owned())
@@ -259,15 +259,14 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         {
             Some("`quorate quota list` shows the quotas, and `quorate quota set` changes one.".to_owned())
         }
-        Reason::UserNotFound => Some("`quorate user list` shows what there is.".to_owned()),
+        Reason::UserNotFound => Some("`quorate user list` lists the users.".to_owned()),
         Reason::UserExists => Some(format!(
             "Change the password with `quorate user set-password {}`.",
             quoted(named("user").unwrap_or("NAME"))
         )),
         // Only an AMQP declare sets these limits.
         Reason::QueueFull if named("limit").is_some_and(|limit| limit.starts_with("max_ready")) => Some(
-            "Consume from it, or declare it anew with a higher x-max-length or x-max-length-bytes."
-                .to_owned(),
+            "Consume from it, or recreate it with a higher x-max-length or x-max-length-bytes.".to_owned(),
         ),
         Reason::ResourcesLow => Some("`quorate queue list` shows where the messages are.".to_owned()),
         Reason::Overloaded | Reason::LimitExceeded if refusal.retryable => {
@@ -281,7 +280,7 @@ fn queue_advice(reason: Reason, queue: &str) -> Option<String> {
     Some(match reason {
         Reason::QueueNotFound => {
             format!(
-                "Make it with `quorate queue declare {queue}`, or see what there is with `quorate queue list`."
+                "Create it with `quorate queue declare {queue}`, or list the queues with `quorate queue list`."
             )
         }
         Reason::QueueConflict => {
@@ -299,25 +298,27 @@ fn queue_advice(reason: Reason, queue: &str) -> Option<String> {
             )
         }
         Reason::StaleLease => {
-            "The lease has ended; somebody else may hold the message by now. Lease it again to settle it."
+            "The lease has ended; another consumer may hold the message. Lease it again to settle it."
                 .to_owned()
         }
         Reason::MessageNotFound => {
             format!(
-                "`quorate browse {queue}` shows what the queue holds, `quorate trace` what became of a message."
+                "`quorate browse {queue}` lists the messages of the queue, and `quorate trace` shows the history of one."
             )
         }
         Reason::WrongState => {
-            format!("`quorate browse {queue}` shows its state; a leased message is its holder's to settle.")
+            format!(
+                "`quorate browse {queue}` shows its state. Only the lease holder can settle a leased message."
+            )
         }
         Reason::SingleActiveConsumer => {
             format!(
-                "Take its messages with `quorate consume {queue}`, or open it with `quorate queue update {queue} \
+                "Use `quorate consume {queue}`, or turn the setting off with `quorate queue update {queue} \
                  --single-active-consumer=false`."
             )
         }
         Reason::TransactionRefused => {
-            "Nothing of it was done. Correct that part, or leave it out.".to_owned()
+            "No part of the transaction was applied. Correct or remove the refused part.".to_owned()
         }
         _ => return None,
     })
@@ -327,14 +328,14 @@ fn exchange_advice(reason: Reason, exchange: &str) -> Option<String> {
     Some(match reason {
         Reason::ExchangeNotFound => {
             format!(
-                "Make it with `quorate exchange declare {exchange} --kind direct`, or see what there is with \
+                "Create it with `quorate exchange declare {exchange} --kind direct`, or list the exchanges with \
                  `quorate exchange list`."
             )
         }
         Reason::ExchangeConflict => {
             format!(
                 "Compare with `quorate exchange show {exchange}`; change settings with `quorate exchange update \
-                 {exchange}`; a kind stays what it is."
+                 {exchange}`. The kind cannot be changed."
             )
         }
         Reason::ExchangeInUse => {
@@ -345,7 +346,7 @@ fn exchange_advice(reason: Reason, exchange: &str) -> Option<String> {
         }
         Reason::Unroutable => {
             format!(
-                "See where it leads with `quorate exchange show {exchange}`, bind a queue with `quorate bind \
+                "See its bindings with `quorate exchange show {exchange}`, bind a queue with `quorate bind \
                  {exchange} QUEUE`, or publish without --mandatory."
             )
         }

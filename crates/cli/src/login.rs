@@ -81,7 +81,7 @@ impl LoginOptions {
                 .map(Some)
                 .map_err(|error| format!("{}: {error}", cert.display())),
             (None, None) => Ok(Some(tls)),
-            _ => Err("--tls-cert and --tls-key go together".to_owned()),
+            _ => Err("--tls-cert and --tls-key must be given together".to_owned()),
         }
     }
 }

@@ -117,10 +117,7 @@ pub(crate) fn message_text(message: &MessageInfo, now_ms: u64) -> String {
         add("first error there", told(&origin.first_error));
         add("last error there", told(&origin.last_error));
     }
-    add(
-        "set free by redrive",
-        message.redrive.map(|redrive| redrive.to_string()),
-    );
+    add("redrive", message.redrive.map(|redrive| redrive.to_string()));
     add("size", Some(bytes(message.content_bytes)));
     for (name, value) in &message.headers {
         let header = format!("{name}={value}");
@@ -144,7 +141,7 @@ fn state_text(message: &MessageInfo, now_ms: u64) -> String {
             (Some(session), Some(consumer), Some(node)) => {
                 format!("by consumer {consumer} of session {session} at node {node}")
             }
-            _ => "by a lease that was pulled".to_owned(),
+            _ => "by a lease request".to_owned(),
         };
         return format!(
             "{state} {} {holder}",

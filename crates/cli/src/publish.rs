@@ -85,7 +85,7 @@ const CONFIRMS_KEPT: usize = 4_096;
 
 pub(crate) async fn run(args: PublishArgs, context: &Context) -> Result<(), Failure> {
     if args.size.is_some_and(|size| size > BODY_BYTES_MAX) {
-        return Err(Failure::Usage("a message has up to 16 MiB".to_owned()));
+        return Err(Failure::Usage("a message can be at most 16 MiB".to_owned()));
     }
     let body = given_body(&args)?;
     match args.count {
@@ -110,7 +110,7 @@ fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {
         bytes = std::fs::read(path).map_err(Failure::io(format!("read {}", path.display())))?;
     }
     if bytes.len() as u64 > BODY_BYTES_MAX {
-        return Err(Failure::Usage("a message has up to 16 MiB".to_owned()));
+        return Err(Failure::Usage("a message can be at most 16 MiB".to_owned()));
     }
     Ok(Some(bytes.into()))
 }
@@ -137,12 +137,12 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
 fn note(subject: &Subject, published: &Published) -> String {
     if let Some(state) = published.duplicate() {
         return format!(
-            "a duplicate: {subject} had taken this dedup id; the first message is the one above, and is {state}\n"
+            "a duplicate: {subject} already has this dedup id; the id above is that of the original message, which is {state}\n"
         );
     }
     if !published.unroutable.is_empty() {
         return format!(
-            "no route: no binding of {subject} fits, and the message was dropped; see `quorate exchange show {}`\n",
+            "no route: no binding of {subject} matches, so the message was dropped; see `quorate exchange show {}`\n",
             quoted(subject.name())
         );
     }
@@ -243,7 +243,7 @@ impl Tally {
 
     fn failure_text(&self, first: &quorate_client::Error) -> String {
         let failed = (self.failed, "certainly not published");
-        let unknown = (self.unknown, "perhaps published, perhaps not");
+        let unknown = (self.unknown, "with an unknown outcome");
         let parts: Vec<_> = [failed, unknown]
             .into_iter()
             .filter(|(count, _)| *count > 0)
@@ -272,11 +272,11 @@ impl Tally {
             messages(self.published)
         );
         for (count, what) in [
-            (self.duplicates, "not taken again, for their dedup id was known"),
-            (self.unroutable, "dropped, for no binding fits"),
+            (self.duplicates, "skipped as duplicates"),
+            (self.unroutable, "dropped as unroutable"),
         ] {
             if count > 0 {
-                text.push_str(&format!("of them {count} {what}\n"));
+                text.push_str(&format!("{count} of them {what}\n"));
             }
         }
         text
@@ -373,7 +373,7 @@ mod tests {
         );
         assert_eq!(
             tally(1, 2).failure_text(&error),
-            "1 message certainly not published, 2 messages perhaps published, perhaps not; the first error: \
+            "1 message certainly not published, 2 messages with an unknown outcome; the first error: \
              invalid: x"
         );
     }
@@ -389,8 +389,8 @@ mod tests {
         let (orders, elapsed) = (Subject::Exchange("orders".to_owned()), Duration::from_secs(2));
         let expected = "\
 1000 messages published to exchange orders in 2.0 s (500/s)
-of them 999 not taken again, for their dedup id was known
-of them 1 dropped, for no binding fits
+999 of them skipped as duplicates
+1 of them dropped as unroutable
 ";
         assert_eq!(tally.to_text(&orders, elapsed), expected);
         let value = tally.to_json(&orders, elapsed);

@@ -162,7 +162,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     if rows.is_empty() {
         eprintln!(
             "{}",
-            context.hint("no queues; make one with `quorate queue declare NAME`")
+            context.hint("no queues; create one with `quorate queue declare NAME`")
         );
         return Ok(());
     }
@@ -217,7 +217,7 @@ fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String
     if queue.paused {
         about.push((
             "paused",
-            hint::with_vhost("nothing is given out until `quorate queue resume`", vhost),
+            hint::with_vhost("no messages are delivered until `quorate queue resume`", vhost),
         ));
     }
     about.extend(settings_pairs(&queue.settings));
@@ -308,7 +308,7 @@ fn explain_text(explanation: &Explanation) -> String {
         explanation.read_index
     );
     if explanation.obstacles.is_empty() {
-        text.push_str("nothing is in the way\n");
+        text.push_str("nothing blocks delivery\n");
     }
     for obstacle in &explanation.obstacles {
         let told = escaped(obstacle.message.as_bytes());
@@ -421,7 +421,7 @@ jobs       7        0       0     3  2.0 KiB          2  paused
         details.info = jobs();
         let text = show_text(&details, None, 91_000);
         for line in [
-            "paused            nothing is given out until `quorate queue resume`",
+            "paused            no messages are delivered until `quorate queue resume`",
             "lease             30s",
             "max deliveries    unlimited",
             "dead letters to   this queue's dead set",
@@ -469,7 +469,7 @@ queue jobs: 7 ready, 0 delayed, 0 leased, 3 dead; consumers: 2; as of log index 
             (&9.into(), &"jobs".into())
         );
         explanation.obstacles.clear();
-        assert!(explain_text(&explanation).ends_with("nothing is in the way\n"));
+        assert!(explain_text(&explanation).ends_with("nothing blocks delivery\n"));
     }
 
     #[test]

@@ -84,7 +84,8 @@ impl SettingsArgs {
     /// set.
     pub(crate) fn check_new(&self) -> Result<(), Failure> {
         if named(&self.dead_letter_key).is_some() && named(&self.dead_letter_exchange).is_none() {
-            let problem = "--dead-letter-key says how an exchange routes dead letters: name that with --dead-letter-exchange";
+            let problem =
+                "--dead-letter-key needs --dead-letter-exchange: it is the routing key for that exchange";
             return Err(Failure::Usage(problem.to_owned()));
         }
         Ok(())
@@ -182,7 +183,7 @@ fn backoff_text(settings: &QueueSettings) -> String {
 fn priorities_text(settings: &QueueSettings) -> String {
     match settings.priority_ageing {
         None | Some(Duration::ZERO) => "strict".to_owned(),
-        Some(ageing) => format!("one higher each {}", span(ageing)),
+        Some(ageing) => format!("raised by one every {}", span(ageing)),
     }
 }
 
@@ -233,7 +234,7 @@ mod tests {
         };
         for (name, expected) in [
             ("dead letters to", "exchange dead, as jobs.dead"),
-            ("priorities", "one higher each 1m"),
+            ("priorities", "raised by one every 1m"),
             ("groups", "3 at a time, weights a=5 b=2"),
             ("active consumers", "one at a time"),
             ("dedup", "5m, up to 100000 ids"),

@@ -152,10 +152,10 @@ async fn next(
             batch = &mut batch => return batch,
             () = interrupts.next() => {
                 if *interrupted {
-                    eprintln!("quorate: one more batch than is told here may have been redriven");
+                    eprintln!("quorate: one more batch than reported may have been redriven");
                     return None;
                 }
-                eprintln!("quorate: waiting for the batch to end; interrupt again to leave at once");
+                eprintln!("quorate: waiting for the batch to end; interrupt again to exit immediately");
                 *interrupted = true;
             }
         }
@@ -201,8 +201,8 @@ fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
     Err(Failure::Partly {
         class: Class::Refused,
         message: match tally.refused {
-            1 => "1 message was refused, and is where it was".to_owned(),
-            count => format!("{count} messages were refused, and are where they were"),
+            1 => "1 message was refused and not moved".to_owned(),
+            count => format!("{count} messages were refused and not moved"),
         },
     })
 }

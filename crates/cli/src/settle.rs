@@ -142,7 +142,7 @@ async fn settle(
     }
     Failure::of_parts(&errors, || {
         format!(
-            "{} of {} leases were not {done}: a lease that has ended may be somebody else's by now",
+            "{} of {} leases were not {done}: if a lease has ended, another consumer may hold its message",
             errors.len(),
             tokens.len()
         )

@@ -64,7 +64,7 @@ impl TraceArgs {
 fn nothing(trace: &Trace, name: &str) -> Failure {
     let reach = match earliest(trace) {
         Some(node) => format!("; the journals begin at {}", begin_text(node)),
-        None => "; no node keeps one".to_owned(),
+        None => "; no node keeps a journal".to_owned(),
     };
     let silent = match trace.failed.is_empty() {
         true => "",
@@ -72,7 +72,7 @@ fn nothing(trace: &Trace, name: &str) -> Failure {
     };
     Failure::NotFound {
         message: format!("no journal knows of {name}{reach}"),
-        advice: format!("What is in a queue is shown by `quorate browse QUEUE`.{silent}"),
+        advice: format!("`quorate browse QUEUE` lists the messages of a queue.{silent}"),
     }
 }
 
@@ -215,19 +215,16 @@ fn reach_text(trace: &Trace) -> String {
     let from = earliest(trace);
     let to = trace.nodes.iter().map(|node| node.read_index).max();
     if let (Some(from), Some(to)) = (from, to) {
-        text.push_str(&format!(
-            "as far as journals reach: {} to {to}\n",
-            begin_text(from)
-        ));
+        text.push_str(&format!("the journals cover {} to {to}\n", begin_text(from)));
     }
     for gap in &trace.gaps {
         text.push_str(&format!(
-            "gap: no journal has log index {} to {}, and what happened there is not shown\n",
+            "gap: no journal has log index {} to {}, so events in that range are missing\n",
             gap.from, gap.to
         ));
     }
     if trace.truncated {
-        text.push_str("there is more than is shown: trace one message by its id\n");
+        text.push_str("the result is truncated: trace one message by its id\n");
     }
     for (address, error) in &trace.failed {
         text.push_str(&format!("{}\n", silence_text(address, error)));
@@ -332,9 +329,9 @@ message 100-0
   1970-01-01T00:00:04.000Z        +0s    102  dead-lettered  jobs             max-deliveries, \"no\\nsuch picture\", to failed
   1970-01-01T00:00:04.000Z        +0s    102  arrived        failed           from jobs
 
-as far as journals reach: log index 17 (1970-01-01T00:00:00.100Z) to 120
-gap: no journal has log index 40 to 50, and what happened there is not shown
-there is more than is shown: trace one message by its id
+the journals cover log index 17 (1970-01-01T00:00:00.100Z) to 120
+gap: no journal has log index 40 to 50, so events in that range are missing
+the result is truncated: trace one message by its id
 h:2 does not answer: connection refused
 ";
         assert_eq!(trace_text(&trace()), expected);
@@ -384,6 +381,9 @@ h:2 does not answer: connection refused
         let Failure::NotFound { message, .. } = failure else {
             panic!("{failure:?}")
         };
-        assert_eq!(message, "no journal knows of message 1-0; no node keeps one");
+        assert_eq!(
+            message,
+            "no journal knows of message 1-0; no node keeps a journal"
+        );
     }
 }

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: TransactArgs, context: &Context) -> Result<(), Fai
         || json::with_commit(json!({ "acked": acked, "message_ids": ids }), &done.commit),
         || {
             let mut text = format!(
-                "{} acked and {} published, as one\n",
+                "{} acked and {} published in one transaction\n",
                 messages(acked as u64),
                 messages(ids.len() as u64)
             );

@@ -159,10 +159,7 @@ pub(crate) fn failed_line(delivery: &Delivery, why: &str, json: bool) -> String 
         value["failed"] = why.into();
         return json::text(&value);
     }
-    format!(
-        "quorate: {} failed, and comes again: {why}",
-        delivery.message_id()
-    )
+    format!("quorate: {} failed: {why}", delivery.message_id())
 }
 
 #[cfg(test)]

@@ -123,7 +123,7 @@ pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<b
             client
                 .describe_queue(queue.as_str())
                 .await
-                .context("look at the queue")?
+                .context("describe the queue")?
                 .counts
                 .ready,
         )

@@ -28,7 +28,7 @@ pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
 ///
 /// If the disk cannot be asked.
 pub fn free(dir: &Path) -> Result<u64> {
-    let disk = statvfs(dir).with_context(|| format!("look at the disk of {}", dir.display()))?;
+    let disk = statvfs(dir).with_context(|| format!("read the free disk space of {}", dir.display()))?;
     #[allow(clippy::useless_conversion, reason = "these have 32 bits on some systems")]
     let (blocks, block_bytes) = (
         u64::from(disk.blocks_available()),
@@ -49,8 +49,8 @@ pub fn check(dir: &Path, nodes: u64, needed: u64, free: u64) -> Result<()> {
     };
     ensure!(
         needed <= free,
-        "the fill may need {} in {} ({nodes} nodes × messages × bytes of one × {FACTOR}), and {} are free: fill less, \
-         or let TMPDIR be on another disk",
+        "the fill may need {} in {} ({nodes} nodes × messages × message size × {FACTOR}), and {} are free: fill less, \
+         or point TMPDIR at another disk",
         about(needed),
         dir.display(),
         about(free),

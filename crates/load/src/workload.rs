@@ -268,7 +268,7 @@ impl Workload {
                 Ok(0) => return Ok(()),
                 _ if Instant::now() < give_up => tokio::time::sleep(LOOK_EVERY).await,
                 Ok(left) => bail!("{left} messages are still in the queue after {limit:?}"),
-                Err(error) => return Err(error).context("look at the queue"),
+                Err(error) => return Err(error).context("describe the queue"),
             }
         }
     }

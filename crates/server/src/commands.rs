@@ -118,14 +118,14 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
     } else {
         Err(Fatal::new(
             Exit::Failed,
-            "the cluster broke a promise: see what was checked",
+            "the cluster violated a delivery guarantee: see `checked` in the report",
         ))
     }
 }
 
 fn check_room(dir: &Path, needed: u64, free: u64) -> Result<(), Fatal> {
     room::check(dir, BENCH_NODES, needed, free)
-        .map_err(|error| Fatal::usage(format!("{error}; --force fills all the same")))
+        .map_err(|error| Fatal::usage(format!("{error}; --force skips this check")))
 }
 
 /// The binary that the nodes of `dev`, `demo` and `bench` run.

@@ -98,7 +98,10 @@ async fn demonstrate(args: &DemoArgs) -> Result<(), Fatal> {
     if outcome.verdict.is_clean() {
         Ok(())
     } else {
-        Err(Fatal::new(Exit::Failed, "a promise was broken: see the table"))
+        Err(Fatal::new(
+            Exit::Failed,
+            "a delivery guarantee was violated: see the table",
+        ))
     }
 }
 
@@ -228,8 +231,8 @@ fn print_table(story: &Story, outcome: &Outcome, nodes: usize, index: u64, hash:
         format!("{} confirmed/s", grouped(rate as u64)),
     );
     row("leader killed after", short(story.killed_at));
-    let failover = story.failover.map_or_else(|| "none came".to_owned(), short);
-    row("kill to first confirm by another", failover);
+    let failover = story.failover.map_or_else(|| "no confirm".to_owned(), short);
+    row("failover (kill to next confirm)", failover);
     row("longest gap in confirms", short(story.longest_gap));
     row(
         "leader",

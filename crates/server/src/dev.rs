@@ -54,8 +54,9 @@ pub(crate) struct DevArgs {
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
-    let ports = ports(args.first_port)
-        .ok_or_else(|| Fatal::usage("--first-port: leave room for ports up to +100"))?;
+    let ports = ports(args.first_port).ok_or_else(|| {
+        Fatal::usage("--first-port: too high: the nodes need ports up to this one plus 100")
+    })?;
     let mut builder = args.engine.apply(Cluster::builder(NODES.into()));
     let mut amqp_urls = Vec::new();
     for (node, standard) in (STANDARD_AMQP_PORT..).take(NODES.into()).enumerate() {
@@ -94,7 +95,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         let others = OTHER_PORTS.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset));
         println!("        {}", others.join("  "));
     }
-    println!("data and logs below {}; Ctrl-C stops all", args.data.display());
+    println!("data and logs are in {}; Ctrl-C stops all", args.data.display());
 
     // Those that end are told, not restarted: that is for the developer to try.
     let mut gone = Vec::new();
@@ -107,7 +108,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             }
         }
     };
-    println!("{signal}: stopping; once more stops at once");
+    println!("{signal}: stopping; a second signal stops immediately");
     let ended = tokio::select! {
         ended = cluster.terminate_all() => ended?,
         at_once = signals.at_once() => return Err(at_once),

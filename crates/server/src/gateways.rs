@@ -68,11 +68,7 @@ impl Listeners {
         let client = bind("client", SocketAddr::new(config.bind, config.client_port)).await?;
         let http = bind("http", SocketAddr::new(config.bind, config.http_port)).await?;
         let limits = ConnectionLimits::claim()?;
-        tracing::info!(
-            client = limits.client,
-            http = limits.http,
-            "most open connections"
-        );
+        tracing::info!(client = limits.client, http = limits.http, "connection limits");
         let tls = config.tls.as_ref();
         let client = Listener::new(client, limits.client).with_tls(tls, Port::Client);
         let mut others = Vec::new();

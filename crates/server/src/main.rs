@@ -126,7 +126,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
         }
         () = tokio::time::sleep(config.drain_timeout) => Err(Fatal::new(
             Exit::DrainTimeout,
-            format!("stopped without waiting longer: calls were still under way after {:?}", config.drain_timeout),
+            format!("drain timed out: requests were still in flight after {:?}", config.drain_timeout),
         )),
         at_once = signals.at_once() => Err(at_once),
     }

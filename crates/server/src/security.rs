@@ -27,7 +27,7 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
         let (broker, bind, has_tls) = (node.broker(), config.bind, config.tls.is_some());
         tasks.spawn(async move {
             if !broker.is_auth_enabled().await {
-                warn!(%bind, "authentication is not enabled: whoever reaches this node can do everything; see `quorate auth enable`");
+                warn!(%bind, "authentication is not enabled: every client that can reach this node has full access; see `quorate auth enable`");
             } else if !has_tls {
                 warn!(%bind, "TLS is off: passwords cross the network in plain text, and the peer port accepts anyone; see `quorate tls init`");
             }

@@ -94,7 +94,7 @@ fn wanted(args: &InitArgs) -> Result<Vec<(String, CertificateParams)>> {
     for user in &args.client {
         ensure!(
             !user.is_empty() && !user.contains(['/', ':']),
-            "{user:?} cannot name a user and a file"
+            "{user:?} is not a valid user name for a certificate: it must not be empty or contain '/' or ':'"
         );
         let mut params = params(user, Vec::new(), args.days)?;
         params.extended_key_usages = vec![ClientAuth];
