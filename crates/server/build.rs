@@ -1,4 +1,4 @@
-//! Tells the program which commit it is built from, for `--version`.
+//! Passes the commit and the target triple to the program, for `--version`.
 
 use std::path::Path;
 use std::process::Command;

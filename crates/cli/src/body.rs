@@ -1,4 +1,4 @@
-//! Bodies are bytes: how they are shown.
+//! Escapes message bodies and other stored text for display in a terminal.
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,4 @@
-//! `quorate browse` and `quorate schedule`: looking at messages without touching
-//! them.
+//! `quorate browse` and `quorate schedule`: list messages without changing their state.
 
 use clap::{Args, Subcommand};
 use quorate_client::{Browse, GetMessage, MessageFilter, MessageInfo, MessageState};

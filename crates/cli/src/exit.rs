@@ -1,4 +1,4 @@
-//! How a command ends, and what to do next.
+//! Command failures: exit codes, error output and advice on what to do next.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,4 @@
-//! Which messages of a queue: the options of `browse` and `redrive`.
+//! The message filter options of `browse` and `redrive`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Commands that the program suggests. They carry the vhost that it was given.
+//! Adds the current `--vhost` to the commands that hints and errors suggest.
 
 use crate::exit::quoted;
 

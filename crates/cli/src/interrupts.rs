@@ -1,4 +1,4 @@
-//! Ctrl-C and SIGTERM, for what ends in good order.
+//! Listens for Ctrl-C and SIGTERM, so that a command can shut down cleanly.
 
 use crate::exit::Failure;
 

@@ -1,34 +1,32 @@
-//! The commands with which a person or a script operates a cluster.
+//! The operator commands of the `quorate` program, for interactive use and for scripts.
 //!
-//! They are a part of the `quorate` program: [`Command`] is flattened into its
-//! command line, [`run`] carries one out. All of them are clients of the public
-//! API and nothing more.
+//! [`Command`] is flattened into the program's command line, and [`run`] executes one command. The commands use only
+//! the public client API.
 //!
-//! What scripts can rely on:
+//! Scripts can rely on the following:
 //!
-//! * Exit codes: 0 done · 1 refused, certainly not applied · 2 usage ·
-//!   3 the outcome is unknown · 4 no node, or no leader, could be reached.
-//! * With `--json`, standard output has one JSON object, or one per line where
-//!   there are many, and an error is one JSON object on standard error. Fields
-//!   are added, never renamed. Durations are whole milliseconds and named
-//!   `…_ms`. A node id is text, because it has more digits than many readers of
-//!   JSON keep. A body is `body` if it is UTF-8, `body_base64` if not.
-//! * Without `--json`, the text is for people and may change.
+//! * Exit codes: 0 success, 1 refused and certainly not applied, 2 usage error, 3 unknown outcome, 4 no node or no
+//!   leader reachable.
+//! * With `--json`, standard output has one JSON object, or one per line for a list, and an error is one JSON object on
+//!   standard error. Fields are added, never renamed. Durations are whole milliseconds and named `…_ms`. A node id is a
+//!   string, because it exceeds the precision of many JSON parsers. A body is `body` if it is UTF-8, otherwise
+//!   `body_base64`.
+//! * Without `--json`, the output is human-readable and may change.
 //!
-//! | file | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | `options`, `login` | what all commands have in common |
-//! | `queue`, `exchange`, `binding` | what there is, and where messages go |
-//! | `publish`, `lease`, `settle`, `transact`, `consume` | messages on their way |
-//! | `browse`, `message`, `redrive`, `trace` | messages as an operator sees them |
-//! | `cluster` | the nodes |
-//! | `vhost`, `connections` | namespaces, and who is connected |
-//! | `user`, `permission`, `token`, `quota`, `auth` | who may do what |
-//! | `queue_settings`, `filter` | options that several commands have |
-//! | `worker` | runs a program for a message, under its lease |
-//! | `exit`, `hint`, `interrupts` | how a command ends, and what to do next |
-//! | `output`, `table`, `body`, `message_text` | how things are shown |
-//! | `values`, `moment` | sizes, durations, moments and pairs as people write them |
+//! | `options`, `login` | options that all commands share |
+//! | `queue`, `exchange`, `binding` | queues and routing |
+//! | `publish`, `lease`, `settle`, `transact`, `consume` | publishing, consuming and settling |
+//! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
+//! | `cluster`, `backup` | node status, membership and backups |
+//! | `vhost`, `connections` | vhosts and client connections |
+//! | `user`, `permission`, `token`, `quota`, `auth` | access control |
+//! | `queue_settings`, `filter` | options that several commands share |
+//! | `worker` | runs the `--exec` command for a message |
+//! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
+//! | `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
+//! | `values`, `moment` | parsing and formatting of sizes, durations, timestamps and pairs |
 
 #![allow(clippy::print_stderr, reason = "it talks to a person")]
 

@@ -1,4 +1,4 @@
-//! How a command reaches a cluster that has TLS or logins.
+//! The login and TLS options of commands that connect to a cluster.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

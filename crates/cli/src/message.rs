@@ -1,4 +1,4 @@
-//! `quorate message …`: looking at messages and operating on them, one by one.
+//! `quorate message …`: show, delete, move and reschedule individual messages.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How a message is shown: as a row of a list, or with all that is known of it.
+//! Formats a message as a table row or in full detail.
 
 use std::time::Duration;
 

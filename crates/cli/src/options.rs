@@ -1,4 +1,4 @@
-//! What all commands have in common.
+//! The options that all commands share, and the client built from them.
 
 use std::time::Duration;
 

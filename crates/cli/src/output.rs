@@ -1,5 +1,4 @@
-//! Standard output: text or JSON. A reader that hangs up ends the command
-//! quietly.
+//! Writes text or JSON to standard output. A closed pipe ends the command without an error.
 
 use std::io::{self, IsTerminal as _, Write as _};
 

@@ -1,11 +1,11 @@
-//! Standard output when it is a pipe: writes a line and waits until the reader has taken it.
+//! Writes a line to standard output when that is a pipe, and waits until the reader has read it.
 //!
-//! A successful write only says that the bytes are in the kernel's buffer, and a reader such as `head` takes all that
-//! is there and discards what it does not want. So the pipe holds one line at a time. No event reports an empty pipe;
-//! its fill is polled with `FIONREAD`.
+//! A successful write only means that the bytes are in the kernel's buffer, and a reader such as `head` reads the whole
+//! buffer and discards the excess. So the pipe holds one line at a time. No event reports an empty pipe, so the number
+//! of unread bytes is polled with `FIONREAD`.
 //!
-//! A reader may also wait for this process to exit before it reads. So one that leaves a line unread for [`READ_WITHIN`]
-//! is not waited for until it has emptied the pipe.
+//! A reader may also wait for this process to exit before it reads. So if a line stays unread for [`READ_WITHIN`],
+//! writes stop waiting for the reader until it has emptied the pipe.
 
 use std::fs::File;
 use std::io::{self, Write as _};

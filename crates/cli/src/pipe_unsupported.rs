@@ -1,4 +1,4 @@
-//! Where the fill of a pipe cannot be asked for, it is written to like a file.
+//! Fallback for platforms that cannot report the unread bytes of a pipe: a pipe is written like a file.
 
 use crate::exit::Failure;
 use crate::output::Output;

@@ -1,4 +1,4 @@
-//! Settings of a queue: as options, and as they are shown.
+//! Queue settings: their command-line options and their text output.
 
 use std::time::Duration;
 

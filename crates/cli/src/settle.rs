@@ -1,5 +1,4 @@
-//! `quorate ack`, `nack`, `release`, `dead-letter` and `extend`: ending or
-//! prolonging leases by their tokens.
+//! `quorate ack`, `nack`, `release`, `dead-letter` and `extend`: settle or extend leases by token.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! `quorate trace`: where is my message?
+//! `quorate trace`: shows the history of a message from the nodes' journals.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Runs a program for a message.
+//! Runs the command of `consume --exec` for one message.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};

@@ -1,7 +1,7 @@
-//! Waking up on time.
+//! A precise timer for pacing publishers.
 //!
-//! A timer of the runtime is up to a millisecond late, which is as long as the latencies that are measured here. A thread that
-//! sleeps until the next moment is late by some fifty microseconds.
+//! A Tokio timer fires up to a millisecond late, which is as long as the latencies being measured. A dedicated thread
+//! that sleeps until the next deadline is about 50 microseconds late.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};

@@ -1,5 +1,4 @@
-//! `quorate bench`: how fast a cluster is, and whether it keeps its promises
-//! while it is that fast.
+//! `quorate bench`: measures throughput and latency, and verifies the delivery guarantees under that load.
 
 use std::fs::File;
 use std::io::Write as _;

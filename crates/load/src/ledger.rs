@@ -1,4 +1,4 @@
-//! What is known of each message, and whether any is lost.
+//! Records the publish, deliveries and acks of each message, to detect loss and duplication.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};

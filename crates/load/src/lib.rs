@@ -1,27 +1,25 @@
-//! Load for a cluster, and the proof that nothing of it was lost.
+//! Generates load on a cluster and verifies that no message is lost.
 //!
-//! A [`Workload`] publishes numbered messages and consumes them again. Whatever
-//! it measures, it also checks: the [`Ledger`] knows every message by its number
-//! and answers, at the end, whether each confirmed one came out. `quorate bench`
-//! is [`mod@bench`]; `quorate demo` runs a workload while it kills a node.
+//! A [`Workload`] publishes numbered messages and consumes them. The [`Ledger`] tracks every message by its number and
+//! reports at the end whether each confirmed message was acked. `quorate bench` is [`mod@bench`]; `quorate demo` runs a
+//! workload while it kills a node.
 //!
-//! | file | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`workload`] | publishers and consumers, and their live counts |
-//! | [`ledger`] | what is known of each message, and the verdict |
-//! | `alarm` | waking up on time |
-//! | `stamp` | the number and the time inside a body |
-//! | [`usage`] | CPU, memory and written bytes of the nodes |
-//! | [`mod@bench`] | the command: phases and options |
-//! | [`room`] | whether a disk can take a fill |
-//! | `report` | its table and its JSON |
-//! | `series` | what each second was like |
-//! | `plot` | that as a picture |
-//! | [`progress`] | one live line on a terminal, plain lines elsewhere |
-//! | [`size`] | sizes as people write them |
+//! | [`workload`] | publishers, consumers and their live counters |
+//! | [`ledger`] | per-message records and the verdict |
+//! | `alarm` | a precise timer for pacing |
+//! | `stamp` | the sequence number and send time inside a body |
+//! | [`usage`] | CPU time, memory and disk writes of the nodes |
+//! | [`mod@bench`] | the command's options and phases |
+//! | [`room`] | the disk space check before a fill |
+//! | `report` | the report as a table and as JSON |
+//! | `series` | per-second statistics |
+//! | `plot` | an SVG plot of those statistics |
+//! | [`progress`] | progress output |
+//! | [`size`] | parsing and formatting of byte sizes |
 //!
-//! It knows a cluster as any client does, by its endpoints; starting one is for
-//! the caller.
+//! The crate reaches a cluster through its endpoints, like any client. The caller starts the cluster.
 
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
 

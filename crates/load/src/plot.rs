@@ -1,8 +1,8 @@
-//! The seconds of a run as a picture: an SVG that needs nothing besides itself.
+//! Plots the per-second statistics of a run as a self-contained SVG.
 //!
-//! Latencies are above, on a logarithmic scale, since what is looked for is the second in which the highest was a
-//! hundred times the usual one. Throughput is below, on the same axis of time. A second in which nothing came
-//! breaks the lines of latency and brings those of throughput to zero.
+//! The upper panel shows latency on a logarithmic scale, because a spike can be a hundred times the usual value. The
+//! lower panel shows throughput on the same time axis. A second without events is a gap in the latency lines and zero
+//! in the throughput lines.
 
 use std::fmt::Write as _;
 

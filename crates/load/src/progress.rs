@@ -1,4 +1,4 @@
-//! How it is going: one live line on a terminal, plain lines elsewhere.
+//! Progress output: one updating line on a terminal, periodic plain lines elsewhere.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};

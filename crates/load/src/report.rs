@@ -1,4 +1,4 @@
-//! What a bench found out, as a table and as JSON.
+//! The result of a benchmark, as a table and as JSON.
 
 use std::fmt;
 use std::time::Duration;

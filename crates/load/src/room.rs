@@ -1,4 +1,4 @@
-//! Whether a disk has room for a fill. One that has not would end with nodes that cannot be started again.
+//! Checks that a disk has enough free space for `bench --fill`, so that the nodes do not run out of it.
 
 use std::path::Path;
 

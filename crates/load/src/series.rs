@@ -1,7 +1,7 @@
-//! How a run went, second by second.
+//! Per-second throughput and latency of a run.
 //!
-//! Only the second under way has histograms. When it is over they are folded into a few numbers, so an hour
-//! costs as little memory as a minute does.
+//! Only the current second has histograms. A finished second is reduced to a few numbers, so a long run needs little
+//! memory.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Sizes as people write them: `1KiB`, `64MiB`.
+//! Parses and formats byte sizes such as `1KiB` and `64MiB`.
 
 use std::fmt;
 use std::str::FromStr;

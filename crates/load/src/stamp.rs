@@ -1,5 +1,4 @@
-//! What stands at the start of each body: whose message it is, which, and when
-//! it was due.
+//! The header at the start of each body: run, publisher, sequence number and scheduled send time.
 
 use bytes::{Bytes, BytesMut};
 

@@ -1,4 +1,4 @@
-//! What a load costs the nodes, as they tell it themselves.
+//! CPU time, memory and disk writes during a load, as the nodes report them.
 
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
-//! Publishers and consumers at work on one queue.
+//! Runs publishers and consumers on one queue.
 //!
-//! Each publisher keeps up to `window` publishes unconfirmed; each consumer
-//! leases up to `prefetch` messages and acks every one. Confirms and answers to
-//! acks are awaited in the order in which they were asked for, which is the
-//! order in which they come.
+//! Each publisher keeps up to `window` publishes unconfirmed. Each consumer leases up to `prefetch` messages and acks
+//! every one. Confirms and ack responses are awaited in request order, which is also their arrival order.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,13 +1,13 @@
-//! What a deep queue costs, and how a cluster lives with one.
+//! Measures the memory, disk use and recovery times of a cluster with a deep queue.
 //!
 //! ```text
 //! cargo run --release --example depth -- --messages 1000000 --size 1024
 //! ```
 //!
-//! Fills a queue. Kills all nodes at once, when they have most to replay, and starts them again.
-//! Has all nodes write a snapshot, and then replaces a follower by an empty node, while a paced load goes on.
-//! Empties the queue, each message once, and waits for the disk to be given back.
-//! `--no-wipe` leaves out the replacing. Refuses to begin if the disk has too little room.
+//! Fills a queue, kills all nodes at once when they have the most log to replay, and restarts them. Under a paced load,
+//! it then snapshots all nodes and replaces a follower with an empty node (unless `--no-wipe` is given). Finally it
+//! drains the queue, checks the deliveries, and waits for the disk space to be freed. It refuses to start if the disk
+//! has too little free space.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 

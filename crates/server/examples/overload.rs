@@ -1,13 +1,14 @@
-//! What becomes of a cluster that is offered three times what it can take.
+//! Measures a cluster that is offered three times its peak throughput.
 //!
 //! ```text
 //! cargo run --release --example overload -- --seconds 120
 //! ```
 //!
-//! First as many messages as 16 publishers get through with windows of 64: that is the peak. Then `--times` as many a second are due,
-//! from so many publishers that far more wait than a node lets in, and the same 16 consumers. Each line has what was confirmed
-//! and acked a second since the last one, the most memory of each node, and the publishes that were not confirmed. A machine
-//! changes in two minutes, so the peak is measured again afterwards, and the shares are of the mean of both.
+//! The peak is the throughput of 16 publishers with windows of 64. The overload offers `--times` that rate, from enough
+//! publishers to far exceed a node's admission limit, with the same 16 consumers. Each output line has the confirms and
+//! acks per second since the previous line, the peak memory of each node, and the number of unconfirmed publishes. A
+//! machine's speed drifts, so the peak is measured again afterwards, and the percentages refer to the mean of both
+//! peaks.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 

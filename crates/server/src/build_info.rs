@@ -1,4 +1,4 @@
-//! What this program is built from.
+//! The version, commit and target of this build.
 
 /// Shown by `quorate --version`.
 pub(crate) const VERSION: &str = concat!(

@@ -1,4 +1,4 @@
-//! What can be typed.
+//! The top-level command line, its grouped help, and the entry point of `bench`.
 
 use std::path::Path;
 

@@ -1,10 +1,8 @@
-//! `quorate demo`: the promise, shown.
+//! `quorate demo`: shows that a leader failure loses no confirmed message.
 //!
-//! Three nodes as real processes; publishers with confirms, consumers with
-//! leases and acks. Half-way the leader is killed with SIGKILL, and started
-//! again when another leads. At the end the sets of messages are compared: each
-//! that was confirmed must have come out. The last line of proof is that all
-//! three nodes, the killed one too, have the same state.
+//! Starts three node processes, publishers that wait for confirms, and consumers that ack. Halfway through, the leader
+//! is killed with SIGKILL, and it is restarted once a new leader is elected. At the end, every confirmed message must
+//! have been acked, and all three nodes must have the same state hash.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! `quorate dev`: three nodes on this machine, to develop against.
+//! `quorate dev`: runs a three-node cluster on this machine for development.
 //!
-//! Each is a process of its own with ports of its own, so that killing one, or
-//! stopping it with a signal, is what it would be elsewhere. None is restarted.
+//! Each node is a separate process with its own ports, so killing or suspending one behaves as in a real deployment.
+//! Nodes are not restarted.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;

@@ -1,20 +1,20 @@
-//! How the program ends.
+//! Exit codes and fatal errors.
 //!
 //! | code | meaning | what to do |
 //! | ---: | --- | --- |
-//! | 0 | stopped as asked, everything handed over | |
-//! | 1 | an operator command was refused; a demo or bench lost a message | read the message |
-//! | 2 | usage or configuration | correct it; a restart does not help |
-//! | 3 | an operator command with an unknown outcome | repeat it |
-//! | 4 | no node can be reached | |
-//! | 10 | the disk failed: a write, a sync, or no space | look at the disk, then restart |
-//! | 11 | the data directory is damaged, of a newer version, another's, or ahead of the leader's; or a backup cannot be read | do not restart; see the message |
-//! | 12 | the cluster refuses this node: removed, or not its cluster | wipe it and add it as a new node |
-//! | 13 | an address is taken or cannot be bound | |
+//! | 0 | success, or a clean shutdown | |
+//! | 1 | an operator command was refused; a demo or bench lost a message | read the error |
+//! | 2 | usage or configuration error | correct it; a restart does not help |
+//! | 3 | an operator command has an unknown outcome | check whether it was applied, then retry |
+//! | 4 | no node is reachable | |
+//! | 10 | a disk write or sync failed, or the disk is full | check the disk, then restart |
+//! | 11 | the data is damaged, too new, another node's or ahead of the leader; or a backup is unreadable | do not restart |
+//! | 12 | the node was removed, or belongs to another cluster | wipe it and add it as a new node |
+//! | 13 | an address is in use or cannot be bound | |
 //! | 14 | a bug: a broken invariant | report it; a restart is safe |
-//! | 15 | stopped as asked, but the drain did not end in time | |
-//! | 16 | the node failed in another way | see the message |
-//! | 130, 143 | a second SIGINT or SIGTERM: stopped at once | |
+//! | 15 | shut down on request, but the drain timed out | |
+//! | 16 | any other node failure | read the error |
+//! | 130, 143 | a second SIGINT or SIGTERM stopped it immediately | |
 
 use std::error::Error;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! The listeners of a node and what serves them.
+//! Binds the listeners of a node and runs the protocol gateways on them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

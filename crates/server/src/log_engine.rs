@@ -1,4 +1,4 @@
-//! `--log-engine`, as `serve`, `dev`, `demo` and `bench` take it.
+//! The `--log-engine` option of `serve`, `dev`, `demo` and `bench`.
 
 use clap::{Args, ValueEnum};
 use quorate_test_cluster::Builder;

@@ -1,9 +1,7 @@
-//! The `quorate` program: a node of a cluster, and everything that a person does
-//! with a cluster from a terminal.
+//! The `quorate` program: the broker node and its command line.
 //!
-//! [`serve`] below is the life of a node from start to end. `dev`, `demo` and
-//! `bench` run nodes as processes of this same program; the other commands are
-//! clients and come from `quorate-cli`.
+//! [`serve`] runs a node from startup to shutdown. `dev`, `demo` and `bench` start nodes as child processes of this
+//! same binary. The operator commands are clients and come from `quorate-cli`.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 

@@ -1,4 +1,4 @@
-//! The file that says where a node listens.
+//! The ready file, to which a started node writes its process id and listening addresses.
 
 use std::fs;
 use std::io;

@@ -1,8 +1,8 @@
-//! The threads on which tasks run.
+//! Builds the Tokio runtime and chooses its thread count.
 //!
-//! A message passes a dozen tasks of a node, each for microseconds. On one thread, the next task is a function call away; on
-//! several, a thread has to be woken for it, which takes longer than the task and pays only where a core is free.
-//! See `docs/adr/0028-half-the-cores.md`.
+//! A message passes through about a dozen tasks of a node, each for microseconds. On one thread, switching tasks costs
+//! a function call. On several, it wakes another thread, which takes longer than the task and pays off only if a core
+//! is idle. See `docs/adr/0028-half-the-cores.md`.
 
 use std::num::NonZeroU8;
 use std::process::ExitCode;

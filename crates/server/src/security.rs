@@ -1,4 +1,4 @@
-//! What a running node does about TLS and logins, beside serving.
+//! Background security tasks: certificate reload on SIGHUP, `--reset-admin`, and warnings about insecure settings.
 
 use quorate_node::Node;
 use quorate_node::tls::Tls;

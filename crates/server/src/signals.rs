@@ -1,4 +1,4 @@
-//! Being asked to stop, by a signal or by the death of the parent.
+//! Signal handling, and termination when the parent process dies.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Durations as people write them: `150ms`, `1m 30s`.
+//! Parses and formats durations such as `150ms` and `1m 30s`.
 
 use std::fmt;
 use std::str::FromStr;

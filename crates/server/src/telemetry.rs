@@ -1,4 +1,4 @@
-//! Logs: to standard error, as lines for a person or as JSON.
+//! Logging to standard error, as human-readable lines or as JSON, and the panic hook.
 
 use std::panic;
 

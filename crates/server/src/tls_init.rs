@@ -1,4 +1,4 @@
-//! `quorate tls init`: a CA, and certificates from it for nodes and clients.
+//! `quorate tls init`: creates a CA and issues certificates for nodes and clients.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
