@@ -22,7 +22,7 @@ fn main() {
     println!("cargo::rustc-env=QUORATE_TARGET={target}");
 }
 
-/// What `cargo package` recorded. A git repository around an unpacked package is somebody else's.
+/// The commit that `cargo package` recorded. A git repository around an unpacked package is unrelated to it.
 fn packaged_commit() -> Option<String> {
     let info = std::fs::read_to_string(".cargo_vcs_info.json").ok()?;
     let (_, rest) = info.split_once("\"sha1\"")?;

@@ -16,7 +16,7 @@ use crate::values::bytes;
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-/// Writes beside the file and renames, so that the file is a whole backup or is as it was.
+/// Writes to a temporary file and renames it, so `path` holds either a complete backup or its previous content.
 pub(crate) async fn run(path: &Path, client: &Client, context: &Context) -> Result<(), Failure> {
     if fs::metadata(path).await.is_ok_and(|existing| !existing.is_file()) || path == Path::new("-") {
         return Err(Failure::Usage(format!(
@@ -50,7 +50,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
         source,
     };
     let mut options = File::options();
-    // It holds every message.
+    // Owner only: the backup contains every message.
     #[cfg(unix)]
     options.mode(0o600);
     let mut file = options
@@ -81,7 +81,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
 }
 
 async fn commit(mut file: File, draft: &Path, path: &Path) -> io::Result<()> {
-    // `sync_all` does not report the error of a write that was still under way.
+    // `sync_all` does not report the error of a write that was still in flight.
     file.flush().await?;
     file.sync_all().await?;
     fs::rename(draft, path).await?;

@@ -40,7 +40,7 @@ pub struct UnbindArgs {
     binding: BindingArgs,
 }
 
-/// All that makes a binding what it is.
+/// The arguments that identify a binding.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("destination").required(true).args(["queue", "to_exchange"]))]
 #[command(group = ArgGroup::new("match").multiple(true).args(["header", "present"]))]
@@ -87,7 +87,7 @@ pub(crate) async fn bind(args: BindArgs, context: &Context) -> Result<(), Failur
     )
 }
 
-/// The binding is made by now, so a look that fails is no failure of it.
+/// The binding already exists at this point, so a failed lookup is ignored.
 async fn warn_of_ignored_headers(exchange: &str, context: &Context) {
     let Ok(info) = context.client.describe_exchange(exchange).await else {
         return;

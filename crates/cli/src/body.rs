@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-/// Text for a terminal: what could move the cursor or is not UTF-8 is escaped.
+/// Escapes control characters, except newline and tab, and invalid UTF-8.
 pub(crate) fn escaped(body: &[u8]) -> String {
     let mut text = String::with_capacity(body.len());
     for chunk in body.utf8_chunks() {
@@ -20,8 +20,7 @@ pub(crate) fn escaped(body: &[u8]) -> String {
     text
 }
 
-/// Text for one line of a terminal: escaped, line ends and tabs included, so that a
-/// header cannot look like a line of ours.
+/// Like [`escaped`], but also escapes newlines and tabs, so that a header cannot pass for a line of output.
 pub(crate) fn escaped_line(text: &str) -> String {
     escaped(text.as_bytes()).replace('\n', "\\n").replace('\t', "\\t")
 }

@@ -62,7 +62,7 @@ enum ScheduleCommand {
     },
 }
 
-/// Whose state is looked at.
+/// Selects the node whose state is read.
 #[derive(Debug, Args)]
 pub(crate) struct ViewArgs {
     /// Read the local state of any node; works without a leader, but may be stale
@@ -73,7 +73,7 @@ pub(crate) struct ViewArgs {
     at: Option<String>,
 }
 
-/// How much is shown, and from where.
+/// Paging options.
 #[derive(Debug, Args)]
 struct PartArgs {
     /// Maximum number of messages to show
@@ -84,13 +84,13 @@ struct PartArgs {
     from: u64,
 }
 
-/// The largest page that a node answers.
+/// The largest page that a node returns, in messages.
 const PAGE_SIZE_MAX: u32 = 1_000;
 
 /// Some messages of a queue.
 struct Part {
     messages: Vec<MessageInfo>,
-    /// Where there are more.
+    /// The position of the next page, if there is one.
     next: Option<u64>,
     read_index: u64,
 }
@@ -126,8 +126,8 @@ pub(crate) async fn schedule(args: ScheduleArgs, context: &Context) -> Result<()
     Ok(())
 }
 
-/// Those of all messages that are due first, `limit` at most, and how many are
-/// left out. A browse goes by position, so it takes all of them to know.
+/// Returns up to `limit` messages with the earliest delivery times, and the number omitted. Browsing is ordered by
+/// position, so this reads every page.
 async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_client::Error> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
     let mut part = Part {
@@ -145,8 +145,7 @@ async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_clie
     Ok((part, later))
 }
 
-/// Adds `more` to `kept`, in the order in which they are due, and drops what is
-/// beyond `limit`: that many.
+/// Merges `more` into `kept` by delivery time, truncates to `limit`, and returns the number dropped.
 fn keep_soonest(kept: &mut Vec<MessageInfo>, more: Vec<MessageInfo>, limit: usize) -> usize {
     kept.extend(more);
     kept.sort_by_key(|message| message.ready_at_ms);
@@ -174,7 +173,7 @@ impl ViewArgs {
 }
 
 impl PartArgs {
-    /// Reads pages until there are enough messages, or no more.
+    /// Reads pages until the limit or the end of the queue.
     async fn read(&self, browse: Browse) -> Result<Part, quorate_client::Error> {
         let mut part = Part {
             messages: Vec::new(),

@@ -60,7 +60,7 @@ enum ClusterCommand {
     },
 }
 
-/// For what lasts as long as the data takes to move.
+/// Default timeout of operations whose duration depends on the amount of data.
 const PATIENT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Failure> {
@@ -92,7 +92,7 @@ async fn status(context: &Context) -> Result<(), Failure> {
     }
 }
 
-/// What each node says: at least one does.
+/// The status of each node. Fails if no node responds.
 async fn answers(context: &Context) -> Result<Answers, Failure> {
     let mut answers = context.client.cluster().details_all().await;
     if let Some((_, Err(error))) = answers.first()
@@ -111,7 +111,7 @@ async fn answers(context: &Context) -> Result<Answers, Failure> {
         Err(_) => true,
     });
     if context.endpoints_guessed {
-        // Nobody said that there is a node: a silent one has to be a member.
+        // The endpoints are defaults, so an unreachable one is reported only if it is a member.
         let members: Vec<_> = answers
             .iter()
             .filter_map(|(_, answer)| answer.as_ref().ok())
@@ -157,7 +157,7 @@ fn version_text(answers: &Answers) -> String {
     text + "\n"
 }
 
-/// What each node has on its disk, and why it is there.
+/// A table of each node's disk use, with an explanation of each part.
 fn disk_text(answers: &Answers) -> String {
     let columns = [
         ("ADDRESS", Align::Left),
@@ -285,7 +285,7 @@ fn status_text(answers: &Answers) -> String {
     text
 }
 
-/// Set if nobody leads and no majority of the voters answers with its data.
+/// Recovery advice, if there is no leader and no majority of the voters responds with its data.
 fn lost_majority_text(answers: &Answers) -> Option<String> {
     let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
     let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
@@ -301,7 +301,7 @@ fn lost_majority_text(answers: &Answers) -> Option<String> {
     })
 }
 
-/// What is wrong with a node, and what repairs it. `member` is the one that has its address.
+/// Describes a node's problem and how to repair it. `member` is the member registered at `address`.
 fn problem_text(
     address: &str,
     answer: &Result<NodeDetails, Error>,

@@ -51,11 +51,11 @@ pub struct ConsumeArgs {
     until_empty: bool,
 }
 
-/// Acks under way. Beyond that, the oldest is waited for.
+/// Maximum number of acks in flight. Beyond it, the oldest is awaited.
 const ACKS_UNDER_WAY: usize = 1_000;
-/// How long a queue is quiet before it is asked whether it is empty.
+/// Idle time after which `--until-empty` checks whether the queue is empty.
 const QUIET: Duration = Duration::from_millis(200);
-/// How long the reader of a pipe has, after an interrupt, to take the line under way.
+/// How long the reader of a pipe has to read the current line after an interrupt.
 const READER_GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Failure> {
@@ -84,7 +84,7 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
         ..
     } = session;
     let mut not_settled = stale;
-    // Every end comes through here: an orderly close releases what is still held, and uses no attempt.
+    // Every exit path passes here: a clean close releases the held messages without counting an attempt.
     consumer.close().await;
     for ack in acks {
         not_settled += tell(ack.await);
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: ConsumeArgs, context: &Context) -> Result<(), Fail
 
 async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure> {
     let mut prefetch = args.prefetch.unwrap_or(if args.exec.is_some() { 1 } else { 64 });
-    // No more than are wanted.
+    // Prefetch no more than `--count`.
     if let Some(count) = args.count.and_then(|count| u32::try_from(count).ok()) {
         prefetch = prefetch.min(count);
     }
@@ -128,7 +128,7 @@ struct Session<'a> {
     acks: VecDeque<Settling>,
     /// Settlements that came too late.
     stale: u64,
-    /// The queue was paused when it was last looked at.
+    /// Whether the queue was paused at the last check.
     paused: bool,
 }
 
@@ -185,7 +185,7 @@ impl Session<'_> {
         }
     }
 
-    /// Tells why nothing comes, once for each pause.
+    /// Reports that the queue is paused, once per pause.
     fn tell_paused(&mut self, paused: bool) {
         if paused && !self.paused {
             note(&self.context.hint(&format!(
@@ -197,7 +197,7 @@ impl Session<'_> {
         self.paused = paused;
     }
 
-    /// Prints a message, and then acks it: what nobody saw comes again. True: it was the last one.
+    /// Prints a message and then acks it, so an unread message is redelivered. Returns true if consuming must stop.
     async fn print(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
         let output = self.context.output;
         let line = if output.is_json() {
@@ -239,7 +239,7 @@ impl Session<'_> {
         Ok(last)
     }
 
-    /// Runs the command for a message. True: it was the last one.
+    /// Runs the command for a message. Returns true if consuming must stop.
     async fn execute(&mut self, delivery: Delivery, interrupts: &mut Interrupts) -> Result<bool, Failure> {
         let command = self.args.exec.clone().unwrap_or_default();
         let mut last = false;
@@ -282,14 +282,14 @@ impl Session<'_> {
         Ok(last)
     }
 
-    /// Stops for a reason that is not the message's fault, so no attempt is counted.
+    /// Releases the message and fails with `why`. The message is not at fault, so no attempt is counted.
     async fn give_back(&mut self, delivery: Delivery, why: Failure) -> Result<bool, Failure> {
         self.stale += tell(delivery.release().await);
         Err(why)
     }
 }
 
-/// Ends when the reader of the pipe has gone; never if there is no pipe.
+/// Resolves when the reader closes the pipe; never if there is no pipe.
 async fn closed(pipe: Option<&Pipe>) {
     match pipe {
         Some(pipe) => pipe.closed().await,
@@ -297,7 +297,7 @@ async fn closed(pipe: Option<&Pipe>) {
     }
 }
 
-/// Tells of a settlement that did not go well, and counts it.
+/// Reports a failed settlement. Returns the number of failures, 0 or 1.
 fn tell(result: Result<quorate_client::Settled, quorate_client::Error>) -> u64 {
     match result {
         Ok(_) => 0,

@@ -211,7 +211,7 @@ fn show_text(exchange: &ExchangeInfo) -> String {
     )
 }
 
-/// What is remembered of dedup ids, in words.
+/// Formats the deduplication settings.
 pub(crate) fn dedup_text(window: Option<Duration>, max_ids: Option<u32>) -> String {
     match (window, max_ids) {
         (None | Some(Duration::ZERO), _) => "off".to_owned(),

@@ -10,18 +10,18 @@ use serde_json::{Value, json};
 use crate::body::escaped;
 use crate::{hint, json};
 
-/// Why a command did not end well.
+/// Why a command failed.
 #[derive(Debug)]
 pub(crate) enum Failure {
-    /// What the library said, and what the call was about.
+    /// An error of the client library, and the queue or exchange that the request concerned.
     Client { error: Error, subject: Option<Subject> },
-    /// The command cannot be carried out as it was typed.
+    /// The arguments are invalid.
     Usage(String),
-    /// A part of what was asked for was refused; each part has been told.
+    /// Some items of the request failed; each has already been reported.
     Partly { class: Class, message: String },
-    /// What was asked about is not there.
+    /// The requested item does not exist.
     NotFound { message: String, advice: String },
-    /// Standard output was closed by its reader, which has seen enough.
+    /// The reader closed standard output.
     OutputClosed,
     /// Standard input or output, or a file, failed.
     Io { action: String, source: io::Error },
@@ -29,7 +29,7 @@ pub(crate) enum Failure {
     Interrupted,
 }
 
-/// What a call was about, and an error may be, too.
+/// The queue or exchange that a request concerned.
 #[derive(Clone, Debug)]
 pub(crate) enum Subject {
     Queue(String),
@@ -86,7 +86,7 @@ impl Failure {
         }
     }
 
-    /// Sums up parts of which each has been told: no error, no failure.
+    /// Summarises errors that were already reported one by one. Ok if there are none.
     pub(crate) fn of_parts(errors: &[Error], message: impl FnOnce() -> String) -> Result<(), Self> {
         match errors.iter().map(Class::of).max() {
             None => Ok(()),
@@ -102,7 +102,7 @@ impl Failure {
         move |source| Failure::Io { action, source }
     }
 
-    /// Tells it on standard error, and returns the exit code.
+    /// Prints the failure to standard error and returns the exit code.
     pub(crate) fn report(&self, json: bool, vhost: Option<&str>) -> ExitCode {
         if !matches!(self, Failure::OutputClosed) {
             if json {
@@ -184,7 +184,7 @@ impl Class {
             Error::Invalid(_) => Class::Usage,
             Error::Unknown { .. } => Class::Unknown,
             Error::Unreachable { .. } => Class::Unreachable,
-            // The library may learn to tell more kinds of no apart.
+            // The client library may add more kinds of refusal.
             _ => Class::Refused,
         }
     }
@@ -200,7 +200,7 @@ impl Class {
     }
 }
 
-/// What a person can do about it.
+/// Suggests what the user can do about an error.
 fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
     match error {
         Error::Refused(refusal) => refused_advice(refusal, subject),
@@ -242,7 +242,7 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
         Reason::VhostNotFound => {
             Some("`quorate vhost list` lists the vhosts, and `quorate vhost add` creates one.".to_owned())
         }
-        // Of the calls that get this, only the delete of a vhost is not about one queue.
+        // Only a vhost deletion returns this reason without a subject.
         Reason::QueueNotEmpty if subject.is_none() => Some(
             "The vhost holds messages. Consume or purge them, or use --force to delete them too.".to_owned(),
         ),
@@ -354,7 +354,7 @@ fn exchange_advice(reason: Reason, exchange: &str) -> Option<String> {
     })
 }
 
-/// A name as a shell takes it.
+/// Quotes a name for a shell, if necessary.
 pub(crate) fn quoted(name: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:@".contains(c);
     if name.chars().all(plain) {

@@ -9,7 +9,7 @@ use crate::json::millis;
 use crate::moment::now_ms;
 use crate::values::{duration, header};
 
-/// What is chosen. All that is given must hold.
+/// Message filters. A message must match all that are given.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Which messages")]
 pub(crate) struct FilterArgs {
@@ -37,7 +37,7 @@ pub(crate) struct FilterArgs {
 }
 
 impl FilterArgs {
-    /// The filter as of now.
+    /// Builds the filter, with ages relative to the current time.
     pub(crate) fn filter(&self) -> MessageFilter {
         // Zero would stand for no limit.
         let before = |age: Duration| now_ms().saturating_sub(millis(age)).max(1);

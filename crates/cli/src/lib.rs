@@ -134,7 +134,7 @@ pub enum Command {
     Connections(connections::ConnectionsArgs),
 }
 
-/// The commands by what they are for, in the order in which to show them.
+/// The commands grouped by purpose, in display order.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Queues and exchanges", &["queue", "exchange", "bind", "unbind"]),
     ("Publish and consume", &["publish", "consume", "lease"]),
@@ -150,8 +150,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
 
-/// Carries out a command, says how it went, and returns the exit code. Must be
-/// called within a Tokio runtime.
+/// Executes a command, reports any failure, and returns the exit code. Must be called within a Tokio runtime.
 pub async fn run(mut command: Command) -> ExitCode {
     if let Command::User(args) = &mut command {
         args.take_lone_password();

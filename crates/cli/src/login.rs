@@ -38,11 +38,11 @@ pub struct LoginOptions {
 }
 
 impl LoginOptions {
-    /// Gives a client what these options say.
+    /// Applies these options to a client builder.
     ///
     /// # Errors
     ///
-    /// If one lacks its counterpart, or a file cannot be used; the text says which.
+    /// If an option lacks its counterpart, or a file cannot be used. The error names the option or file.
     pub fn apply(&self, mut client: Builder) -> Result<Builder, String> {
         if let Some(tls) = self.tls()? {
             client = client.tls(tls);

@@ -92,7 +92,7 @@ enum MessageCommand {
     },
 }
 
-/// Messages of a queue that are named.
+/// Messages of a queue, selected by id or dedup id.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("which").required(true).multiple(true).args(["message_id", "dedup_id"]))]
 struct ChosenArgs {
@@ -153,7 +153,7 @@ async fn reschedule(chosen: &ChosenArgs, schedule: Schedule, context: &Context) 
     operate(chosen, "rescheduled", call, context).await
 }
 
-/// Carries an operation out on all that are chosen, and tells what came of each.
+/// Applies an operation to all selected messages and reports the result for each.
 async fn operate(
     chosen: &ChosenArgs,
     done: &'static str,
@@ -179,8 +179,7 @@ async fn operate(
     })
 }
 
-/// One line for one message; of a single one that was refused, the end of the
-/// command tells.
+/// Prints the result for one message. If it is the only one and was refused, the command's final error reports it.
 fn tell(
     selector: &Selector,
     done: &'static str,
@@ -200,7 +199,7 @@ fn tell(
     }
 }
 
-/// The id of a message, or how it was named if it has none.
+/// The id of a message, or its selector if the id is unknown.
 fn named(selector: &Selector, message_id: &str) -> String {
     match selector {
         Selector::DedupId(dedup_id) if message_id.is_empty() => format!("dedup id {dedup_id}"),

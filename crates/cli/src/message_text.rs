@@ -38,7 +38,7 @@ pub(crate) fn list_text(messages: &[MessageInfo], now_ms: u64) -> String {
     table(columns, &rows)
 }
 
-/// What its state means, and what sets it apart from others.
+/// The ABOUT column: details of the state, the last error, the group and the dedup id.
 fn about_text(message: &MessageInfo, now_ms: u64) -> String {
     let mut parts = Vec::new();
     parts.extend(
@@ -81,7 +81,7 @@ fn about_text(message: &MessageInfo, now_ms: u64) -> String {
     parts.join(", ")
 }
 
-/// All that is known of a message, one thing per line, then its body.
+/// All fields of a message, one per line, followed by its body.
 pub(crate) fn message_text(message: &MessageInfo, now_ms: u64) -> String {
     let mut lines = vec![
         ("message", message.message_id.clone()),

@@ -14,7 +14,7 @@ use crate::values::duration;
 /// Where `quorate dev` and a default configuration listen.
 pub(crate) const ENDPOINTS_DEFAULT: [&str; 3] = ["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"];
 
-/// A person waits in front of it: shorter than the library's default.
+/// Shorter than the client library's default, because the command line is interactive.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Options of every command.
@@ -47,13 +47,13 @@ pub(crate) struct Options {
     pub(crate) login: LoginOptions,
 }
 
-/// What a command works with.
+/// The client, output and options that a command runs with.
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) output: Output,
-    /// None if none was given.
+    /// The value of `--vhost`, if given.
     pub(crate) vhost: Option<String>,
-    /// The endpoints are a guess: nobody named any.
+    /// No endpoints were given, so the defaults are used.
     pub(crate) endpoints_guessed: bool,
     timeout: Option<Duration>,
 }
@@ -85,7 +85,7 @@ impl Context {
         hint::with_vhost(text, self.vhost.as_deref())
     }
 
-    /// The client for what takes long by nature, unless a limit was given.
+    /// A client for slow operations: it uses `timeout` unless `--timeout` was given.
     pub(crate) fn patient_client(&self, timeout: Duration) -> Client {
         match self.timeout {
             Some(_) => self.client.clone(),

@@ -23,12 +23,12 @@ impl Output {
         self.json
     }
 
-    /// Whether a person reads it, rather than a file or a program.
+    /// Whether standard output is a terminal.
     pub(crate) fn is_terminal(self) -> bool {
         io::stdout().is_terminal()
     }
 
-    /// Whether it is a pipe whose reader has gone.
+    /// Whether standard output is a pipe that its reader has closed.
     pub(crate) fn is_closed(self) -> bool {
         #[cfg(unix)]
         {
@@ -44,7 +44,7 @@ impl Output {
         false
     }
 
-    /// Shows one thing, as JSON or as text with its line ends.
+    /// Prints one result as JSON or as text. The text includes its own newlines.
     pub(crate) fn show(
         self,
         json: impl FnOnce() -> Value,

@@ -38,7 +38,7 @@ pub(crate) struct Pipe {
 }
 
 impl Pipe {
-    /// None if standard output is something else.
+    /// Returns `None` if standard output is not a pipe.
     pub(crate) fn of(output: Output) -> Option<Self> {
         let file = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
         let is_pipe = file.metadata().ok()?.file_type().is_fifo();
@@ -49,7 +49,8 @@ impl Pipe {
         })
     }
 
-    /// Ok once the reader has taken all of `line`, or is behind. If the future is dropped, a part of it may have been written.
+    /// Returns once the reader has read all of `line`, or has fallen behind. If the future is dropped, part of the line
+    /// may have been written.
     pub(crate) async fn send(&self, line: &[u8]) -> Result<(), Failure> {
         if self.is_reader_behind.load(Ordering::Relaxed) && self.is_empty() {
             self.is_reader_behind.store(false, Ordering::Relaxed);
@@ -63,7 +64,7 @@ impl Pipe {
         self.drained().await
     }
 
-    /// Ends when the reader has gone.
+    /// Resolves when the reader closes the pipe.
     pub(crate) async fn closed(&self) {
         loop {
             tokio::time::sleep(IDLE_CHECK).await;
@@ -82,7 +83,7 @@ impl Pipe {
         }
     }
 
-    /// A system that cannot tell leaves only the successful write to go by.
+    /// If `FIONREAD` fails, the pipe counts as empty, so a successful write is enough.
     fn is_empty(&self) -> bool {
         rustix::io::ioctl_fionread(&self.file).unwrap_or(0) == 0
     }

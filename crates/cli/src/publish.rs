@@ -79,8 +79,8 @@ pub struct PublishArgs {
 /// The largest size of a message.
 const BODY_BYTES_MAX: u64 = 16 << 20;
 
-/// Confirms that are kept to be looked at. The publisher's own window is what
-/// bounds the messages under way.
+/// Maximum number of confirms kept before the oldest is awaited. The publisher's own window limits the messages in
+/// flight.
 const CONFIRMS_KEPT: usize = 4_096;
 
 pub(crate) async fn run(args: PublishArgs, context: &Context) -> Result<(), Failure> {
@@ -133,7 +133,7 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
     Ok(())
 }
 
-/// What came of a message that did not become a new one.
+/// A note for a duplicate or unroutable message; otherwise empty.
 fn note(subject: &Subject, published: &Published) -> String {
     if let Some(state) = published.duplicate() {
         return format!(
@@ -167,7 +167,7 @@ async fn publish_many(
         {
             tally.add(confirm).await;
         }
-        // A refusal of the first, such as a missing queue, is one of them all.
+        // If the first message is refused, for example because the queue is missing, the rest would be too.
         if tally.published == 0 && tally.failed > 0 {
             break;
         }
@@ -178,7 +178,7 @@ async fn publish_many(
     publisher.close().await;
     let elapsed = start.elapsed();
     match tally.first_error {
-        // Nothing went in, so the error of the first tells it all.
+        // Nothing was published, so the first error is the whole result.
         Some(error) if tally.published == 0 => return Err(Failure::of(args.subject())(error)),
         _ => {}
     }
@@ -195,9 +195,9 @@ async fn publish_many(
     }
 }
 
-/// What came of many messages.
+/// Counts the outcomes of a bulk publish.
 struct Tally {
-    /// Confirmed, those of the two below included.
+    /// Confirmed messages, including duplicates and unroutable ones.
     published: u64,
     duplicates: u64,
     unroutable: u64,
@@ -330,7 +330,7 @@ fn message(args: &PublishArgs, body: Bytes) -> Message {
     message
 }
 
-/// `message 17`, filled up with dots.
+/// A body such as `message 17`, padded with dots to `size`.
 fn numbered(n: u64, size: Option<u64>) -> Bytes {
     let mut body = format!("message {n}").into_bytes();
     if let Some(size) = size.and_then(|size| usize::try_from(size).ok()) {

@@ -80,8 +80,7 @@ enum OverflowArg {
 }
 
 impl SettingsArgs {
-    /// What a new queue cannot mean: an update may leave the other half to what is
-    /// set.
+    /// Rejects a dead-letter key without an exchange. Only for a declare: an update may rely on the existing exchange.
     pub(crate) fn check_new(&self) -> Result<(), Failure> {
         if named(&self.dead_letter_key).is_some() && named(&self.dead_letter_exchange).is_none() {
             let problem =

@@ -60,30 +60,30 @@ enum RedriveCommand {
 
 /// How often progress is shown.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(1);
-/// Refusals that are kept to be shown.
+/// Maximum number of refusals kept for the JSON output.
 const REFUSALS_MAX: usize = 1_000;
-/// Refusals that a person is shown.
+/// Maximum number of refusals in the text output.
 const REFUSALS_SHOWN: usize = 10;
 
-/// A redrive as it goes on.
+/// The stream of batch results of a redrive.
 trait Batches: Stream<Item = Result<RedriveBatch, Error>> + Unpin {}
 
 impl<S: Stream<Item = Result<RedriveBatch, Error>> + Unpin> Batches for S {}
 
-/// What a redrive came to.
+/// The accumulated result of a redrive.
 #[derive(Debug, Default)]
 struct Tally {
     redriven: u64,
     refused: u64,
-    /// The first of them.
+    /// The first refusals, up to [`REFUSALS_MAX`].
     refusals: Vec<OperateResult>,
-    /// Its number, to undo it.
+    /// The redrive's number, which `undo` takes.
     redrive: Option<u64>,
-    /// Where messages were set free.
+    /// The queues that received messages.
     queues: BTreeSet<String>,
     /// The vhost that was given.
     vhost: Option<String>,
-    /// What ended it before its time.
+    /// The error that stopped the redrive early.
     stopped: Option<Error>,
     interrupted: bool,
 }
@@ -105,7 +105,7 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     }
     let tally = follow(redrive.batches(), context).await?;
     match tally {
-        // Nothing was done, so the error tells it all.
+        // No message was processed, so the error is the whole result.
         Tally {
             stopped: Some(error),
             redriven: 0,
@@ -116,8 +116,7 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     }
 }
 
-/// Reads batch after batch, and shows how it goes, until the end or an
-/// interrupt.
+/// Reads batches and prints progress until the redrive ends or is interrupted.
 async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, Failure> {
     let mut interrupts = Interrupts::listen()?;
     let mut tally = Tally {
@@ -139,7 +138,7 @@ async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, F
     Ok(tally)
 }
 
-/// The next batch. The first interrupt lets it end, the second does not.
+/// Waits for the next batch. The first interrupt lets the batch finish; the second stops waiting.
 async fn next(
     batches: &mut impl Batches,
     interrupts: &mut Interrupts,
@@ -172,7 +171,7 @@ impl Tally {
         self.queues.extend(batch.queues);
     }
 
-    /// The commands that take it back: one for each queue where messages are now.
+    /// The undo commands, one for each queue that received messages.
     fn undo(&self) -> Vec<String> {
         let Some(redrive) = self.redrive else {
             return Vec::new();
@@ -184,7 +183,7 @@ impl Tally {
     }
 }
 
-/// Shows what it came to, and how to undo it.
+/// Prints the result and the undo commands.
 fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
     context
         .output

@@ -113,7 +113,7 @@ pub(crate) async fn extend(args: ExtendArgs, context: &Context) -> Result<(), Fa
     .await
 }
 
-/// Settles all tokens, and tells what came of each.
+/// Settles all tokens and reports the result for each.
 async fn settle(
     tokens: &[String],
     verdict: &Verdict,

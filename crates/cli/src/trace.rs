@@ -44,7 +44,7 @@ pub(crate) async fn run(args: TraceArgs, context: &Context) -> Result<(), Failur
 }
 
 impl TraceArgs {
-    /// What to trace, and how a person calls it.
+    /// The trace query, and its description for error messages.
     fn traced(self) -> (Traced, String) {
         if let Some(dedup_id) = self.dedup_id {
             let name = format!("a message with dedup id {dedup_id}");
@@ -60,7 +60,7 @@ impl TraceArgs {
     }
 }
 
-/// No journal has anything of it.
+/// The failure for a trace that found no events.
 fn nothing(trace: &Trace, name: &str) -> Failure {
     let reach = match earliest(trace) {
         Some(node) => format!("; the journals begin at {}", begin_text(node)),
@@ -90,8 +90,7 @@ fn begin_text(node: &TracedNode) -> String {
     }
 }
 
-/// One timeline per message, the earliest first, and how far they can be
-/// trusted to be whole.
+/// One timeline per message, earliest first, followed by the range and gaps of the journals.
 fn trace_text(trace: &Trace) -> String {
     let mut timelines: BTreeMap<(u64, &str), Vec<&TraceEvent>> = BTreeMap::new();
     let mut begins: BTreeMap<&str, u64> = BTreeMap::new();
@@ -149,7 +148,7 @@ fn timeline_text(events: &[&TraceEvent], addresses: &Addresses<'_>) -> String {
     table(columns, &rows)
 }
 
-/// Who, why, where to and until when.
+/// The ABOUT column: consumer, reason, destination and deadline.
 fn about_text(event: &TraceEvent, addresses: &Addresses<'_>) -> String {
     let mut parts = Vec::new();
     match (event.session, event.client) {
@@ -209,7 +208,7 @@ fn consumer_text(event: &TraceEvent) -> String {
     }
 }
 
-/// How far the journals reach, and what is missing in them.
+/// The range that the journals cover, their gaps, and the nodes that did not respond.
 fn reach_text(trace: &Trace) -> String {
     let mut text = String::new();
     let from = earliest(trace);

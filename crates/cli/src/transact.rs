@@ -67,7 +67,7 @@ pub(crate) async fn run(args: TransactArgs, context: &Context) -> Result<(), Fai
 }
 
 impl TransactArgs {
-    /// A part as it was typed.
+    /// The option that a part of the transaction came from.
     fn part_text(&self, part: TransactionPart) -> String {
         match part {
             TransactionPart::Settlement(place) => {

@@ -13,7 +13,7 @@ use crate::json;
 use crate::options::{Context, Options};
 use crate::table::Align;
 
-/// Most bytes that are read from standard input. The broker refuses a password long before.
+/// Maximum bytes read from standard input; far above the broker's limit for a password.
 const INPUT_BYTES_MAX: u64 = 64 * 1024;
 const ROLES: [Role; 3] = [Role::User, Role::Monitor, Role::Admin];
 
@@ -193,7 +193,7 @@ impl HiddenInput {
 #[cfg(unix)]
 impl Drop for HiddenInput {
     fn drop(&mut self) {
-        // Nothing can be done for a terminal that has gone.
+        // The error is ignored: the terminal may be gone.
         let _ = nix::sys::termios::tcsetattr(io::stdin(), nix::sys::termios::SetArg::TCSANOW, &self.0);
     }
 }

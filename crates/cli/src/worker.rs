@@ -10,15 +10,14 @@ use tokio::process::{Child, Command};
 use crate::exit::Failure;
 use crate::json;
 
-/// What is kept of a program's standard error: as much as a nack may carry,
-/// less a line for the exit status.
+/// Bytes kept from the end of the command's standard error: the limit of a nack reason, less space for the exit status.
 const TAIL_BYTES: usize = 900;
 
-/// What came of a program.
+/// The result of running the command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
-    /// Why, with the end of its standard error.
+    /// The exit status and the end of standard error.
     Failed(String),
     /// The shell could not find or execute it, which is not the message's fault.
     NotRun(String),
@@ -76,7 +75,7 @@ fn spawn(command: &str, delivery: &Delivery, vhost: Option<&str>) -> io::Result<
         .stdin(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
-    // Ctrl-C is for this program, which lets the other one finish.
+    // A separate process group keeps Ctrl-C from the command, so that it can finish.
     #[cfg(unix)]
     shell.process_group(0);
     shell.spawn()
@@ -122,13 +121,13 @@ async fn attend(mut child: Child, body: &[u8]) -> Outcome {
     }
 }
 
-/// Passes standard error on, and returns its end.
+/// Forwards standard error and returns its last [`TAIL_BYTES`].
 async fn tail_of(stderr: Option<impl AsyncRead + Unpin>, mut onward: impl io::Write) -> Vec<u8> {
     let mut tail = Vec::new();
     let Some(mut stderr) = stderr else { return tail };
     let mut buffer = vec![0; 8 << 10];
     while let Ok(count @ 1..) = stderr.read(&mut buffer).await {
-        // Nobody may be there to read it.
+        // Our own standard error may be closed.
         let _ = onward.write_all(&buffer[..count]);
         tail.extend_from_slice(&buffer[..count]);
         let surplus = tail.len().saturating_sub(TAIL_BYTES);
@@ -145,14 +144,14 @@ fn reason(status: ExitStatus, tail: &[u8]) -> String {
     } else {
         format!("{status}: {tail}")
     };
-    // Bytes that were not UTF-8 have become longer.
+    // Replacement characters for invalid UTF-8 may have made the text longer.
     while reason.len() > 1_024 {
         reason.pop();
     }
     reason
 }
 
-/// The delivery as the program sees it, for the log of this one.
+/// The line printed to standard error when the command fails for a message.
 pub(crate) fn failed_line(delivery: &Delivery, why: &str, json: bool) -> String {
     if json {
         let mut value = json::delivery(delivery);

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-/// Those who wait: the number tells apart who wait for the same moment.
+/// Waiters by deadline. The number distinguishes waiters with the same deadline.
 type Waiting = BTreeMap<(Instant, u64), oneshot::Sender<()>>;
 
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ struct Shared {
     changed: Condvar,
 }
 
-/// Wakes whoever waits. Its thread ends with it.
+/// Wakes waiters at their deadlines. Its thread ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Alarm {
     shared: Arc<Shared>,
@@ -33,7 +33,7 @@ impl Alarm {
         Self { shared }
     }
 
-    /// Returns at that moment, or at once if it has passed.
+    /// Returns at `moment`, or immediately if that has passed.
     pub(crate) async fn wait_until(&self, moment: Instant) {
         let (sender, rung) = oneshot::channel();
         {
@@ -68,7 +68,7 @@ fn watch(shared: &Weak<Shared>) {
         while let Some(first) = waiting.0.first_entry()
             && first.key().0 <= now
         {
-            // Whoever waited may be gone.
+            // The waiter may have been dropped.
             let _ = first.remove().send(());
         }
         let first = waiting.0.first_key_value().map(|((moment, _), _)| *moment - now);

@@ -15,7 +15,7 @@ use crate::usage::Meter;
 use crate::workload::{Counts, Shape, WINDOW_MAX, Workload};
 use crate::{Size, room};
 
-/// Between two looks at the counts.
+/// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Options of `quorate bench`.
@@ -78,14 +78,14 @@ pub struct BenchArgs {
     json: bool,
 }
 
-/// Puts the load on the cluster that `cluster` connects to, and prints the report. Says
-/// whether the cluster kept its promises.
+/// Runs the load against the cluster that `cluster` connects to, and prints the report. Returns whether the delivery
+/// guarantees held.
 ///
 /// # Errors
 ///
 /// When the cluster cannot be reached, or the queue is not emptied in time.
 pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<bool> {
-    // What cannot be written is better known before than after.
+    // Create the plot file first, so that a bad path fails before the run.
     let plot = args.plot.as_ref().map(|path| {
         let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
         anyhow::Ok((path, file))
@@ -110,7 +110,7 @@ pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<b
             format!("bench-{:08x}", rand::random::<u32>())
         }
     });
-    // No attempts limit: a message that comes a sixth time is not lost.
+    // No attempt limit, so that a message redelivered many times is not dead-lettered and counted as lost.
     client
         .declare_queue(queue.as_str())
         .max_deliveries(0)
@@ -159,7 +159,7 @@ pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<b
     let stays = args.fill.is_some() && !args.drain;
     let mut checked = outcome.verdict;
     if stays {
-        // Nothing was consumed: what is confirmed has to be in the queue.
+        // Nothing was consumed, so every confirmed message must be in the queue.
         checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
     } else if !keeps_queue {
         client
@@ -190,8 +190,8 @@ pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<b
 }
 
 impl BenchArgs {
-    /// Bytes of disk that a fill may need on nodes that share one, about; None if nothing is filled, or the user
-    /// says that it does not matter.
+    /// Estimated disk bytes that the fill needs on `nodes` nodes sharing one disk. `None` without `--fill` or with
+    /// `--force`.
     #[must_use]
     pub fn room_needed(&self, nodes: u64) -> Option<u64> {
         let messages = self.fill.filter(|_| !self.force)?;
@@ -219,7 +219,7 @@ struct Bench<'a> {
     phases: Vec<Phase>,
 }
 
-/// Where a phase began.
+/// The time, counters and resource use at the start of a phase.
 struct Mark {
     at: Instant,
     counts: Counts,

@@ -5,8 +5,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::Serialize;
 
-/// Keeps, for each message by its publisher and number, what publishers and
-/// consumers learned about it: 24 bytes a message.
+/// The outcomes that publishers and consumers saw for each message, indexed by publisher and number. Uses 24 bytes per
+/// message.
 #[derive(Debug)]
 pub struct Ledger {
     publishers: Vec<Mutex<Vec<Entry>>>,
@@ -19,9 +19,9 @@ struct Entry {
     deliveries: u32,
     acks: u16,
     publish: Publish,
-    /// An ack whose outcome is not known may be what ended the message.
+    /// An ack had an unknown outcome, and may have removed the message.
     ack_unknown: bool,
-    /// It came under two ids: the broker has it twice.
+    /// The message was seen under two ids, so the broker stored it twice.
     duplicated: bool,
 }
 
@@ -34,18 +34,18 @@ enum Publish {
     Unknown,
 }
 
-/// What came of an ack.
+/// The outcome of an ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckOutcome {
-    /// It ended the message.
+    /// The ack removed the message.
     Done,
-    /// The lease had ended: the message comes again.
+    /// The lease had ended, so the message is redelivered.
     Stale,
-    /// It may have ended the message.
+    /// The ack may have removed the message.
     Unknown,
 }
 
-/// The sets of messages compared, once the queue is empty.
+/// Message counts by outcome, taken once the queue is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// Handed to the client.
@@ -56,13 +56,13 @@ pub struct Verdict {
     pub refused: u64,
     /// May have been published.
     pub unknown: u64,
-    /// Different messages that were delivered.
+    /// Distinct messages that were delivered.
     pub delivered: u64,
     /// Deliveries of a message that had been delivered before.
     pub redelivered: u64,
-    /// Different messages whose ack succeeded.
+    /// Distinct messages whose ack succeeded.
     pub acked: u64,
-    /// Not acked for certain, but an ack of theirs may have succeeded.
+    /// Messages with no successful ack, but one with an unknown outcome.
     pub acked_perhaps: u64,
     /// Confirmed, and neither acked nor in the queue.
     pub lost: u64,
@@ -75,7 +75,7 @@ pub struct Verdict {
 }
 
 impl Verdict {
-    /// Whether the broker kept its promises.
+    /// Whether the delivery guarantees held.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.lost + self.duplicated + self.refused_and_delivered + self.acked_twice == 0
@@ -89,7 +89,7 @@ impl Ledger {
         }
     }
 
-    /// Opens the entry of a publisher's next message; says its number.
+    /// Adds an entry for a publisher's next message and returns its number.
     pub(crate) fn sent(&self, publisher: usize) -> u64 {
         let mut entries = lock(&self.publishers[publisher]);
         entries.push(Entry::default());
@@ -112,8 +112,7 @@ impl Ledger {
         self.update(publisher, number, |entry| entry.publish = publish);
     }
 
-    /// Says how often the message had been delivered before; nothing, if it is
-    /// not in this ledger.
+    /// Records a delivery. Returns the number of earlier deliveries, or `None` if the message is not in this ledger.
     pub(crate) fn delivered(&self, publisher: u64, number: u64, message_id: &str) -> Option<u32> {
         let publisher = usize::try_from(publisher).ok()?;
         let mut entries = lock(self.publishers.get(publisher)?);
@@ -123,7 +122,7 @@ impl Ledger {
         Some(entry.deliveries - 1)
     }
 
-    /// Says whether that made the message acked.
+    /// Records an ack. Returns whether it was the message's first successful one.
     pub(crate) fn acked(&self, publisher: u64, number: u64, outcome: AckOutcome) -> bool {
         let publisher = usize::try_from(publisher).expect("it was delivered, so it is known");
         self.update(publisher, number, |entry| match outcome {
@@ -139,8 +138,7 @@ impl Ledger {
         })
     }
 
-    /// Compares the sets. To be asked when the queue is empty: what is neither
-    /// acked nor there is lost.
+    /// Counts the outcomes. Call it when the queue is empty: a confirmed message that was not acked counts as lost.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let mut verdict = Verdict::default();
@@ -152,7 +150,7 @@ impl Ledger {
         verdict
     }
 
-    /// Confirmed messages that no ack has ended yet, as far as is known.
+    /// The number of confirmed messages without a successful ack.
     pub(crate) fn outstanding(&self) -> u64 {
         let is_outstanding = |entry: &&Entry| entry.publish == Publish::Confirmed && entry.acks == 0;
         let count = |entries: &Mutex<Vec<Entry>>| lock(entries).iter().filter(is_outstanding).count() as u64;

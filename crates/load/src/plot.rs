@@ -21,26 +21,26 @@ const THROUGHPUT: Panel = Panel {
     top: 456.0,
     bottom: 622.0,
 };
-/// More points than this could not be told apart: several seconds become one.
+/// Maximum points per line. In a longer run, one point covers several seconds.
 const POINTS_MAX: usize = 600;
-/// Confirms, here and there.
+/// Colour of confirms, in both panels.
 const CONFIRM: &str = "#1f6fb4";
-/// Deliveries and acks.
+/// Colour of deliveries and acks.
 const DELIVER: &str = "#d1611a";
 
-/// From where to where it goes, downwards.
+/// The vertical extent of a panel.
 struct Panel {
     top: f64,
     bottom: f64,
 }
 
-/// A part of a run, as it is drawn.
+/// A phase of a run.
 pub(crate) struct Part<'a> {
     pub(crate) name: &'a str,
     pub(crate) seconds: &'a [Second],
 }
 
-/// What is drawn of one or a few seconds.
+/// The plotted values of one or more seconds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Point {
     /// Its middle, in seconds since the first part began.
@@ -69,8 +69,7 @@ const STYLES: [Style; 3] = [
     ),
 ];
 
-/// The parts of a run, one after the other. The title says what the load was, a line for each part what came of
-/// it.
+/// Plots the phases of a run in sequence. `title` describes the load and `subtitle` its results.
 pub(crate) fn svg(title: &str, subtitle: &str, parts: &[Part<'_>]) -> String {
     let at_once = parts
         .iter()
@@ -127,7 +126,7 @@ pub(crate) fn svg(title: &str, subtitle: &str, parts: &[Part<'_>]) -> String {
     out
 }
 
-/// The seconds of a part as points. A last second that was much shorter than one says nothing, and is left out.
+/// Converts the seconds of a phase to points. A final interval under half a second is too noisy and is omitted.
 fn points(seconds: &[Second], at_once: usize, begin: f64) -> Vec<Point> {
     let whole = match seconds {
         [before @ .., last] if last.seconds < 0.5 && !before.is_empty() => before,
@@ -193,7 +192,7 @@ fn latencies(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
             continue;
         }
         for (name, value, style) in STYLES {
-            // The first says of what they all are.
+            // Only the first legend entry names the kind of latency.
             let entry = if name == STYLES[0].0 {
                 format!("{kind}: {name}")
             } else {
@@ -247,7 +246,7 @@ fn throughput(out: &mut String, time: &Time, drawn: &[Drawn<'_>]) {
 
 // -------------------------------------------------------------------- the axes
 
-/// From left to right.
+/// The horizontal time axis.
 struct Time {
     /// In seconds.
     length: f64,
@@ -288,7 +287,7 @@ impl Time {
     }
 }
 
-/// Decades, upwards.
+/// A vertical logarithmic axis.
 struct Logarithmic {
     /// Powers of ten.
     lowest: f64,
@@ -313,7 +312,7 @@ impl Logarithmic {
     fn axis(&self, out: &mut String) {
         let decades = self.highest - self.lowest;
         for decade in ticks(1.0, decades).map(|decade| 10_f64.powf(self.lowest + decade)) {
-            // Finer lines where there is room for them.
+            // Minor grid lines, if there is space for them.
             let digits = if decades <= 3.0 { 1..10_u8 } else { 1..2 };
             for digit in digits {
                 let value = decade * f64::from(digit);
@@ -331,7 +330,7 @@ impl Logarithmic {
     }
 }
 
-/// From zero upwards.
+/// A vertical linear axis from zero.
 struct Linear {
     step: f64,
     highest: f64,
@@ -360,7 +359,7 @@ impl Linear {
     }
 }
 
-/// 1, 2 or 5 times a power of ten, so that there are about `count` of it up to `length`.
+/// A tick spacing of 1, 2 or 5 times a power of ten that gives about `count` ticks up to `length`.
 fn step(length: f64, count: f64) -> f64 {
     let least = length / count;
     let decade = 10_f64.powf(least.log10().floor());
@@ -371,13 +370,13 @@ fn step(length: f64, count: f64) -> f64 {
         .unwrap_or(10.0 * decade)
 }
 
-/// Multiples of a step from zero to a length, that included.
+/// Multiples of `step` from zero to `length`, inclusive.
 fn ticks(step: f64, length: f64) -> impl Iterator<Item = f64> {
     let count = (length / step + 1e-6).floor() as u32;
     (0..=count).map(move |tick| f64::from(tick) * step)
 }
 
-/// Without more digits than it has: `20,000`, `0.05`.
+/// Formats a number without trailing zeros: `20,000`, `0.05`.
 fn number(value: f64) -> String {
     if value >= 1.0 {
         grouped(value.round() as u64)
@@ -389,7 +388,7 @@ fn number(value: f64) -> String {
 
 // ------------------------------------------------------------------- the marks
 
-/// Entries beside one another, behind the heading of a panel.
+/// A row of legend entries after the heading of a panel.
 struct Legend {
     x: f64,
     y: f64,
@@ -405,7 +404,7 @@ impl Legend {
 
     fn entry(&mut self, out: &mut String, name: &str, colour: &str, style: &str) {
         const SAMPLE: f64 = 22.0;
-        /// Of a letter, about.
+        /// Approximate width of a letter, in pixels.
         const LETTER: f64 = 5.4;
         let (x, y) = (self.x, self.y);
         let _ = writeln!(
@@ -417,7 +416,7 @@ impl Legend {
     }
 }
 
-/// A line through places, with a gap where there is none. A place between two gaps is a dot.
+/// Draws a line through the points, with a gap at each `None`. An isolated point is drawn as a dot.
 fn line(out: &mut String, places: impl Iterator<Item = Option<(f64, f64)>>, colour: &str, style: &str) {
     let places: Vec<_> = places.collect();
     for run in places.split(Option::is_none) {

@@ -3,10 +3,10 @@
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
-/// Between two plain lines.
+/// Interval between lines when standard error is not a terminal.
 const PLAIN_EVERY: Duration = Duration::from_secs(2);
 
-/// A line on standard error that tells the present state.
+/// A status line on standard error.
 #[derive(Debug)]
 pub struct Progress {
     live: bool,
@@ -27,8 +27,7 @@ impl Progress {
         }
     }
 
-    /// Shows a passing state: over the last one on a terminal; elsewhere only
-    /// every two seconds.
+    /// Shows the current state. A terminal overwrites the previous line; other outputs get a line every two seconds.
     pub fn show(&mut self, state: &str) {
         if self.quiet {
         } else if self.live {
@@ -41,7 +40,7 @@ impl Progress {
         }
     }
 
-    /// Tells something that stays.
+    /// Prints a permanent line.
     pub fn tell(&mut self, news: &str) {
         if !self.quiet {
             self.clear();
@@ -49,7 +48,7 @@ impl Progress {
         }
     }
 
-    /// Takes the live line away.
+    /// Erases the status line.
     pub fn clear(&mut self) {
         if std::mem::take(&mut self.is_shown) {
             let _ = write!(stderr(), "\r\x1b[K");
@@ -63,7 +62,7 @@ impl Drop for Progress {
     }
 }
 
-/// A number with its thousands apart: `1,234,567`.
+/// Formats a number with thousands separators: `1,234,567`.
 #[must_use]
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
@@ -77,7 +76,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// A duration for a person: `830 µs`, `12.3 ms`, `1.25 s`.
+/// Formats a duration: `830 µs`, `12.3 ms`, `1.25 s`.
 #[must_use]
 pub fn short(duration: Duration) -> String {
     let ms = duration.as_secs_f64() * 1e3;

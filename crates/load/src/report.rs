@@ -17,13 +17,13 @@ use crate::workload::{Counts, Shape};
 pub(crate) struct Report {
     pub(crate) shape: Shape,
     pub(crate) phases: Vec<Phase>,
-    /// Of latencies in the phases that were measured.
+    /// Covers the measured phases only.
     pub(crate) confirm_latency: Latency,
     pub(crate) end_to_end_latency: Latency,
     pub(crate) checked: Verdict,
     /// Consumed messages that other runs had published.
     pub(crate) foreign: u64,
-    /// The first thing that went wrong on the way.
+    /// The first error of the run.
     pub(crate) problem: Option<String>,
 }
 
@@ -39,14 +39,14 @@ pub(crate) struct Phase {
     pub(crate) per_second: Vec<Second>,
 }
 
-/// What the nodes spent on it.
+/// The nodes' resource use during a phase.
 #[derive(Debug, Serialize)]
 pub(crate) struct Cost {
     #[serde(flatten)]
     pub(crate) usage: Usage,
-    /// Of messages published or of messages consumed, whichever were more.
+    /// Per million messages published or consumed, whichever count is higher.
     pub(crate) cpu_seconds_per_million: f64,
-    /// By all nodes, per byte of body published.
+    /// Bytes written by all nodes per byte of body published.
     pub(crate) written_per_payload_byte: Option<f64>,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Latency {
 }
 
 impl Report {
-    /// The phases, second by second, as a picture.
+    /// Plots the phases second by second, as SVG.
     pub(crate) fn plot(&self) -> String {
         let told = self.phases.iter().map(|phase| {
             let per_second = |count: u64| grouped((count as f64 / phase.seconds) as u64);

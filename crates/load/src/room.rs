@@ -7,13 +7,13 @@ use nix::sys::statvfs::statvfs;
 
 use crate::Size;
 
-/// Bytes on the disk of a node for each byte of a message, at worst: the log has it, the contents may have it again
-/// before its log entry is purged, and two snapshots and the journal tell of it.
+/// Worst-case disk bytes on a node per message byte: one copy in the log, one in the contents until the log entry is
+/// purged, and metadata in two snapshots and the journal.
 const FACTOR: u64 = 3;
-/// What a message has besides its body, in bytes.
+/// Overhead per message, in bytes.
 const ENVELOPE_BYTES: u64 = 64;
 
-/// Bytes that a fill may need on nodes that share one disk, about.
+/// Estimated bytes that a fill needs on nodes that share one disk.
 #[must_use]
 pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
     nodes
@@ -22,11 +22,11 @@ pub fn needed(nodes: u64, messages: u64, body_bytes: u64) -> u64 {
         .saturating_mul(FACTOR)
 }
 
-/// Bytes that are left on the disk of a directory for who is not root.
+/// Bytes available to unprivileged users on the file system of `dir`.
 ///
 /// # Errors
 ///
-/// If the disk cannot be asked.
+/// If the file system cannot be queried.
 pub fn free(dir: &Path) -> Result<u64> {
     let disk = statvfs(dir).with_context(|| format!("read the free disk space of {}", dir.display()))?;
     #[allow(clippy::useless_conversion, reason = "these have 32 bits on some systems")]
@@ -37,11 +37,11 @@ pub fn free(dir: &Path) -> Result<u64> {
     Ok(blocks.saturating_mul(block_bytes))
 }
 
-/// Compares the bytes [`needed`] by so many nodes with those [`free`] in their directory.
+/// Checks the bytes [`needed`] by the nodes against those [`free`] in their directory.
 ///
 /// # Errors
 ///
-/// If they are more; it says what to do.
+/// If there is too little space. The error says what to do.
 pub fn check(dir: &Path, nodes: u64, needed: u64, free: u64) -> Result<()> {
     let about = |bytes: u64| match bytes >> 20 {
         mib if mib < 10 << 10 => Size(mib << 20),

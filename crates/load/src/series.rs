@@ -8,26 +8,26 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Longest latency that is told apart from longer ones, in microseconds.
+/// Upper bound of the histogram, in microseconds.
 const LATENCY_MAX_US: u64 = 600_000_000;
-/// Digits that count: a hundredth is less than the width of a line in a plot.
+/// Significant digits of the histogram. An error of 1% is less than the width of a plotted line.
 const DIGITS: u8 = 2;
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// One second of a phase; the last one of a phase is as long as it was.
+/// One second of a phase. The last one may be shorter.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Second {
-    /// Since the phase began.
+    /// Seconds since the phase began.
     pub(crate) at: u64,
-    /// How long it was.
+    /// Its length in seconds.
     pub(crate) seconds: f64,
-    /// Confirms that came in it.
+    /// Confirms received in this second.
     pub(crate) confirmed: u64,
     /// Acks that succeeded in it.
     pub(crate) acked: u64,
-    /// Of the publishes whose confirm came in it; None if none came.
+    /// Latency of those confirms; `None` if there were none.
     pub(crate) confirm_latency: Option<Quantiles>,
-    /// Of the messages that were delivered in it.
+    /// Latency of the messages delivered in this second.
     pub(crate) end_to_end_latency: Option<Quantiles>,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Quantiles {
     pub(crate) max_ms: f64,
 }
 
-/// Collects the seconds of a phase. What comes between two phases is ignored.
+/// Collects the seconds of a phase. Events between phases are ignored.
 #[derive(Debug, Default)]
 pub(crate) struct Series {
     /// Two locks, because publishers and consumers are different tasks.
@@ -48,7 +48,7 @@ pub(crate) struct Series {
 }
 
 impl Series {
-    /// A phase begins; what was not taken of the one before is forgotten.
+    /// Starts a phase and discards any uncollected data of the previous one.
     pub(crate) fn begin(&self, now_ns: u64) {
         *lock(&self.confirms) = Some(Track::new(now_ns));
         *lock(&self.deliveries) = Some(Track::new(now_ns));
@@ -76,7 +76,7 @@ impl Series {
         }
     }
 
-    /// The phase ends: its seconds, without a gap.
+    /// Ends the phase and returns all its seconds, including empty ones.
     pub(crate) fn end(&self, now_ns: u64) -> Vec<Second> {
         let ended = |track: &Mutex<Option<Track>>| {
             let track = lock(track).take();
@@ -99,14 +99,14 @@ impl Series {
 /// One kind of latency and one kind of count.
 #[derive(Debug)]
 struct Track {
-    /// Of the second under way.
+    /// Start of the current second.
     begin_ns: u64,
     latencies: Histogram<u32>,
     count: u64,
     over: Vec<Folded>,
 }
 
-/// A second that is over.
+/// The summary of a finished second.
 #[derive(Clone, Copy, Debug, Default)]
 struct Folded {
     ns: u64,
@@ -135,8 +135,8 @@ impl Track {
         self.count += 1;
     }
 
-    /// Folds the seconds that are over. Who looked at the clock just before one was, and came after another
-    /// task, is counted in the next.
+    /// Summarises the finished seconds. An event whose timestamp is in a second that another task has already closed
+    /// counts in the next one.
     fn go_on(&mut self, now_ns: u64) {
         while now_ns >= self.begin_ns + SECOND_NS {
             self.fold(SECOND_NS);
@@ -159,7 +159,7 @@ impl Track {
         self.begin_ns += ns;
     }
 
-    /// What is left of the last second is one if anything happened in it.
+    /// Returns all seconds, including a final partial one.
     fn end(mut self, now_ns: u64) -> Vec<Folded> {
         self.go_on(now_ns);
         let rest = now_ns.saturating_sub(self.begin_ns);

@@ -8,12 +8,12 @@ pub(crate) const STAMP_BYTES: usize = 32;
 /// Identifies a message among those of all runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    /// Drawn for the run.
+    /// Random id of the run.
     pub(crate) run: u64,
     pub(crate) publisher: u64,
     /// Counts from 0 for each publisher.
     pub(crate) number: u64,
-    /// When it was due, nanoseconds since the run began.
+    /// Scheduled send time, in nanoseconds since the run began.
     pub(crate) due_ns: u64,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_client::{Client, Cluster};
 use serde::Serialize;
 
-/// A node that is away must not hold up a measurement.
+/// Request timeout, short so that an unreachable node does not delay a measurement.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// What the nodes used between two points in time.
@@ -26,18 +26,18 @@ pub struct Meter {
     before: Option<Reading>,
 }
 
-/// Of each member, its id and what it has used.
+/// The node id and resource use of each member.
 type Reading = Vec<(u64, quorate_client::Usage)>;
 
 impl Meter {
-    /// Asks each member what it has used so far.
+    /// Reads each member's current resource use as the baseline.
     pub async fn start(client: &Client) -> Self {
         let cluster = client.with_timeout(PATIENCE).cluster();
         let before = read(&cluster).await;
         Self { cluster, before }
     }
 
-    /// What they have used since. None, rather than too little, if one of them does not answer, or has begun to count anew.
+    /// Resource use since the start. `None` if a member does not respond or has restarted, as the sum would be too low.
     pub async fn usage(&self) -> Option<Usage> {
         between(self.before.as_ref()?, &read(&self.cluster).await?)
     }

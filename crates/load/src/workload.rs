@@ -19,37 +19,36 @@ use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
 
-/// Longest latency that is told apart from longer ones.
+/// Upper bound of the histograms, in microseconds.
 const LATENCY_MAX_US: u64 = 600_000_000;
-/// The most publishes that a publisher of the client keeps unconfirmed.
+/// The largest publish window that the client supports, in messages.
 pub(crate) const WINDOW_MAX: usize = 1_000;
-/// Between two looks at the queue while it is drained.
+/// Polling interval of the queue while it is drained.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Before a consumer or publisher that failed tries again.
+/// Delay before a failed consumer or publisher retries.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
-/// What the load looks like.
+/// The parameters of a load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Shape {
-    /// Each with a stream of its own.
+    /// Number of publishers, each with its own stream.
     pub publishers: usize,
-    /// Each with a stream of its own.
+    /// Number of consumers, each with its own stream.
     pub consumers: usize,
-    /// Most publishes of one publisher that wait for their confirm: 1 to 1,000.
+    /// Maximum unconfirmed publishes per publisher: 1 to 1,000.
     pub window: usize,
-    /// Most messages that one consumer holds.
+    /// Maximum unacked messages per consumer.
     pub prefetch: u32,
     /// Bytes of a body, at least 32.
     pub body_bytes: usize,
-    /// Messages per second of all publishers together; None = as fast as the
-    /// window allows. With a rate, latencies count from when a message was due:
-    /// a stalled broker is charged for the messages it kept from being sent.
+    /// Total messages per second; `None` = as fast as the window allows. With a rate, latency is measured from the
+    /// scheduled send time, which avoids coordinated omission when the broker stalls.
     pub rate: Option<f64>,
-    /// Messages of all publishers together; None = until told to stop.
+    /// Total messages to publish; `None` = until stopped.
     pub count: Option<u64>,
 }
 
-/// A workload under way. Dropping it stops everything at once.
+/// A running workload. Dropping it aborts all its tasks.
 #[derive(Debug)]
 pub struct Workload {
     shared: Arc<Shared>,
@@ -58,7 +57,7 @@ pub struct Workload {
     stop: watch::Sender<Stop>,
 }
 
-/// How many of each so far.
+/// The live counters of a workload.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
     /// Publishes that were confirmed.
@@ -75,10 +74,10 @@ pub struct Counts {
     pub foreign: u64,
 }
 
-/// Everything there is to say when a workload is over.
+/// The result of a finished workload.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The sets compared.
+    /// Message counts by outcome.
     pub verdict: Verdict,
     /// From due (or sent) to confirmed, in microseconds.
     pub confirm_latency: Histogram<u64>,
@@ -86,7 +85,7 @@ pub struct Outcome {
     pub end_to_end: Histogram<u64>,
 }
 
-/// How far to stop.
+/// Which tasks must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stop {
     Nothing,
@@ -100,7 +99,7 @@ struct Shared {
     clients: Vec<Client>,
     queue: String,
     shape: Shape,
-    /// Tells this run's messages from others in the queue.
+    /// Distinguishes this run's messages from others in the queue.
     run: u64,
     began: Instant,
     alarm: Alarm,
@@ -119,7 +118,7 @@ struct Shared {
     confirm_latency: Mutex<Histogram<u64>>,
     end_to_end: Mutex<Histogram<u64>>,
     series: Series,
-    /// The first thing that went wrong.
+    /// The first error.
     problem: Mutex<Option<String>>,
 }
 
@@ -130,7 +129,7 @@ impl Workload {
         Self::spread(vec![client], queue, shape)
     }
 
-    /// The same, with the publishers and then the consumers dealt out to several clients in turn.
+    /// Like [`Self::new`], but assigns the publishers and then the consumers to `clients` round-robin.
     ///
     /// # Panics
     ///
@@ -185,7 +184,7 @@ impl Workload {
         }
     }
 
-    /// Records latencies, gaps and what each second was like from now on.
+    /// Starts recording latencies, confirm gaps and per-second statistics.
     pub fn begin_measuring(&self) {
         let now_ns = self.shared.now_ns();
         self.shared.gaps.restart(now_ns);
@@ -193,19 +192,19 @@ impl Workload {
         self.shared.measuring.store(true, Relaxed);
     }
 
-    /// Does so no longer; says what the seconds were like.
+    /// Stops recording and returns the per-second statistics.
     pub(crate) fn end_measuring(&self) -> Vec<Second> {
         self.shared.measuring.store(false, Relaxed);
         self.shared.series.end(self.shared.now_ns())
     }
 
-    /// How it stands.
+    /// The current counters.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.shared.counts()
     }
 
-    /// Since the workload was prepared.
+    /// Time since the workload was created.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.shared.began.elapsed()
@@ -217,26 +216,26 @@ impl Workload {
         Duration::from_nanos(self.shared.gaps.longest.load(Relaxed))
     }
 
-    /// Each term in which a confirm came, and when the first came.
+    /// Each Raft term in which a confirm arrived, with the time of the first one.
     #[must_use]
     pub fn terms(&self) -> Vec<(u64, Duration)> {
         lock(&self.shared.terms.firsts).clone()
     }
 
-    /// The first thing that went wrong, if any did.
+    /// The first error, if any.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         lock(&self.shared.problem).clone()
     }
 
-    /// Every message of a workload with a count has its answer.
+    /// Whether all publishers have finished: `count` messages are sent, and each has its response.
     #[must_use]
     pub fn has_published(&mut self) -> bool {
         while self.publishers.try_join_next().is_some() {}
         self.publishers.is_empty()
     }
 
-    /// Sends nothing more, and waits until every message sent has its answer.
+    /// Stops publishing and waits for the response to every message sent.
     pub async fn stop_publishing(&mut self) {
         self.stop.send_replace(Stop::Publishing);
         while self.publishers.join_next().await.is_some() {}
@@ -247,7 +246,7 @@ impl Workload {
     ///
     /// # Errors
     ///
-    /// When neither is so within `limit`.
+    /// If neither happens within `limit`.
     pub async fn drain(&self, limit: Duration) -> Result<()> {
         let give_up = Instant::now() + limit;
         loop {
@@ -257,7 +256,7 @@ impl Workload {
                 foreign,
                 ..
             } = self.counts();
-            // Cheap questions first.
+            // Check the local counters before querying the broker.
             if confirmed > 0 && foreign == 0 && acked >= confirmed && self.shared.ledger.outstanding() == 0 {
                 return Ok(());
             }
@@ -282,7 +281,7 @@ impl Workload {
         Ok(counts.ready + counts.delayed + counts.leased)
     }
 
-    /// Stops the consumers and compares the sets; see [`Ledger::verdict`].
+    /// Stops all tasks and counts the outcomes; see [`Ledger::verdict`].
     pub async fn finish(mut self) -> Outcome {
         self.stop.send_replace(Stop::All);
         while self.publishers.join_next().await.is_some() {}
@@ -327,18 +326,17 @@ impl Shared {
     }
 }
 
-/// A publish that waits for its answer.
+/// A publish in flight.
 struct Sent {
     number: u64,
     due_ns: u64,
     confirm: Confirm,
-    /// Its place in the window.
+    /// Its slot in the window.
     _place: OwnedSemaphorePermit,
 }
 
 async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>) {
-    // The window is kept here, and not by the client, so that a latency does not
-    // contain the wait for a place in it.
+    // The window is enforced here rather than by the client, so that latency excludes the wait for a slot.
     let publisher = shared
         .client(index)
         .publisher(shared.queue.as_str())
@@ -354,12 +352,12 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
             .shape
             .rate
             .map(|rate| (shared.shape.publishers as f64 * 1e9 / rate) as u64);
-        // Publishers with a rate take turns.
+        // Paced publishers are staggered evenly.
         let mut next_ns =
             shared.now_ns() + pause_ns.unwrap_or(0) * index as u64 / shared.shape.publishers as u64;
         loop {
             if let Some(pause_ns) = pause_ns {
-                // What is late goes out at once, and several together.
+                // Overdue messages are sent immediately, in a burst.
                 if next_ns > shared.now_ns() {
                     shared
                         .alarm
@@ -425,7 +423,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
                         .not_confirmed(index, number, error.may_have_applied());
                     shared.not_confirmed.fetch_add(1, Relaxed);
                     shared.failed("publish", &error);
-                    // What was under way together fails together, and shares one pause.
+                    // Publishes that were in flight together fail together, so they share one pause.
                     if number >= paused_up_to {
                         paused_up_to = number + shared.shape.window as u64;
                         tokio::time::sleep(RETRY_AFTER).await;
@@ -442,7 +440,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
     publisher.close().await;
 }
 
-/// An ack that waits for its answer; whose message it is, unless another run's.
+/// An ack in flight. `message` is the publisher and number, or `None` for another run's message.
 struct Acking {
     message: Option<(u64, u64)>,
     settling: Settling,
@@ -561,7 +559,7 @@ impl Gaps {
     }
 }
 
-/// When the first confirm of each leadership came.
+/// The time of the first confirm in each Raft term.
 #[derive(Debug, Default)]
 struct Terms {
     highest: AtomicU64,

@@ -19,7 +19,7 @@ use quorate_client::Client;
 use quorate_load::{Shape, Workload, room};
 use quorate_test_cluster::Cluster;
 
-/// As in `quorate bench`: what the load takes of the machine, the nodes do not get.
+/// The allocator of `quorate bench`: the load generator competes with the nodes for CPU.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -39,11 +39,11 @@ struct Arguments {
     log_engine: String,
 }
 
-/// Messages a second beside the replacing of a follower.
+/// Messages per second of the background load.
 const RATE: f64 = 5_000.0;
-/// How long anything here may take.
+/// Timeout of each step.
 const LIMIT: Duration = Duration::from_secs(30 * 60);
-/// The disk is looked at until it has not shrunk for so long.
+/// Disk use is polled until it has not shrunk for this long.
 const SETTLED: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
@@ -189,7 +189,7 @@ async fn replace_follower(cluster: &mut Cluster, client: &Client, size: usize) -
     let peer = format!("127.0.0.1:{}", cluster.ports(wiped).peer);
     match client.cluster().add(&peer).await {
         Ok(_) => {}
-        // It goes on, and takes longer than a call may.
+        // The operation continues after the request times out.
         Err(error) if error.may_have_applied() => {}
         Err(error) => return Err(error.into()),
     }
@@ -206,7 +206,7 @@ async fn replace_follower(cluster: &mut Cluster, client: &Client, size: usize) -
     load.end().await
 }
 
-/// One line: how long it took, and what each node takes now.
+/// Prints the duration of a step and each node's memory and disk use.
 async fn report(what: &str, cluster: &Cluster, began: Instant, messages: Option<u64>) -> Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     let rate = messages.map_or_else(String::new, |messages| {

@@ -19,7 +19,7 @@ use clap::Parser;
 use quorate_load::{Shape, Workload};
 use quorate_test_cluster::Cluster;
 
-/// As in `quorate bench`: what the load takes of the machine, the nodes do not get.
+/// The allocator of `quorate bench`: the load generator competes with the nodes for CPU.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -39,9 +39,9 @@ struct Arguments {
     log_engine: String,
 }
 
-/// How long the peak is measured, and how long a line covers.
+/// Duration of the peak measurement, and the interval between output lines.
 const STEP: Duration = Duration::from_secs(10);
-/// How long consumers may take for what is left.
+/// Timeout for draining the queue.
 const LIMIT: Duration = Duration::from_secs(10 * 60);
 
 #[tokio::main(flavor = "current_thread")]
@@ -88,7 +88,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Confirmed a second under a load that the cluster can take.
+/// Measures confirms per second under a sustainable load.
 async fn peak(cluster: &Cluster) -> Result<f64> {
     let mut calm = begin(cluster, "calm", 16, 64, None).await?;
     let peak = rates(&calm, STEP).await;
@@ -117,7 +117,7 @@ async fn begin(
         rate,
         count: None,
     };
-    // Those who consume are another program, with a connection of its own.
+    // The consumers have their own connection, like a separate program.
     let clients = [
         vec![client; publishers],
         vec![cluster.client().await?; shape.consumers],
@@ -129,7 +129,7 @@ async fn begin(
     Ok(workload)
 }
 
-/// Confirmed and acked a second, for a while.
+/// Measures confirms and acks per second over `length`.
 async fn rates(workload: &Workload, length: Duration) -> (f64, f64) {
     let (from, began) = (workload.counts(), Instant::now());
     tokio::time::sleep(length).await;

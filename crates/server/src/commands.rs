@@ -50,17 +50,17 @@ pub(crate) enum Command {
 }
 
 impl Cli {
-    /// What was typed. Help, and what makes no sense, end the program here.
+    /// Parses the command line. Exits the process on `--help` and on usage errors.
     pub(crate) fn from_command_line() -> Self {
         let matches = grouped(Self::command()).get_matches();
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }
 
-/// Commands of this crate, by what they are for.
+/// The help group of this crate's commands.
 const NODE_COMMANDS: (&str, &[&str]) = ("Run nodes", &["serve", "dev", "demo", "bench", "tls"]);
 
-/// The program with a help that shows commands by what they are for.
+/// Sets a help template that groups the commands by purpose.
 fn grouped(program: clap::Command) -> clap::Command {
     let width = program
         .get_subcommands()
@@ -90,7 +90,7 @@ fn grouped(program: clap::Command) -> clap::Command {
 /// Nodes that are started for a bench.
 const BENCH_NODES: u64 = 3;
 
-/// `bench`: on the cluster that is named, or on one of its own.
+/// Runs `bench` against `--endpoint`, or against a temporary local cluster.
 pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions) -> Result<(), Fatal> {
     let kept = if args.endpoint.is_empty() {
         // Where the nodes put their data.

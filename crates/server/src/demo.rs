@@ -19,7 +19,7 @@ use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 
 const QUEUE: &str = "demo";
-/// Between two looks at the counts.
+/// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// How long consumers may take to empty the queue at the end.
 const DRAIN_LIMIT: Duration = Duration::from_secs(120);
@@ -42,14 +42,14 @@ pub(crate) struct DemoArgs {
 
 pub(crate) async fn run(args: DemoArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
-    // Whatever ends first, the nodes and their data go with the cluster.
+    // In both cases, dropping the cluster stops the nodes and removes their temporary data.
     tokio::select! {
         result = demonstrate(&args) => result,
         at_once = signals.at_once() => Err(at_once),
     }
 }
 
-/// What happened to the cluster meanwhile.
+/// The timeline of the failover.
 struct Story {
     killed: usize,
     new_leader: usize,
@@ -80,7 +80,7 @@ async fn demonstrate(args: &DemoArgs) -> Result<(), Fatal> {
     }
 
     let client = cluster.client().await?;
-    // A message that comes a sixth time is not lost: no limit on attempts.
+    // No attempt limit, so that a message redelivered many times is not dead-lettered and counted as lost.
     let declared = client.declare_queue(QUEUE).max_deliveries(0).send().await;
     declared.map_err(|error| anyhow::Error::from(error).context("declare the queue"))?;
     let mut workload = Workload::new(client, QUEUE, shape(args)?);
@@ -147,7 +147,7 @@ async fn kill_half_way(
     })
 }
 
-/// Shows how it goes until `done`, or until there is nothing more to publish.
+/// Shows progress until `done`, or until everything is published.
 async fn publish_until(
     args: &DemoArgs,
     workload: &mut Workload,
@@ -167,8 +167,7 @@ async fn publish_until(
     }
 }
 
-/// Waits until all nodes have applied the same entries, and says which state
-/// they agree on.
+/// Waits until all nodes report the same state index and hash, and returns them.
 async fn same_state(cluster: &Cluster) -> anyhow::Result<(u64, String)> {
     cluster
         .wait_until("all nodes to have the same state", async || {

@@ -8,7 +8,7 @@ use crate::exit::{Exit, Fatal};
 const RESERVE: usize = 512;
 const HTTP_MAX: usize = 256;
 
-/// Most open connections of each listener.
+/// Maximum open connections per listener.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ConnectionLimits {
     pub(crate) client: usize,

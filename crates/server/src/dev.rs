@@ -25,7 +25,7 @@ const OTHER_PORTS: [(&str, u16, &str); 5] = [
     ("zmq-in-port", 5, "zmq-in tcp://"),
     ("zmq-out-port", 6, "zmq-out tcp://"),
 ];
-/// Where `amqp://localhost` leads.
+/// The default port of `amqp://localhost`.
 const STANDARD_AMQP_PORT: u16 = 5672;
 
 /// Options of `quorate dev`.
@@ -97,7 +97,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     }
     println!("data and logs are in {}; Ctrl-C stops all", args.data.display());
 
-    // Those that end are told, not restarted: that is for the developer to try.
+    // Nodes that exit are reported but not restarted, so that developers can test failures.
     let mut gone = Vec::new();
     let signal = loop {
         tokio::select! {

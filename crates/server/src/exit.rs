@@ -42,7 +42,7 @@ pub(crate) enum Exit {
     Terminated = 143,
 }
 
-/// Why the program ends with another code than 0.
+/// An error that ends the program with a non-zero exit code.
 #[derive(Debug)]
 pub(crate) struct Fatal {
     exit: Exit,
@@ -83,7 +83,7 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// Says what was fatal, where a person or a supervisor looks for it.
+/// Prints a fatal error to standard error and returns the exit code.
 pub(crate) fn report(result: Result<(), Fatal>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -94,7 +94,7 @@ pub(crate) fn report(result: Result<(), Fatal>) -> ExitCode {
     }
 }
 
-/// A node that could not start.
+/// Converts a startup error to a fatal error with its exit code.
 pub(crate) fn not_started(error: &StartError) -> Fatal {
     let exit = match error {
         StartError::Config(_) | StartError::RecoveryRefused(_) => Exit::Usage,
@@ -103,13 +103,13 @@ pub(crate) fn not_started(error: &StartError) -> Fatal {
         StartError::Open(problem) if has_io_error(problem) => Exit::Storage,
         StartError::Open(_) | StartError::Raft(_) | StartError::Backup { .. } => Exit::Data,
     };
-    // On one line, as the last one of a log.
+    // Joined into one line, so that the last line of a log has the whole error.
     let message = error.to_string();
     let lines: Vec<_> = message.lines().map(str::trim).collect();
     Fatal::new(exit, lines.join("; "))
 }
 
-/// A node that has to stop.
+/// Converts the failure of a running node to a fatal error with its exit code.
 pub(crate) fn stopped(failure: &Failure) -> Fatal {
     let exit = match failure {
         Failure::Storage(_) => Exit::Storage,
@@ -120,7 +120,7 @@ pub(crate) fn stopped(failure: &Failure) -> Fatal {
     Fatal::new(exit, failure.to_string())
 }
 
-/// Whether the system refused something, as opposed to what was found on disk.
+/// Whether the cause is an I/O error, as opposed to invalid data on disk.
 fn has_io_error(error: &(dyn Error + 'static)) -> bool {
     error.is::<io::Error>() || error.is::<Arc<io::Error>>() || error.source().is_some_and(has_io_error)
 }

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::descriptors::ConnectionLimits;
 use crate::exit::{Exit, Fatal};
 
-/// What a listener serves that is off until its port is set.
+/// The protocol of an optional listener, which is enabled by setting its port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Amqp,
@@ -52,10 +52,9 @@ pub(crate) struct Listeners {
     web_sites: Sites,
 }
 
-/// Everything that answers clients.
+/// The running gateways.
 ///
-/// Health and metrics are asked for also while the node drains: they stop after
-/// the others.
+/// Health and metrics must stay available while the node drains, so they stop last.
 pub(crate) struct Gateways {
     clients: JoinSet<Result<(), String>>,
     pages: JoinSet<Result<(), String>>,
@@ -86,13 +85,13 @@ impl Listeners {
         })
     }
 
-    /// Of native clients, of health and metrics, and of the others by name.
+    /// The addresses of the native client listener, of health and metrics, and of the other listeners by name.
     pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, BTreeMap<&'static str, SocketAddr>) {
         let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
         (
             address(&self.client),
             address(&self.http),
-            // Of two for one protocol, the first.
+            // If a protocol has two listeners, the first wins.
             self.others
                 .iter()
                 .rev()
@@ -140,7 +139,7 @@ impl Listeners {
 }
 
 impl Gateways {
-    /// Resolves when one of them cannot go on.
+    /// Resolves when any gateway ends.
     pub(crate) async fn failed(&mut self) -> Fatal {
         let ended = tokio::select! {
             Some(ended) = self.clients.join_next() => ended,
@@ -155,7 +154,7 @@ impl Gateways {
         Fatal::new(Exit::Node, problem)
     }
 
-    /// Accepts no more clients; those that are connected finish.
+    /// Stops accepting clients and lets the connected ones finish.
     pub(crate) fn refuse_new(&self) {
         self.stop_clients.send_replace(true);
     }
@@ -164,7 +163,7 @@ impl Gateways {
     pub(crate) async fn finish(&mut self) {
         while self.clients.join_next().await.is_some() {}
         self.stop_pages.send_replace(true);
-        // A scraper that keeps its connection open must not keep the node.
+        // A scraper's open connection must not delay the shutdown.
         self.pages.shutdown().await;
     }
 }
@@ -175,6 +174,6 @@ async fn bind(what: &str, address: SocketAddr) -> Result<TcpListener, Fatal> {
 }
 
 async fn told(mut stop: watch::Receiver<bool>) {
-    // An error means that whoever tells is gone: then stop as well.
+    // An error means that the sender was dropped, which also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }

@@ -39,7 +39,7 @@ use signals::Signals;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A command may wait for its terminal or a pipe, and its connections have to live meanwhile.
+/// A command may block on its terminal or a pipe, and a second thread keeps its connections alive.
 const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
 fn main() -> ExitCode {
@@ -57,7 +57,7 @@ fn main() -> ExitCode {
 }
 
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
-    // Settings, and somebody to tell.
+    // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {
         signals::die_with_parent(parent)?;
     }
@@ -79,8 +79,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     let hangups = signals::hangups()?;
     info!(version = build_info::VERSION, data = %config.data().display(), "starting");
 
-    // Every address before any data: a second node on this machine by mistake
-    // ends here.
+    // Bind before opening the data, so that a second node started by mistake fails here.
     let listeners = Listeners::bind(&config).await?;
     let (client, http, others) = listeners.addresses();
     let node = Node::start(config.node(client)?)
@@ -100,7 +99,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
 
-    // Until somebody wants it to stop, or it has to.
+    // Serve until a signal or a failure.
     let _security = security::start(&config, &node, hangups);
     let mut gateways = listeners.serve(&node.broker());
     let signal = tokio::select! {
@@ -109,7 +108,7 @@ async fn serve(config: Config) -> Result<(), Fatal> {
         failed = gateways.failed() => return Err(failed),
     };
 
-    // In order, but not for ever.
+    // Shut down gracefully, within the drain timeout.
     info!(%signal, timeout = ?config.drain_timeout, "draining");
     let drain = async {
         gateways.refuse_new();

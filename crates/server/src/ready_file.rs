@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-/// What the file holds, as JSON.
+/// The JSON content of the ready file.
 #[derive(Debug, Serialize)]
 pub(crate) struct Ready {
     pub(crate) pid: u32,
@@ -20,7 +20,7 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
-    /// Whoever finds the file finds all of it: it gets its name when it is whole.
+    /// Writes to a temporary file and renames it, so that readers never see a partial file.
     pub(crate) fn write(&self, path: &Path) -> io::Result<()> {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");

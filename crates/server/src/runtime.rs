@@ -18,7 +18,7 @@ pub(crate) fn default_threads() -> NonZeroU8 {
     NonZeroU8::new(u8::try_from(cores / 2).unwrap_or(u8::MAX)).unwrap_or(NonZeroU8::MIN)
 }
 
-/// Runs a command to its end, and its tasks on so many threads.
+/// Runs a command to completion on a runtime with `threads` threads.
 pub(crate) fn run(threads: NonZeroU8, command: impl Future<Output = ExitCode>) -> ExitCode {
     let mut builder = match threads {
         NonZeroU8::MIN => Builder::new_current_thread(),

@@ -8,7 +8,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 use crate::exit::{Exit, Fatal};
 
-/// SIGINT and SIGTERM from now on.
+/// Listens for SIGINT and SIGTERM.
 pub(crate) struct Signals {
     interrupt: unix::Signal,
     terminate: unix::Signal,
@@ -22,7 +22,7 @@ impl Signals {
         })
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> Signal {
         tokio::select! {
             _ = self.interrupt.recv() => Signal::SIGINT,
@@ -30,7 +30,7 @@ impl Signals {
         }
     }
 
-    /// The next one, as the end of the program.
+    /// Waits for the next signal and returns it as a fatal error.
     pub(crate) async fn at_once(&mut self) -> Fatal {
         let signal = self.next().await;
         let exit = if signal == Signal::SIGINT {

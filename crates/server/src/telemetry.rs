@@ -9,7 +9,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::exit::{Exit, Fatal};
 
-/// Who reads the log.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
@@ -19,11 +19,11 @@ pub(crate) enum LogFormat {
     Json,
 }
 
-/// The engines below tell the same story once more, in their own words: heard
-/// when asked for by name.
+/// These libraries repeat the node's own log lines, so they log only errors unless the filter names them.
 const ENGINES: &str = "openraft=error,sled=error";
 
-/// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines pass unless it names them.
+/// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines are logged unless the filter
+/// overrides their target.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
     let filter = EnvFilter::try_new(format!("{ENGINES},{AUDIT_TARGET}=info,{filter}"))
         .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
@@ -40,10 +40,9 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// A panic is a broken invariant, in whichever task it happens: the node stops
-/// at once instead of going on with a part of it gone. Nothing that was
-/// confirmed depends on an orderly end. What the storage engine throws is not
-/// one: it is caught, and told as what it is, damage or a failed disk.
+/// Exits the process on a panic in any task: a panic is a broken invariant, and the node must not run on without that
+/// task. No confirmed data depends on a clean shutdown. Panics of the storage engine are exempt: they are caught and
+/// reported as damaged data or a disk failure.
 fn stop_on_panic() {
     panic::set_hook(Box::new(|panic| {
         if quorate_node::panic_is_caught() {

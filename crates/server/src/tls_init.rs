@@ -18,7 +18,7 @@ use crate::exit::Fatal;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_DAYS: u32 = 3_650;
-/// Every node also answers under these, for commands that run beside it.
+/// Added to every node certificate, for commands that run on the same machine.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Subcommand)]
@@ -66,7 +66,7 @@ pub(crate) fn run(TlsCommand::Init(args): TlsCommand) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// The name of each certificate's files, and what it says.
+/// The file name and parameters of each requested certificate.
 fn wanted(args: &InitArgs) -> Result<Vec<(String, CertificateParams)>> {
     use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
     let mut wanted = Vec::new();
@@ -86,7 +86,7 @@ fn wanted(args: &InitArgs) -> Result<Vec<(String, CertificateParams)>> {
             .filter(|_| hosts.iter().all(is_host))
             .with_context(|| format!("{node:?} is not a host name or an IP address"))?;
         let all: BTreeSet<String> = hosts.iter().chain(&LOOPBACK).map(ToString::to_string).collect();
-        // The common name of a node is no user's: a user name has no colon.
+        // A node's common name cannot match a user, because user names have no colon.
         let mut params = params(&format!("node:{name}"), all.into_iter().collect(), args.days)?;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
         wanted.push(((*name).to_owned(), params));
@@ -107,7 +107,7 @@ fn wanted(args: &InitArgs) -> Result<Vec<(String, CertificateParams)>> {
     Ok(wanted)
 }
 
-/// People paste the addresses of `--peers`.
+/// Strips a port, so that addresses can be pasted from `--peers`.
 fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() && (name.ends_with(']') || !name.contains(':')) => {
@@ -118,7 +118,7 @@ fn without_port(host: &str) -> &str {
     .trim_matches(['[', ']'])
 }
 
-/// The CA of a directory, which this makes if there is none.
+/// Loads the CA from `dir`, or creates it.
 fn ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
     let (key_file, exists) = (dir.join("ca.key"), dir.join("ca.pem").exists());
     let key = if exists {
