@@ -55,7 +55,7 @@ pub(crate) struct DevArgs {
 pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
     let ports = ports(args.first_port).ok_or_else(|| {
-        Fatal::usage("--first-port: too high: the nodes need ports up to this one plus 100")
+        Fatal::usage("--first-port is too high: the nodes need ports up to this one plus 100")
     })?;
     let mut builder = args.engine.apply(Cluster::builder(NODES.into()));
     let mut amqp_urls = Vec::new();
