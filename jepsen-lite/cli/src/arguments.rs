@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_workload::generate;
 
-/// Where a schedule is carried out.
+/// The layer on which a schedule runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Layer {
     /// The whole cluster in one thread, in simulated time.
@@ -23,7 +23,7 @@ pub(crate) enum Layer {
 /// The log engine of real nodes.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct LogEngine {
-    /// What real nodes keep their log in; as the schedule has it, or sled, if none is given.
+    /// The log engine of real nodes. Default: the schedule's, or else sled.
     #[arg(long, value_name = "ENGINE", value_parser = ["sled", "segments"])]
     log_engine: Option<String>,
 }

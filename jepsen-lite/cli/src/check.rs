@@ -12,7 +12,7 @@ use crate::{folder, table};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Folders of runs. Their results and pages are written anew.
+    /// Run directories. Their results and reports are overwritten.
     #[arg(required = true, value_name = "DIR")]
     folders: Vec<PathBuf>,
 }

@@ -11,10 +11,10 @@ use crate::folder;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// Where runs would be kept: is there room?
+    /// The directory for runs, which is checked for free space.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
-    /// Prints a JSON array, for programs.
+    /// Prints the results as a JSON array.
     #[arg(long)]
     json: bool,
 }

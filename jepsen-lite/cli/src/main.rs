@@ -35,9 +35,9 @@ use clap::{Parser, Subcommand};
 use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet;
 
-/// Tries to break a cluster, and proves that it can.
+/// Tests a Quorate cluster under injected faults and checks its invariants.
 ///
-/// Exit codes: 0 valid, 1 violated, 2 unknown, 3 the harness failed or was called wrongly.
+/// Exit codes: 0 valid, 1 violated, 2 unknown, 3 harness failure or usage error.
 #[derive(Debug, Parser)]
 #[command(name = "jepsen-lite", version)]
 struct Arguments {
@@ -47,25 +47,25 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Runs seeds or a scenario in a simulated world, where a seed is the same run, to the byte.
+    /// Runs seeds or a scenario in the deterministic simulator.
     Sim(sim::Options),
-    /// Runs a scenario, or what a seed draws, on real processes or containers.
+    /// Runs a scenario, or a schedule generated from a seed, on real processes or containers.
     Run(run::Options),
-    /// Judges stored runs again, without their cluster.
+    /// Checks stored runs again, without a cluster.
     Check(check::Options),
-    /// Carries out a schedule that was kept, once or several times.
+    /// Runs a stored schedule, once or several times.
     Replay(replay::Options),
-    /// Makes the schedule of a run that was violated as small as it can be, and keeps it.
+    /// Minimizes the schedule of a failing run, and saves the result.
     Shrink(shrink::Options),
-    /// Writes the page of a stored run.
+    /// Writes the HTML report of a stored run.
     Report(report::Options),
-    /// Names the scenarios, the workloads, and the faults of each layer.
+    /// Lists the scenarios, the workloads, and the faults of each layer.
     List,
-    /// Tries what this machine can do, and says why something would be skipped.
+    /// Probes this machine's capabilities, and reports why a test would be skipped.
     Doctor(doctor::Options),
-    /// Proves that the suite finds faults that are known to be there.
+    /// Verifies that the suite detects bugs planted in the broker.
     Mutants(jepsen_lite_mutants::Options),
-    /// Runs simulations and processes in turn, until something is broken or the time is over.
+    /// Alternates between the simulator and real processes until a violation or the time limit.
     Soak(soak::Options),
 }
 

@@ -16,21 +16,21 @@ use crate::{folder, schedules};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// A schedule, or the folder of a run.
+    /// A schedule file or a run directory.
     #[arg(value_name = "FILE|DIR")]
     schedule: PathBuf,
-    /// On what. What is simulated is the same each time.
+    /// The layer to run on. Simulated runs are deterministic.
     #[arg(long, value_enum, default_value = "sim")]
     layer: Layer,
-    /// How often. In the simulation, each time with the next seed.
+    /// The number of runs. In the simulator, each run uses the next seed.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     times: u32,
     #[command(flatten)]
     engine: LogEngine,
-    /// Runs are kept below this folder, unless they are valid.
+    /// The directory for runs that are not valid.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
-    /// Keeps runs that are valid, too.
+    /// Keeps valid runs too.
     #[arg(long)]
     keep: bool,
 }

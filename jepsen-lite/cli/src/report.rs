@@ -11,7 +11,7 @@ use jepsen_lite_core::verdict::{Results, Verdict};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// The folder of a run.
+    /// A run directory.
     #[arg(value_name = "DIR")]
     folder: PathBuf,
 }

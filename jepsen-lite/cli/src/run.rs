@@ -20,19 +20,19 @@ const LOAD: Duration = Duration::from_secs(25);
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// On what.
+    /// The layer to run on.
     #[arg(long, value_enum, default_value = "processes")]
     layer: Layer,
-    /// Scenarios by name, `all`, or files with schedules. Without: what the seed draws.
+    /// Scenario names, `all`, or schedule files. Default: a schedule generated from the seed.
     #[arg(long, value_delimiter = ',', value_name = "NAME|FILE")]
     scenario: Vec<String>,
-    /// The seed of all random choices; that of the schedule, or 1, if none is given.
+    /// The seed of all random choices. Default: the schedule's, or else 1.
     #[arg(long)]
     seed: Option<u64>,
-    /// Nodes at the start, 1 to 9; as the schedule has it if none are given.
+    /// The initial number of nodes, 1 to 9. Default: the schedule's.
     #[arg(long)]
     nodes: Option<usize>,
-    /// Length of the load, such as 25s; as the schedule has it if none is given.
+    /// The duration of the load, such as 25s. Default: the schedule's.
     #[arg(long, value_parser = duration)]
     time: Option<Duration>,
     #[command(flatten)]
@@ -40,13 +40,13 @@ pub(crate) struct Options {
     /// Runs the workload `queue` through AMQP instead of the native API.
     #[arg(long)]
     amqp: bool,
-    /// Runs are kept below this folder.
+    /// The directory for runs that are kept.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
-    /// Keeps runs that are valid, too.
+    /// Keeps valid runs too.
     #[arg(long)]
     keep: bool,
-    /// Prints the results of each run as a line of JSON, and nothing else, on the standard output.
+    /// Prints one line of JSON per run, and nothing else, on standard output.
     #[arg(long)]
     json: bool,
 }

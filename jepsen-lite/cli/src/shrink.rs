@@ -18,28 +18,28 @@ use crate::{folder, schedules};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// The folder of a run that was violated, or a schedule.
+    /// The directory of a run with a violation, or a schedule file.
     #[arg(value_name = "DIR|FILE")]
     schedule: PathBuf,
-    /// The name of what is found: its file is NAME.json.
+    /// The name of the minimized schedule, which is saved as NAME.json.
     #[arg(long)]
     name: String,
-    /// Where the file goes.
+    /// The directory to save it in.
     #[arg(long, value_name = "DIR", default_value = "jepsen-lite/regress")]
     to: PathBuf,
-    /// On what it is tried out.
+    /// The layer to run candidate schedules on.
     #[arg(long, value_enum, default_value = "sim")]
     layer: Layer,
-    /// Most schedules that are tried.
+    /// The maximum number of candidates to try.
     #[arg(long, default_value_t = 200)]
     trials: u32,
-    /// Not simulated: a schedule is carried out so often …
+    /// On processes or containers: the number of runs per candidate.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     times: u32,
-    /// … and fails if so many of the runs do.
+    /// On processes or containers: how many of those runs must fail for the candidate to count as failing.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     of_which: u32,
-    /// Simulated: as the run was, if it was run so.
+    /// In the simulator: set this if the original run used `sim --restore-leader`.
     #[arg(long)]
     restore_leader: bool,
 }

@@ -29,34 +29,34 @@ const KEPT_MAX: usize = 20;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// One seed.
+    /// Runs a single seed.
     #[arg(long, conflicts_with_all = ["seeds", "time"])]
     seed: Option<u64>,
-    /// Seeds from A on, before B: `A..B`, or `A..` with `--for`. Without: 0..20, or that of the scenario.
+    /// A range of seeds: `A..B` (B excluded), or `A..` with `--for`. Default: 0..20, or the scenario's seed.
     #[arg(long, value_name = "A..B", value_parser = Seeds::parse)]
     seeds: Option<Seeds>,
-    /// No run is begun after so much real time, such as 120s. Seeds are then without end.
+    /// Starts no run after this much real time, such as 120s. The default seed range is then unbounded.
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     time: Option<Duration>,
-    /// A scenario by its name, or a file with a schedule. Without: what each seed draws.
+    /// A scenario name or a schedule file. Default: a schedule generated from each seed.
     #[arg(long, value_name = "NAME|FILE")]
     scenario: Option<String>,
-    /// Length of the load, simulated; 20s for what seeds draw, and as a scenario has it.
+    /// The duration of the load, in simulated time. Default: the scenario's, or 20s for generated schedules.
     #[arg(long, value_parser = duration)]
     load: Option<Duration>,
-    /// Runs at a time; as many as there are processors if none are given.
+    /// The number of parallel runs. Default: the number of CPUs.
     #[arg(long)]
     processes: Option<usize>,
-    /// Keeps all runs, below this folder. Without: those that are not valid, below target/jepsen-lite.
+    /// Keeps all runs in this directory. By default only runs that are not valid are kept, in target/jepsen-lite.
     #[arg(long, value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Writes every event to `trace.txt` in the folder of its run. All runs are then kept.
+    /// Writes every event to `trace.txt` in the run directory, and keeps all runs.
     #[arg(long)]
     trace: bool,
-    /// Lets a leader that restarts lead on: a known way to lose acknowledged messages, which must be found.
+    /// Lets a restarted leader resume leadership. This can lose acknowledged messages, which the suite must detect.
     #[arg(long)]
     restore_leader: bool,
-    /// Prints a line of JSON for each run, and nothing else, on the standard output.
+    /// Prints one line of JSON per run, and nothing else, on standard output.
     #[arg(long)]
     json: bool,
 }

@@ -29,13 +29,13 @@ const PROCESSES_LOAD_MS: u64 = 25_000;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Options {
-    /// For how long, such as 20m. What is under way then is finished.
+    /// The time limit, such as 20m. Runs in progress at the limit are completed.
     #[arg(long = "for", value_name = "TIME", value_parser = duration)]
     time: Duration,
-    /// Runs that are not valid are kept below this folder.
+    /// The directory for runs that are not valid.
     #[arg(long, value_name = "DIR", default_value = folder::RUNS)]
     folder: PathBuf,
-    /// Where seeds and scenarios begin; drawn if it is not given.
+    /// Selects the first seed and the first scenario. Default: random.
     #[arg(long)]
     seed: Option<u64>,
     #[command(flatten)]

@@ -26,19 +26,18 @@ use clap::Args;
 use crate::hunt::{Catch, Hunter};
 use crate::table::{Layer, MUTANTS, Mutant, NOT_HERE};
 
-/// `jepsen-lite mutants`: proves that the suite finds faults that are known to be there.
+/// `jepsen-lite mutants`: verifies that the suite detects bugs planted in the broker.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Options {
-    /// Only these; all if none is named.
+    /// The mutants to test. Default: all.
     pub names: Vec<String>,
-    /// Only where these layers look: 0 tests of single crates, a simulation, b processes. All of
-    /// them unless given.
+    /// The layers to test on: 0 (crate tests), a (simulator), b (processes). Default: all.
     #[arg(long, value_delimiter = ',', value_parser = layer)]
     pub layers: Vec<Layer>,
-    /// Says what each does, and what must find it; runs nothing.
+    /// Lists each mutant with its bug and the checks that must detect it. Runs nothing.
     #[arg(long)]
     pub list: bool,
-    /// Where the sources are, to be built with the faults in them.
+    /// The source tree to build with the mutants enabled.
     #[arg(long, default_value = ".")]
     pub repository: PathBuf,
 }
