@@ -1,16 +1,16 @@
-# What people type here. `just` lists it, `just verify` is what CI checks first.
+# Development tasks. `just` lists them; CI runs the checks of `just verify` first.
 
 _default:
     @just --list --unsorted
 
-# Reads only: format, lints, documentation, and the architecture test
+# Read-only checks: format, lints, documentation, and the architecture test
 verify:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
     cargo test -p quorate-tests --test architecture
 
-# Changes what a machine can change
+# Formats the code and applies automatic lint fixes
 fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -27,39 +27,39 @@ demo *ARGS:
 test *ARGS:
     cargo test --workspace {{ARGS}}
 
-# Random logs against the model and what is promised: many more of them, in release
+# The state machine's property tests with CASES random logs, in release mode
 layer-0 CASES="20000":
     PROPTEST_CASES={{CASES}} cargo test --release -p quorate-core --test properties
 
-# Faults that are known to be there: each must be found, by what it breaks
+# Mutation tests: each planted bug must be detected by an invariant that it violates
 mutants *ARGS:
     cargo run --release -p jepsen-lite -- mutants {{ARGS}}
 
-# Simulations and processes in turn, under faults, until a promise is broken
+# Fault tests in the simulator and on real processes, until a violation or for TIME
 soak TIME="20m":
     cargo run --release -p jepsen-lite -- soak --for {{TIME}}
 
-# Load on three nodes of its own, or on a cluster that runs (`--endpoint`)
+# Benchmarks three temporary nodes, or a running cluster (`--endpoint`)
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}
 
-# Times of what the core does most, per message; `--save-baseline NAME`, then `--baseline NAME`
+# Times the core's hot paths, per message; `--save-baseline NAME`, then `--baseline NAME`
 bench-core *ARGS:
     cargo bench -p quorate-core --bench hot_paths -- {{ARGS}}
 
-# Times of group commits of the log, on this disk
+# Times the log's group commits on this disk
 bench-storage *ARGS:
     cargo bench -p quorate-storage --bench append -- {{ARGS}}
 
-# Instructions of the core's paths against what was written down (needs valgrind)
+# Compares instruction counts of the core's hot paths with the baseline (needs valgrind)
 instructions *ARGS:
     .ci/instructions {{ARGS}}
 
-# Writes down what is counted now; WHY becomes the note of what has grown by more than 10 %
+# Saves the current counts as the baseline; WHY is noted on each path that grew by more than 10 %
 accept-instructions WHY:
     .ci/instructions --accept {{quote(WHY)}}
 
-# What survives when everything not fsynced is forgotten: so many power cuts on each log engine, in release
+# Simulates CUTS power losses on each log engine, discarding unsynced writes, in release mode
 power-loss CUTS="5000" *ARGS:
     QUORATE_POWER_LOSS_CUTS={{CUTS}} cargo test --release -p quorate-storage --test power_loss {{ARGS}}
 
@@ -67,7 +67,7 @@ power-loss CUTS="5000" *ARGS:
 storage-long:
     QUORATE_DAMAGE_TRIES=400 QUORATE_STEADY_ROUNDS=2000 cargo test --release -p quorate-storage --test refusals --test compaction
 
-# The end-to-end tests with so many rounds of each fault
+# The end-to-end tests with ROUNDS rounds of each fault
 faults ROUNDS="20":
     QUORATE_ROUNDS={{ROUNDS}} cargo test --workspace faults::
 
@@ -75,15 +75,15 @@ faults ROUNDS="20":
 upgrade:
     QUORATE_BIN_OLD=$(.ci/released) cargo test --workspace released_binary -- --ignored
 
-# Packages of the client, the server and the crates that they need
+# Packages the client, the server and the crates that they need
 package:
     cargo package --workspace --exclude 'jepsen-lite*' --exclude quorate-tests --exclude quorate-disk-shim
 
-# openraft's own suite for logs and state machines, in release
+# openraft's own suite for logs and state machines, in release mode
 storage-suite *ARGS:
     cargo test --release -p quorate-raft --test it suite {{ARGS}}
 
-# Three containers, the leader's is killed, everything is counted
+# Starts three containers, kills the leader and checks that no message is lost
 compose:
     docker compose up --build -d
     deploy/smoke.sh
@@ -92,6 +92,6 @@ compose:
 deny:
     cargo deny --locked check
 
-# Everything that CI does, in its order
+# All CI steps, in order
 ci:
     bash .ci/run

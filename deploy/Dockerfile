@@ -1,4 +1,4 @@
-# One file, two ways to get the binary:
+# There are two ways to get the binary:
 #
 #   docker build -f deploy/Dockerfile -t quorate .
 #       compiles it in the image (the default);
@@ -8,7 +8,7 @@
 #       takes deploy/prebuilt/quorate, a release binary built on Debian 12 or older.
 #
 # There is one build stage with a switch in it, not two stages: the classic
-# builder of Docker 20.10 runs every stage it passes, wanted or not, and would
+# builder of Docker 20.10 runs every earlier stage, needed or not, and would
 # pull the Rust image to copy a finished binary.
 ARG BUILD_IMAGE=rust:1-slim-bookworm
 ARG RUNTIME_IMAGE=debian:bookworm-slim
@@ -17,7 +17,7 @@ FROM ${BUILD_IMAGE} AS build
 ARG QUORATE_BUILD=source
 # Shown by `quorate --version`: .git is not in the build's context.
 ARG QUORATE_COMMIT=unknown
-# So that what is left of this stage can be found: docker image prune --filter label=quorate.stage=build
+# Labels leftover images of this stage, for: docker image prune --filter label=quorate.stage=build
 LABEL quorate.stage=build
 WORKDIR /src
 COPY . .
@@ -50,13 +50,13 @@ VOLUME /var/lib/quorate
 # 7400 clients (gRPC), 7401 other nodes (gRPC; never publish it), 7480 health and metrics (HTTP), 5672 AMQP,
 # 7407 HTTP API, 7402 line protocol, 6379 Redis, 7405 and 7406 ZeroMQ
 EXPOSE 5672 6379 7400 7401 7402 7405 7406 7407 7480
-# The server listens on loopback unless told otherwise; in a container that would reach nobody.
+# The server listens on loopback by default, which is unreachable from outside a container.
 ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=7407 \
     QUORATE_LINE_PORT=7402 QUORATE_REDIS_PORT=6379 QUORATE_ZMQ_IN_PORT=7405 QUORATE_ZMQ_OUT_PORT=7406
-# Ready: takes part in a cluster that has a leader. Needs no curl: bash opens the connection.
+# Healthy means that the node is in a cluster with a leader. Needs no curl: bash opens the connection.
 HEALTHCHECK --interval=5s --timeout=4s --start-period=30s --retries=3 \
     CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${QUORATE_HTTP_PORT:-7480} && printf 'GET /readyz HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ code _ <&3 && [ \"$code\" = 200 ]"]
-# The server hands over leadership, lets what is in flight finish, and exits 0.
+# The server hands over leadership, finishes in-flight requests, and exits 0.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["/usr/local/bin/quorate"]
 CMD ["serve"]

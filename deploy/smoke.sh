@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Kills the leader of the running compose cluster under load, and counts.
+# Kills the leader of the running compose cluster under load, and checks for lost messages.
 #
 #   docker compose up --build -d
 #   deploy/smoke.sh [--restart]
 #
 # Publishes before, while and after the leader's container is killed; starts it
-# again; drains everything; compares the messages that came out with those that
+# again; drains everything; compares the consumed messages with those that
 # were confirmed. With --restart it also takes the cluster down and up again with
 # its volumes, with messages in it. Exits non-zero if anything is lost.
 #
@@ -46,7 +46,7 @@ fail() {
     exit 1
 }
 
-# The number of a field in the JSON on standard input; 0 if it is not there.
+# Prints a numeric field of the JSON on standard input, or 0 if it is missing.
 number() { # field
     local value
     value=$(sed -n "s/.*\"$1\":\([0-9][0-9]*\).*/\1/p" | head -n 1)
@@ -70,7 +70,7 @@ wait_until_healthy() {
     done
 }
 
-leader() { # the address that leads
+leader() { # prints the leader's address
     local address deadline=$((SECONDS + 30))
     while :; do
         address=$(quorate cluster status --json 2>/dev/null | sed -n 's/.*"leader":"\([^"]*\)".*/\1/p' | head -n 1) || true
@@ -94,7 +94,7 @@ each_node_is_an_endpoint() { # services
 }
 
 publish() { # count, file for the result
-    # A part that failed is told in the result; what counts is what was confirmed.
+    # The result reports partial failures; only confirmed messages must survive.
     quorate publish "$queue" --count "$1" --size 1KiB --timeout 30s --json >"$2" || true
 }
 
@@ -102,7 +102,7 @@ drain() { # file for the deliveries
     quorate consume "$queue" --until-empty --json --timeout 30s >"$1"
 }
 
-ids_in() { # file: how many different messages
+ids_in() { # file: prints the number of distinct messages
     grep -o '"message_id":"[^"]*"' "$1" | sort -u | wc -l
 }
 
@@ -147,7 +147,7 @@ for survivor in "${services[@]}"; do
     [ "$survivor" = $service ] || each_node_is_an_endpoint "$survivor"
 done
 
-# `docker kill` counts as stopped by hand: the restart policy leaves it alone.
+# `docker kill` counts as a manual stop, so the restart policy does not apply.
 docker start "$killed" >/dev/null
 wait_until_healthy
 
