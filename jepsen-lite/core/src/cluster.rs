@@ -6,52 +6,52 @@ use serde::{Deserialize, Serialize};
 
 use crate::schedule::Fault;
 
-/// What became of one step of a schedule.
+/// The outcome of one step of a schedule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Effect {
     /// When it began, in milliseconds since the load began.
     pub from_ms: u64,
-    /// When it was undone, or over.
+    /// When it was undone or finished.
     pub until_ms: Option<u64>,
-    /// What was done.
+    /// The fault.
     pub fault: Fault,
-    /// To which nodes, counted from 0.
+    /// The target nodes, numbered from 0.
     pub nodes: Vec<usize>,
-    /// Whether it was.
+    /// Whether the step was executed.
     pub state: Done,
-    /// What it did, counted: bytes held back, pages lost, faults struck, clients cut off. All zero = the fault
-    /// had no effect, and the run proves nothing about it.
+    /// Counters of its effects: bytes blocked, pages lost, calls failed, clients cut off. If all are zero, the
+    /// fault had no effect and the run proves nothing about it.
     pub counters: BTreeMap<String, u64>,
 }
 
-/// Whether a step was carried out.
+/// Whether a step was executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Done {
-    /// It was.
+    /// It was executed.
     Yes,
-    /// It was not: why. Unsafe with this target, or unknown to this layer.
+    /// It was skipped, for this reason: unsafe for this target, or unsupported on this layer.
     Skipped(String),
-    /// Nobody knows: why.
+    /// The outcome is unknown, for this reason.
     Unknown(String),
 }
 
-/// A cluster that faults can be done to. Nodes are counted from 0, in the order in which they were started.
+/// A cluster that faults can be injected into. Nodes are numbered from 0, in start order.
 #[allow(async_fn_in_trait)] // the simulator's futures do not leave their thread
 pub trait Cluster {
     /// How many nodes there are, running or not.
     fn node_count(&self) -> usize;
 
-    /// Nodes that run, by what the layer itself knows.
+    /// The running nodes, according to the layer's own state.
     fn running(&self) -> Vec<usize>;
 
-    /// The node that leads, by its own word and the highest term; `None` if none says so.
+    /// The node that claims leadership with the highest term; `None` if no node claims it.
     async fn leader(&mut self) -> Option<usize>;
 
-    /// The running node, of these, whose log reaches furthest.
+    /// The running node with the longest log among the given ones.
     async fn newest(&mut self, of: &[usize]) -> Option<usize>;
 
-    /// Does a fault to nodes. The counters are those that are known at once.
+    /// Injects a fault into nodes. Returns the counters that are known immediately.
     ///
     /// # Errors
     ///
@@ -63,15 +63,15 @@ pub trait Cluster {
         seed: u64,
     ) -> anyhow::Result<(Done, BTreeMap<String, u64>)>;
 
-    /// Undoes it, and tells all its counters.
+    /// Undoes a fault and returns all its counters.
     ///
     /// # Errors
     ///
     /// When the harness itself failed.
     async fn undo(&mut self, fault: &Fault, nodes: &[usize]) -> anyhow::Result<BTreeMap<String, u64>>;
 
-    /// Undoes whatever is left: goes on, connects, sets clocks, mends disks, starts nodes, restores the voters.
-    /// Again is fine.
+    /// Undoes all remaining faults: resumes processes, reconnects, resets clocks, repairs disks, starts nodes and
+    /// restores the voters. Idempotent.
     ///
     /// # Errors
     ///

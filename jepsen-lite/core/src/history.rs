@@ -23,29 +23,30 @@ use serde::{Deserialize, Serialize};
 pub use crate::ids::{MessageId, RequestId};
 use crate::view::{Counts, Obstacle, Seen, Settings};
 
-/// The reason with which the settlement of a lease that is not current is refused.
+/// The reason code for settling a lease that is not current.
 pub const STALE_LEASE: &str = "STALE_LEASE";
-/// The reason with which a publish to a queue at its limit is refused.
+/// The reason code for publishing to a full queue.
 pub const QUEUE_FULL: &str = "QUEUE_FULL";
 
-/// When an answer was there that nobody ever got: its outcome was [found out](crate::resolve) in another way.
+/// The response time of a request whose response never arrived, and whose outcome was [resolved](crate::resolve)
+/// from the log.
 pub const NEVER: Duration = Duration::MAX;
 
-/// What became of a request.
+/// The outcome of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome<T> {
-    /// It was done.
+    /// It took effect.
     Done(T),
-    /// It was certainly not done, and never will be. With the broker's reason, such as `QUEUE_FULL`, if it was
-    /// the broker who said no.
+    /// It did not take effect and never will. Holds the reason code, such as `QUEUE_FULL`, if the broker refused
+    /// it.
     Refused(Option<String>),
-    /// It may have been done, or may yet be.
+    /// It may have taken effect, or may still do so.
     #[default]
     Unknown,
 }
 
-/// Where in the log the effect of a request stands.
+/// The log position at which a request took effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Place {
@@ -64,30 +65,29 @@ pub struct Place {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Publish {
-    /// Who published: one process's publishes are ordered.
+    /// The publishing process. One process's publishes are ordered.
     pub process: u32,
-    /// When it was asked for.
+    /// When the request was sent.
     #[serde(with = "nanos")]
     pub invoked: Duration,
-    /// When the answer was there, or nobody waited for it any more.
+    /// When the response arrived, or the client stopped waiting.
     #[serde(with = "nanos")]
     pub answered: Duration,
-    /// What makes it safe to repeat.
+    /// The request id, which makes retries idempotent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// Where it stands.
+    /// Its position in the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
-    /// Messages of one process that bear the same number were one publish, in this order.
+    /// Messages of one process with the same number were one batch, in this order.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub batch: Option<u64>,
-    /// The transaction that it was a part of: a number that is unique in the run.
+    /// The transaction it belonged to, as a number unique in the run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transaction: Option<u64>,
-    /// Unique; stands at the head of the body. Attempts to publish the same message again with its dedup id
-    /// have the same key.
+    /// Unique, and stored at the start of the body. Retries of a message under its dedup id have the same key.
     pub key: u64,
-    /// Where to: a queue, unless `exchange` is set.
+    /// The destination: a queue, unless `exchange` is set.
     pub queue: String,
     /// `queue` names an exchange.
     #[serde(skip_serializing_if = "is_false")]
@@ -95,97 +95,97 @@ pub struct Publish {
     /// The group of the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// 0 to 9.
+    /// The priority, 0 to 9.
     #[serde(skip_serializing_if = "is_zero")]
     pub priority: u32,
     /// Its dedup id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
-    /// Not ready before this has passed.
+    /// The delay before the message becomes ready.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
-    /// Its life.
+    /// Its TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// It was not taken because its dedup id was known; the outcome names the first.
+    /// It was dropped as a duplicate of a known dedup id; the outcome names the first message.
     #[serde(skip_serializing_if = "is_false")]
     pub duplicate: bool,
-    /// What came of it.
+    /// The outcome.
     pub outcome: Outcome<MessageId>,
 }
 
-/// One delivery that a process got into its hands.
+/// One delivery that a process received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Delivery {
-    /// Who got it.
+    /// The receiving process.
     pub process: u32,
-    /// When the process had it.
+    /// When the process received it.
     #[serde(with = "nanos")]
     pub received: Duration,
-    /// From where.
+    /// The source queue.
     pub queue: String,
-    /// The broker's name for the message.
+    /// The message id.
     pub message: MessageId,
-    /// The key that stands in the body; None if the body is damaged.
+    /// The key in the body; `None` if the body is corrupt.
     pub key: Option<u64>,
     /// The group of the message, if it has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
-    /// 0 to 9.
+    /// The priority, 0 to 9.
     #[serde(skip_serializing_if = "is_zero")]
     pub priority: u32,
     /// The dedup id of the message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
-    /// Names the lease.
+    /// The lease token.
     pub token: String,
     /// Orders all leases of all messages.
     pub fence: u64,
-    /// As told.
+    /// As reported by the broker.
     pub attempt: u32,
-    /// As told.
+    /// As reported by the broker.
     #[serde(skip_serializing_if = "is_false")]
     pub redelivered: bool,
-    /// The lease that was asked for, in cluster time.
+    /// The requested lease duration, in cluster time.
     pub lease_ms: u64,
     /// When it ends, in cluster time.
     pub leased_until_ms: u64,
     /// When the message was published, in cluster time.
     pub published_at_ms: u64,
-    /// It hangs on nothing but its time and settlements: a pulled one, or of a consumer that stays open.
+    /// Only expiry or a settlement can end the lease: it was pulled, or its consumer stays open.
     pub ends_by_time: bool,
-    /// Where its lease was granted; if its session was resumed since, where that was.
+    /// The log position of the grant, or of the session's resumption if it was resumed since.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
-    /// The connection that it came on: a number that is unique in the run; 0 if that is not known.
+    /// The connection it arrived on, as a number unique in the run; 0 if unknown.
     #[serde(skip_serializing_if = "is_zero")]
     pub stream: u32,
-    /// Of a dead letter: why it died, as told.
+    /// For a dead letter: the reported reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died_of: Option<String>,
-    /// Of a dead letter: the queue that it came from, as told.
+    /// For a dead letter: the reported source queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died_in: Option<String>,
-    /// Of a dead letter: the attempts that were made there, as told.
+    /// For a dead letter: the reported number of attempts in the source queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died_after: Option<u32>,
 }
 
-/// What a process wanted to do with a lease.
+/// The kind of a settlement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Wish {
-    /// Done.
+    /// Processing succeeded.
     #[default]
     Ack,
-    /// Failed.
+    /// Processing failed.
     Nack,
-    /// Given back.
+    /// Returns the message without using an attempt.
     Release,
-    /// Never again.
+    /// Dead-letters the message.
     DeadLetter,
-    /// Longer, please.
+    /// Extends the lease.
     Extend,
 }
 
@@ -193,83 +193,83 @@ pub enum Wish {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Settle {
-    /// Who asked.
+    /// The requesting process.
     pub process: u32,
-    /// When it was asked for.
+    /// When the request was sent.
     #[serde(with = "nanos")]
     pub invoked: Duration,
-    /// When the answer was there, or nobody waited for it any more.
+    /// When the response arrived, or the client stopped waiting.
     #[serde(with = "nanos")]
     pub answered: Duration,
-    /// What makes it safe to repeat.
+    /// The request id, which makes retries idempotent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// Where it stands.
+    /// Its position in the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
-    /// The transaction that it was a part of: a number that is unique in the run.
+    /// The transaction it belonged to, as a number unique in the run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub transaction: Option<u64>,
-    /// Of which lease.
+    /// The lease token.
     pub token: String,
-    /// What was asked for.
+    /// The kind of settlement.
     pub wish: Wish,
-    /// Of a nack: not ready again before this has passed.
+    /// For a nack: the delay before the message is ready again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
-    /// Of an extend that was done: when the lease now ends, in cluster time.
+    /// For a successful extend: the new end of the lease, in cluster time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leased_until_ms: Option<u64>,
-    /// What came of it.
+    /// The outcome.
     pub outcome: Outcome<()>,
 }
 
-/// A call that asked for leases. What it brought is recorded as deliveries, each by itself; this says that it
-/// was asked for, since one of unknown outcome may have taken messages that nobody got.
+/// A pull request. Its deliveries are recorded separately. The request is recorded because one of unknown outcome
+/// may have leased messages that no client received.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Receive {
-    /// Who asked.
+    /// The requesting process.
     pub process: u32,
-    /// When it was asked for.
+    /// When the request was sent.
     #[serde(with = "nanos")]
     pub invoked: Duration,
-    /// When the answer was there, or nobody waited for it any more.
+    /// When the response arrived, or the client stopped waiting.
     #[serde(with = "nanos")]
     pub answered: Duration,
-    /// What makes it safe to repeat.
+    /// The request id, which makes retries idempotent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// From where.
+    /// The source queue.
     pub queue: String,
-    /// Most messages that it wanted.
+    /// The maximum number of messages requested.
     pub max: u32,
-    /// How many it got.
+    /// The number of messages received.
     pub outcome: Outcome<u32>,
 }
 
-/// A look at a queue.
+/// A read of a queue's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Read {
-    /// Who looked.
+    /// The requesting process.
     pub process: u32,
-    /// When it was asked for.
+    /// When the request was sent.
     #[serde(with = "nanos")]
     pub invoked: Duration,
-    /// When the answer was there.
+    /// When the response arrived.
     #[serde(with = "nanos")]
     pub answered: Duration,
     /// Which queue.
     pub queue: String,
-    /// The answer contains everything up to this log index.
+    /// The response reflects everything up to this log index.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_index: Option<u64>,
-    /// What was seen.
+    /// The result.
     pub view: View,
 }
 
-/// What a look at a queue showed.
+/// The result of a read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum View {
@@ -282,42 +282,42 @@ pub enum View {
         /// By position.
         messages: Vec<Seen>,
     },
-    /// What is in the way of its deliveries, and its counts of the same moment.
+    /// Its delivery obstacles, and its counts at the same moment.
     Obstacles {
         /// Its counts.
         counts: Counts,
-        /// In the order of the answer.
+        /// In the order of the response.
         obstacles: Vec<Obstacle>,
     },
 }
 
-/// Something that an operator does to a queue.
+/// An operator's request on a queue or exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Operation {
-    /// Who asked.
+    /// The requesting process.
     pub process: u32,
-    /// When it was asked for.
+    /// When the request was sent.
     #[serde(with = "nanos")]
     pub invoked: Duration,
-    /// When the answer was there, or nobody waited for it any more.
+    /// When the response arrived, or the client stopped waiting.
     #[serde(with = "nanos")]
     pub answered: Duration,
-    /// What makes it safe to repeat.
+    /// The request id, which makes retries idempotent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// Where it stands.
+    /// Its position in the log.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<Place>,
     /// Which queue or exchange.
     pub queue: String,
-    /// What was asked for.
+    /// The requested action.
     pub act: Act,
-    /// How many messages, queues or bindings it concerned.
+    /// The number of messages, queues or bindings affected.
     pub outcome: Outcome<u64>,
 }
 
-/// What an operator does to a queue.
+/// An operator action.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Act {
@@ -327,59 +327,59 @@ pub enum Act {
     DeclareExchange(String),
     /// Binds it to this exchange.
     Bind(String),
-    /// Removes its messages, but for leased ones.
+    /// Removes its messages, except leased ones.
     #[default]
     Purge,
     /// Deletes it.
     Delete,
-    /// Puts dead messages back.
+    /// Redrives dead letters.
     Redrive,
     /// Removes, moves or reschedules single messages.
     Operate(String),
 }
 
-/// A holder of a lock writes into a register outside of the broker.
+/// A lock holder's write to a register outside the broker.
 ///
-/// The register takes a write only if it has seen no higher fence, so that one whose lock has passed to another
-/// is turned away. The holder has read the register under the same fence, and writes one more than it read.
+/// The register accepts a write only if it has seen no higher fence, so it refuses a former holder. The holder has
+/// read the register under the same fence, and writes that value plus one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Write {
-    /// Who wrote.
+    /// The writing process.
     pub process: u32,
-    /// When, in one moment.
+    /// The time of the write, which is instantaneous.
     #[serde(with = "nanos")]
     pub at: Duration,
-    /// The fence of the lock that it holds, as it believes.
+    /// The fence of the lock that the process believes it holds.
     pub fence: u64,
-    /// What it had read.
+    /// The value it had read.
     pub read: u64,
-    /// Whether the register took it.
+    /// Whether the register accepted the write.
     pub taken: bool,
 }
 
-/// A process was killed with all that it had under way and in hand.
+/// A process was killed, with its in-flight requests and unsettled deliveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Kill {
-    /// Which.
+    /// The killed process.
     pub process: u32,
-    /// When.
+    /// The time of the kill.
     #[serde(with = "nanos")]
     pub at: Duration,
 }
 
-/// What the harness itself did, for whoever reads the history: `load`, `heal`, `whole`, `drain`, `drained`,
-/// `barrier`. Checkers know [`Mark::WHOLE`] and [`Mark::DRAINED`].
+/// A phase marker written by the harness: `load`, `heal`, `whole`, `drain`, `drained`, `barrier`. Checkers use
+/// [`Mark::WHOLE`] and [`Mark::DRAINED`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mark {
-    /// When.
+    /// The time of the marker.
     #[serde(with = "nanos")]
     pub at: Duration,
-    /// What.
+    /// The name of the phase.
     pub name: String,
-    /// For people.
+    /// Human-readable detail.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub detail: String,
     /// The last log index at that moment, if it is known.
@@ -387,26 +387,26 @@ pub struct Mark {
     pub index: Option<u64>,
 }
 
-/// All of it.
+/// All records of a run, by kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
-    /// In the order of the answers.
+    /// In order of completion.
     pub publishes: Vec<Publish>,
     /// In the order of receipt.
     pub deliveries: Vec<Delivery>,
-    /// In the order of the answers.
+    /// In order of completion.
     pub settles: Vec<Settle>,
-    /// In the order of the answers.
+    /// In order of completion.
     pub receives: Vec<Receive>,
-    /// In the order of the answers.
+    /// In order of completion.
     pub reads: Vec<Read>,
-    /// In the order of the answers.
+    /// In order of completion.
     pub operations: Vec<Operation>,
     /// In the order in which the register saw them.
     pub writes: Vec<Write>,
-    /// In the order of their times.
+    /// In chronological order.
     pub kills: Vec<Kill>,
-    /// In the order of their times.
+    /// In chronological order.
     pub marks: Vec<Mark>,
 }
 
@@ -426,14 +426,14 @@ pub enum Record {
     Mark(Mark),
 }
 
-/// How much has happened so far.
+/// Counts of the operations recorded so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Publishes that were confirmed.
     pub confirmed: usize,
     /// Deliveries that were received.
     pub delivered: usize,
-    /// Settlements that were done.
+    /// Settlements that succeeded.
     pub settled: usize,
     /// Deliveries of messages that had been leased before.
     pub redelivered: usize,
@@ -444,7 +444,7 @@ pub struct Progress {
 }
 
 impl<T> Outcome<T> {
-    /// What was done, if it was.
+    /// The result, if the request took effect.
     pub fn done(&self) -> Option<&T> {
         match self {
             Self::Done(value) => Some(value),
@@ -452,22 +452,22 @@ impl<T> Outcome<T> {
         }
     }
 
-    /// It is known to have been done.
+    /// Whether the request is known to have taken effect.
     pub fn is_done(&self) -> bool {
         matches!(self, Self::Done(_))
     }
 
-    /// It is known not to have been done.
+    /// Whether the request is known to have had no effect.
     pub fn is_refused(&self) -> bool {
         matches!(self, Self::Refused(_))
     }
 
-    /// Nobody knows whether it was done.
+    /// Whether the outcome is unknown.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown)
     }
 
-    /// The same of another value.
+    /// Maps the result of a successful request.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Outcome<U> {
         match self {
             Self::Done(value) => Outcome::Done(change(value)),
@@ -478,7 +478,7 @@ impl<T> Outcome<T> {
 }
 
 impl Wish {
-    /// It ends the lease.
+    /// Whether it ends the lease.
     #[must_use]
     pub fn is_final(self) -> bool {
         self != Self::Extend
@@ -513,12 +513,12 @@ impl Delivery {
 impl Mark {
     /// All faults are undone and the cluster serves again.
     pub const WHOLE: &'static str = "whole";
-    /// The queues were emptied: what is not in the history by now is not there.
+    /// The queues were drained: a message not delivered by this point is not in the broker.
     pub const DRAINED: &'static str = "drained";
 }
 
 impl Record {
-    /// When it was over.
+    /// The time of completion.
     #[must_use]
     pub fn at(&self) -> Duration {
         match self {
@@ -551,7 +551,7 @@ impl History {
         }
     }
 
-    /// All records, by the time at which they were over.
+    /// All records, in order of completion.
     #[must_use]
     pub fn records(&self) -> Vec<Record> {
         let mut records: Vec<Record> = Vec::new();
@@ -581,7 +581,7 @@ impl History {
         Ok(())
     }
 
-    /// Reads one record a line. A last line that is not whole is left out: whoever wrote it was killed.
+    /// Reads one record per line. Skips an incomplete last line, which a killed writer leaves behind.
     ///
     /// # Errors
     ///
@@ -592,7 +592,7 @@ impl History {
         Ok(history)
     }
 
-    /// How much has happened.
+    /// Counts the recorded operations.
     #[must_use]
     pub fn progress(&self) -> Progress {
         let mut progress = Progress {
@@ -621,8 +621,8 @@ impl History {
         progress
     }
 
-    /// Every lease once, at its first receipt: one whose holder does not know what became of its settlement may
-    /// be handed to it again.
+    /// Every lease once, at its first receipt. A lease may be delivered again to a holder whose settlement has an
+    /// unknown outcome.
     pub fn leases(&self) -> impl Iterator<Item = &Delivery> {
         let mut seen = BTreeSet::new();
         self.deliveries
@@ -653,7 +653,7 @@ impl History {
         leases
     }
 
-    /// The settlements of each lease, by its token, in the order in which they were asked for.
+    /// The settlements of each lease, by its token, in request order.
     #[must_use]
     pub fn settles_by_token(&self) -> BTreeMap<&str, Vec<&Settle>> {
         let mut settles: BTreeMap<_, Vec<&Settle>> = BTreeMap::new();

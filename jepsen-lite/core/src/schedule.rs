@@ -8,40 +8,40 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A run, written down before it begins.
+/// The plan of a run: cluster, workload and faults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
-    /// For people; the name of its file without `.json`.
+    /// The display name: its file name without `.json`.
     pub name: String,
     /// What it is meant to show, in one or two sentences.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
-    /// Of all random choices that are left.
+    /// The seed of the remaining random choices.
     pub seed: u64,
     /// Voters at the start, 1 to 9.
     pub nodes: usize,
-    /// How long the load runs, in milliseconds. Faults that are not undone by then are.
+    /// How long the load runs, in milliseconds. Faults still active at its end are undone.
     pub load_ms: u64,
-    /// How long the cluster may take to be whole again after that, in milliseconds.
+    /// How long the cluster may take to recover after that, in milliseconds.
     pub heal_ms: u64,
-    /// What the clients do.
+    /// The client workload.
     pub workload: Workload,
     /// Settings of all nodes, as on the command line, without the dashes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
-    /// By time. Steps at the same time are carried out in this order.
+    /// Sorted by time. Steps with the same time run in this order.
     pub steps: Vec<Step>,
-    /// A run with less than this proves nothing: it is unknown, not valid.
+    /// Evidence thresholds. A run that misses one is unknown, not valid.
     #[serde(default)]
     pub evidence: Evidence,
 }
 
-/// A workload by name, and its parameters. What they mean is told where the workload is.
+/// A workload's name and parameters. Each workload's module documents its parameters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
     /// `queue`, `fifo`, `groups`, …
     pub name: String,
-    /// Whatever differs from its defaults.
+    /// The parameters that differ from their defaults.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, u64>,
 }
@@ -51,46 +51,47 @@ pub struct Workload {
 pub struct Step {
     /// When it begins, in milliseconds since the load began.
     pub at_ms: u64,
-    /// What is done.
+    /// The fault to inject.
     pub fault: Fault,
-    /// To whom. Resolved when the step begins.
+    /// The target nodes, resolved when the step begins.
     pub target: Target,
-    /// When it is undone; `None` = when all is healed. Faults that are over at once are not undone.
+    /// When it is undone; `None` means at the final heal. Instantaneous faults are not undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undo_at_ms: Option<u64>,
 }
 
-/// Who is meant.
+/// The nodes that a step targets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Target {
-    /// The node that leads.
+    /// The leader.
     Leader,
-    /// A node that follows, drawn by the seed.
+    /// A follower, chosen by the seed.
     Follower,
-    /// All nodes that follow: whoever leads is left alone.
+    /// All followers.
     Followers,
-    /// The follower whose log reaches furthest.
+    /// The follower with the longest log.
     Newest,
-    /// Drawn by the seed: as many as may be missing.
+    /// The largest minority, chosen by the seed.
     Minority,
-    /// A minority that holds the leader.
+    /// A minority that includes the leader.
     MinorityWithLeader,
-    /// Drawn by the seed: one more than half.
+    /// The smallest majority, chosen by the seed.
     Majority,
     /// Every node.
     All,
-    /// This node, counted from 0 in the order of their start.
+    /// This node, numbered from 0 in start order.
     Node(usize),
     /// These nodes.
     Nodes(Vec<usize>),
-    /// Those of the step before.
+    /// The previous step's nodes.
     Same,
-    /// Those of the step before, each replaced by the node after it: so that several steps go around.
+    /// The previous step's nodes, each replaced by its successor, so that a series of steps rotates through the
+    /// cluster.
     Next,
 }
 
-/// What can be done to nodes. Faults that last are undone; the others are over at once.
+/// A fault. Lasting faults are undone later; the others are instantaneous.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[allow(missing_docs)] // the fields are told of with their fault
@@ -99,82 +100,83 @@ pub enum Fault {
     Kill,
     /// The process is asked to stop. Undo: started again.
     Stop,
-    /// The machine loses power: the process is killed, and of what was not synced a part is gone, by the
-    /// seed. Undo: started again. Several targets lose it in one moment.
+    /// The machine loses power: the process is killed, and the seed selects unsynced writes to discard. Several
+    /// targets lose power at the same moment. Undo: started again.
     PowerLoss,
-    /// Stopped and started again at once, one target after the other, each when the one before is ready.
+    /// A rolling restart: each target is stopped and started once the previous one is ready.
     Restart,
-    /// The process stands still, and does not know. Undo: it goes on.
+    /// The process is suspended without notice. Undo: resumed.
     Pause,
-    /// It gets little of the processor: as many per cent of one. Undo: all.
+    /// The process is limited to this percentage of one CPU. Undo: the limit is lifted.
     SlowCpu { percent: u8 },
-    /// Targets and the others do not reach each other on the peer port. Clients reach all. Undo: connected.
+    /// The targets are partitioned from the other nodes on the peer port. Clients reach all nodes. Undo: connected.
     Isolate,
-    /// Nothing gets from the other nodes to the targets, but what the targets send arrives. Undo: connected.
+    /// A one-way partition that blocks traffic from the other nodes to the targets. Undo: connected.
     Deaf,
-    /// Nothing gets from the targets to the other nodes, but what those send arrives. Undo: connected.
+    /// A one-way partition that blocks traffic from the targets to the other nodes. Undo: connected.
     Mute,
     /// No two of the targets reach each other. Undo: connected.
     Shatter,
     /// Each target reaches the node before and after it only. Undo: connected.
     Ring,
-    /// Clients do not reach the targets. Undo: they do.
+    /// Clients cannot reach the targets. Undo: connected.
     CutClients,
-    /// All connections of the targets break, and can be made again.
+    /// All connections of the targets break; new ones are allowed.
     Reset,
-    /// Everything between targets and others takes this much longer, up to twice. Undo: not.
+    /// Adds between `ms` and twice `ms` of latency between the targets and the other nodes. Undo: removed.
     Delay { ms: u64 },
-    /// Between targets and others passes no more than this. Undo: as much as can.
+    /// Limits the bandwidth between the targets and the other nodes. Undo: the limit is lifted.
     Throttle { bytes_per_second: u64 },
-    /// So many per cent of the frames between targets and others are lost, which breaks the connection where
-    /// the transport promises delivery. Undo: none.
+    /// This percentage of the frames between the targets and the other nodes is lost, which breaks the connection
+    /// on a reliable transport. Undo: no loss.
     Lossy { percent: u8 },
-    /// The wall clock jumps. Undo: back.
+    /// The wall clock jumps. Undo: it jumps back.
     ClockJump { ms: i64 },
-    /// All clocks of the target run faster by so many parts in a thousand, or slower. Undo: as before.
+    /// All clocks of the target run faster, or slower if negative, by this many parts per thousand. Undo: normal
+    /// rate.
     ClockDrift { per_mille: i32 },
-    /// The wall clock jumps to and fro by this much, several times a second. Undo: it is right.
+    /// The wall clock jumps back and forth by this much, several times a second. Undo: correct time.
     ClockStrobe { ms: i64 },
-    /// The disk is full. Undo: it is not, and the node is started again if it had stopped.
+    /// The disk is full. Undo: the disk works, and the node is started again if it had stopped.
     DiskFull,
     /// Writes fail. Undo as with `DiskFull`.
     WriteError,
-    /// The next syncs fail, so many; what they should have made durable never is. Undo as with `DiskFull`.
+    /// The next `count` syncs fail, and their data never becomes durable. Undo as with `DiskFull`.
     SyncError { count: u64 },
-    /// Every sync takes this much longer. Undo: not.
+    /// Every sync takes this much longer. Undo: normal speed.
     SlowSync { ms: u64 },
-    /// While the node is down, so many bits of its data files are flipped. It was killed before. Undo: repaired
-    /// by the operator: emptied and added as a new node, if it did not start.
+    /// The node is killed, and this many bits of its data files are flipped. Undo: if it does not start, it is
+    /// wiped and added as a new node.
     BitFlip { bits: u64 },
-    /// While the node is down, its log is cut shorter. Undo as with `BitFlip`.
+    /// While the node is down, its log is truncated. Undo as with `BitFlip`.
     Truncate { bytes: u64 },
     /// While the node is down, its data is replaced by a copy that was made earlier in this run. Undo as with
     /// `BitFlip`.
     Rollback,
-    /// Killed and emptied. In the simulator it is there again at once, at its old address, where nobody may take it for
-    /// the node that it was. Undo: started again, it is a new node, which is added in place of the old one.
+    /// The node is killed and its data erased. In the simulator it restarts at once at its old address, and must
+    /// not be mistaken for the old node. Undo: it is started and added as a new node in place of the old one.
     Wipe,
-    /// One node more is started and added for each target. Undo: removed.
+    /// One new node is started and added for each target. Undo: removed.
     Grow,
-    /// The targets are removed from the cluster. Undo: emptied and added.
+    /// The targets are removed from the cluster. Undo: wiped and added.
     Shrink,
     /// Leadership goes to the target.
     Transfer,
-    /// A snapshot is written, and the log shortened.
+    /// A snapshot is written, and the log compacted.
     Snapshot,
     /// Stopped, and started with the new build, one after the other. Undo: with the old build, unless the
     /// machine version is raised.
     Upgrade,
-    /// The workers that hold leases are killed with all that they have in hand.
+    /// The workers that hold leases are killed without settling them.
     KillWorkers,
-    /// The workers stand still for longer than their leases. Undo: they go on.
+    /// The workers are paused for longer than their leases. Undo: resumed.
     PauseWorkers,
-    /// Workers nack everything. Undo: as before.
+    /// Workers nack everything. Undo: normal behaviour.
     NackStorm,
 }
 
 impl Fault {
-    /// One of each kind, with numbers that stand for any.
+    /// One fault of each kind, with placeholder values.
     #[must_use]
     pub fn of_each_kind() -> Vec<Self> {
         vec![
@@ -227,7 +229,8 @@ impl Fault {
         )
     }
 
-    /// Whether it is done to the load's workers, and to no node: it has no target, and is not what the next step refers to.
+    /// Whether it applies to workers instead of nodes. Such a step has no target, and later steps do not refer to
+    /// it.
     #[must_use]
     pub fn is_of_workers(&self) -> bool {
         matches!(self, Self::KillWorkers | Self::PauseWorkers | Self::NackStorm)
@@ -244,7 +247,7 @@ impl Fault {
     }
 }
 
-/// How much of each a run must have seen to prove anything.
+/// The minimum counts that a run needs to be valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Evidence {
@@ -252,16 +255,16 @@ pub struct Evidence {
     pub confirmed: u64,
     /// Deliveries of messages that had been delivered before.
     pub redelivered: u64,
-    /// Changes of the leader.
+    /// Leader changes.
     pub leader_changes: u64,
-    /// Snapshots that a follower was sent and took.
+    /// Snapshots that followers received and installed.
     pub snapshots_installed: u64,
-    /// Publishes that were answered with an earlier one's message.
+    /// Publishes that were deduplicated.
     pub duplicates: u64,
     /// Messages that were dead-lettered.
     pub dead_lettered: u64,
     /// Settlements that were refused for a stale token.
     pub stale_tokens: u64,
-    /// Most operations of unknown outcome, in per cent of all; 0 = 30.
+    /// The maximum percentage of operations with an unknown outcome; 0 means 30.
     pub unknown_percent_max: u64,
 }

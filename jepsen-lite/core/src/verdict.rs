@@ -5,15 +5,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What can be said of a run, or of one invariant in it. The order is that of gravity.
+/// The verdict on a run, or on one invariant. Ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
-    /// There was enough to see, and nothing was wrong.
+    /// The evidence was sufficient, and no invariant was violated.
     Valid,
-    /// Too little was seen, or faults had no effect, or a checker did not finish.
+    /// The evidence was insufficient, faults had no effect, or a checker did not finish.
     Unknown,
-    /// A promise was broken.
+    /// An invariant was violated.
     Violated,
     /// The harness failed, which says nothing about the system.
     Harness,
@@ -43,13 +43,13 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Witnesses that are kept of each promise.
+/// The maximum number of counterexamples kept per invariant.
 pub const WITNESSES_MAX: usize = 10;
 
-/// One piece of evidence against an invariant.
+/// A counterexample to an invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
-    /// In words, with the values.
+    /// A description, with the values involved.
     pub evidence: String,
     /// The message it is about, `index-number`, if it is about one.
     pub message: Option<String>,
@@ -64,21 +64,21 @@ pub struct Finding {
     pub invariant: String,
     /// Its name, as in `INVARIANTS.md`.
     pub name: String,
-    /// What came of it.
+    /// The verdict on this invariant.
     pub verdict: Verdict,
-    /// How many things were looked at: 0 = nothing of the kind happened.
+    /// The number of cases checked; 0 if none occurred.
     pub checked: u64,
-    /// How many were wrong.
+    /// The number of violations.
     pub violations: u64,
     /// The first of them, at most [`WITNESSES_MAX`].
     pub witnesses: Vec<Witness>,
-    /// Why unknown, or what else is worth knowing.
+    /// Why the verdict is unknown, or other remarks.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub note: String,
 }
 
 impl Finding {
-    /// Of so many things looked at and so many wrong: violated, valid, or unknown if nothing was looked at.
+    /// Derives the verdict from the counts: violated, valid, or unknown if nothing was checked.
     #[must_use]
     pub fn new(invariant: &str, name: &str, checked: u64, violations: u64, witnesses: Vec<Witness>) -> Self {
         let verdict = match (violations, checked) {
@@ -98,18 +98,18 @@ impl Finding {
     }
 }
 
-/// What a run came to: `results.json`.
+/// The results of a run: `results.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Results {
-    /// The gravest of the findings; at least unknown if the evidence was too thin.
+    /// The most severe verdict of the findings; at least unknown if the evidence was insufficient.
     pub verdict: Verdict,
     /// One for each invariant that was checked.
     pub findings: Vec<Finding>,
-    /// How much was seen, by name: `confirmed`, `redelivered`, `leader_changes`, …
+    /// Evidence counts, by name: `confirmed`, `redelivered`, `leader_changes`, …
     pub seen: BTreeMap<String, u64>,
-    /// Why the evidence was too thin, or what failed in the harness.
+    /// Why the evidence was insufficient, or what failed in the harness.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The command that does this run again.
+    /// The command that reproduces this run.
     pub repeat: String,
 }
