@@ -1,13 +1,12 @@
-//! How long a cluster confirms nothing when its leader fails.
+//! Measures the gap in publish confirms when the leader fails.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example failover -- --fault kill --rounds 20
 //! ```
 //!
-//! A publisher with a small window confirms all the time. Each round lets the
-//! leader die (`kill`), freeze (`freeze`), or be told to stop (`terminate`), and
-//! measures the longest time between two confirms from then on. The node comes
-//! back before the next round.
+//! A publisher with a small window publishes continuously. Each round kills the leader (`kill`), freezes it
+//! (`freeze`) or shuts it down gracefully (`terminate`), and measures the longest gap between two confirms from
+//! then on. The node is restored before the next round.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 

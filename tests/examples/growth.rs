@@ -1,12 +1,12 @@
-//! Whether a message costs more when there is more of anything: messages in the queue, queues, consumers, time.
+//! Measures whether the cost per message grows with queue depth, queue count, consumer count or uptime.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example growth
 //! ```
 //!
-//! The same load each time, as long as `--seconds` says: 16 publishers and 16 consumers with windows of 64. Each line
-//! has the processor time of all nodes for a million messages, and how many a second there were. One line is no
-//! measurement on a machine that others use; the first and the last of each part are what to compare.
+//! Each case runs the same load for `--seconds`: 16 publishers and 16 consumers with windows of 64. Each output
+//! line has the CPU time of all nodes per million messages, and the messages per second. A single line is
+//! unreliable on a shared machine; compare the first and last line of each section.
 
 #![allow(clippy::print_stdout, reason = "it talks to a person")]
 

@@ -1,5 +1,4 @@
-//! What ten thousand queues cost: to declare them, while nothing happens, and
-//! when all nodes come back at once.
+//! Measures the cost of ten thousand queues: declaring them, idling, and restarting all nodes at once.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example many_queues -- --queues 10000

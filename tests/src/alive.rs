@@ -1,4 +1,4 @@
-//! The shortest proof that a cluster serves.
+//! A minimal check that a cluster serves requests.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! All nodes have the same state.
+//! Checks that all nodes have the same state.
 //!
-//! A node shows a log index and the hash of its state there. Two nodes that ever
-//! show one index with two hashes have diverged, whatever they show later; so
-//! every status that a trial looks at goes through [`Hashes`].
+//! A node reports a log index and its state hash at that index. Two nodes that ever report different hashes for one
+//! index have diverged, whatever they report later, so every status that a trial reads goes through [`Hashes`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

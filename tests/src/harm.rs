@@ -1,4 +1,4 @@
-//! What is done to a cluster, other than asking it for something.
+//! Fault helpers: kill, restart and wipe nodes, and move leadership.
 
 use std::collections::BTreeMap;
 

@@ -1,28 +1,27 @@
 //! End-to-end tests: real nodes, real clients, real faults.
 //!
-//! A test runs a cluster of `quorate serve` processes, lets a
-//! [workload](jepsen_lite_workload) write down everything it asked for and was told ([`history`]), does harm meanwhile,
-//! drains the queues, and hands the history to the [`checker`], which has one
-//! function for each promise. [`trial`] is that whole course; a test adds the
+//! A test starts a cluster of `quorate serve` processes and runs a [workload](jepsen_lite_workload) that records
+//! every request and response ([`history`]). It injects faults, drains the queues, and passes the history to the
+//! [`checker`], which has one function per invariant. [`trial`] implements this sequence; a test supplies the
 //! fault.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`worker`] | a worker that dies as a process does |
-//! | [`history`] | what they asked for, what they were told, what they received |
-//! | [`views`] | what the API shows, as checkers read it |
-//! | [`checker`] | the promises, each decided from a history |
-//! | [`converge`] | all nodes have the same state |
-//! | [`many_queues`] | a great many queues, declared and listed |
-//! | [`alive`] | the shortest proof that a cluster serves |
-//! | [`body`] | bodies that tell who they are |
+//! | [`worker`] | a worker that can be killed like a process |
+//! | [`history`] | requests, responses and deliveries |
+//! | [`views`] | converts API responses to the checkers' types |
+//! | [`checker`] | the checkers of the invariants |
+//! | [`converge`] | checks that all nodes have the same state |
+//! | [`many_queues`] | declares and lists thousands of queues |
+//! | [`alive`] | a minimal check that a cluster serves requests |
+//! | [`body`] | self-verifying message bodies |
 //! | [`trial`] | cluster, load, fault, drain, verdict |
-//! | [`harm`] | nodes killed, restarted, emptied, made to lead |
-//! | [`disks`] | nodes on disks that forget, fail or fill up |
-//! | [`wrong_clock`] | a node whose wall clock is wrong |
+//! | [`harm`] | kills, restarts and wipes nodes, and moves leadership |
+//! | [`disks`] | disks that lose unsynced writes, fail or fill up |
+//! | [`wrong_clock`] | skews a node's wall clock |
 //! | [`relay`] | a connection that breaks at a chosen byte |
-//! | [`program`] | the `quorate` program, as a script runs it |
-//! | [`raw`] | the API without the client library, to send what it would not |
+//! | [`program`] | runs the `quorate` program as a script would |
+//! | [`raw`] | calls the API without the client library |
 //!
 //! | variable | what it does |
 //! | --- | --- |

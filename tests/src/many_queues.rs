@@ -1,4 +1,4 @@
-//! A cluster with a great many queues.
+//! Declares and lists thousands of queues.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The `quorate` program, as a person or a script runs it.
+//! Runs the `quorate` program as a user or a script would.
 
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, TcpListener};

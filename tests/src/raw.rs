@@ -1,5 +1,4 @@
-//! The API without the client library: to send what the library would not, and
-//! to see answers as they are.
+//! Calls the API without the client library, to send requests that the library would not and to see raw responses.
 //!
 //! It talks to one address and follows no redirect.
 

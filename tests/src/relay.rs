@@ -1,8 +1,7 @@
-//! A connection that breaks where the test wants it to.
+//! A TCP relay that breaks a connection at a point the test chooses.
 //!
-//! It listens on a port of its own and passes bytes on to one address and back,
-//! until it is told to keep the answers to itself, or to hang up after so many
-//! more bytes.
+//! It listens on its own port and forwards bytes to and from one address. A test can make it withhold responses, or
+//! disconnect after a given number of bytes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The course of a fault test: a cluster under load, harm, drain, verdict.
+//! The phases of a fault test: load, fault injection, drain and verdict.
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What the API shows, as checkers read it.
+//! Converts API responses to the checkers' types.
 
 use jepsen_lite_core::check::Turned;
 use jepsen_lite_core::ids::MessageId;

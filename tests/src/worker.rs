@@ -1,8 +1,7 @@
-//! A worker that can die as a process does.
+//! A worker that can be killed like a process.
 //!
-//! Its tasks and connections live in a runtime of their own. When it is killed
-//! they are gone in one moment: what was under way stays half done, connections
-//! break, and nobody says goodbye to the broker.
+//! Its tasks and connections run in a separate runtime. A kill ends them all at once: in-flight work stays
+//! unfinished, and connections break without notice to the broker.
 
 use std::time::Duration;
 

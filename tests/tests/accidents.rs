@@ -1,4 +1,4 @@
-//! Ordinary accidents: a node says when it cannot serve, and the operator has a way out.
+//! Common operational failures: a node reports when it cannot serve, and the operator can recover.
 
 use std::fs;
 

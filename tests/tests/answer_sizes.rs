@@ -1,4 +1,4 @@
-//! A gRPC client with the default limit of 4 MiB can read every answer.
+//! Every response fits a gRPC client's default limit of 4 MiB.
 
 use std::collections::BTreeMap;
 

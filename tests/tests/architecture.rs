@@ -1,9 +1,8 @@
-//! The architecture, as a test.
+//! Enforces the architecture.
 //!
-//! It reads the manifests and the sources and asserts what ARCHITECTURE.md draws:
-//! which crate may see which, who may name sled and openraft, where `unsafe` may
-//! stand, what the core must not touch, and that the pages keep up with the code.
-//! Every failure says what to do about it.
+//! These tests read the manifests and sources and assert the rules of ARCHITECTURE.md: the allowed dependencies
+//! between crates, which crates may use sled and openraft, where `unsafe` is allowed, what the core must not use,
+//! and that the docs match the code. Every failure message says how to fix it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Which accidents cost a message an attempt.
+//! Which failures consume a delivery attempt.
 
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! Input that no good client sends gets a typed answer and does no harm.
+//! Invalid input gets a typed error and leaves the cluster healthy.
 //!
-//! "No harm" is checked the same way after each: the cluster still serves a
-//! publish, a lease and an ack, and all nodes have the same state.
+//! The same health check follows each case: the cluster still serves a publish, a lease and an ack, and all nodes
+//! have the same state.
 
 use std::time::Duration;
 

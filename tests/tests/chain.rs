@@ -1,5 +1,4 @@
-//! A chain of queues that are joined by transactions loses nothing and doubles
-//! nothing, whoever dies.
+//! A chain of queues joined by transactions neither loses nor duplicates messages, whichever process is killed.
 
 use std::time::Duration;
 

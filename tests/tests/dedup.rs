@@ -1,4 +1,4 @@
-//! One dedup id is one message, whatever happens to the cluster meanwhile.
+//! A dedup id yields one message, even across cluster faults.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

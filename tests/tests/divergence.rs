@@ -1,6 +1,6 @@
-//! A node whose state differs from the cluster's says so and serves no clients.
+//! A node whose state diverges from the cluster's reports it and serves no clients.
 //!
-//! The tests stand in for a bug: they give a follower an entry under the log id that the leader uses next. Raft
+//! The tests simulate a bug: they give a follower an entry under the log id that the leader uses next. Raft
 //! compares log ids only, so the follower keeps its entry.
 
 use std::fs;

@@ -1,5 +1,4 @@
-//! The two examples of the client take effect once per message, although they
-//! and the leader are killed again and again.
+//! The client's two examples take effect once per message, even when they and the leader are killed repeatedly.
 
 use std::io;
 use std::path::{Path, PathBuf};

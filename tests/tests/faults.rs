@@ -1,8 +1,7 @@
-//! Nodes die, stop and freeze under load, and no promise is broken.
+//! No invariant is violated when nodes are killed, stopped and frozen under load.
 //!
-//! Each test runs rounds of one fault against a three-node cluster that takes
-//! snapshots and shortens its log all the time. `QUORATE_ROUNDS=20` runs as many
-//! as a release has to survive.
+//! Each test runs rounds of one fault against a three-node cluster that constantly takes snapshots and compacts its
+//! log. `QUORATE_ROUNDS=20` runs the number required for a release.
 
 use std::time::Duration;
 

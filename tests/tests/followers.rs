@@ -1,4 +1,4 @@
-//! Nodes that are far behind, or were put back from older copies of their data.
+//! Nodes that are far behind, or were restored from older copies of their data.
 
 use std::path::PathBuf;
 use std::process::Command;

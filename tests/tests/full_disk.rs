@@ -1,5 +1,4 @@
-//! A disk fills up: that node stops and says so, the others go on, and with
-//! space again it comes back.
+//! A node whose disk fills up stops and reports why. The others keep serving, and it rejoins once space is free.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! The messages of a group are done in their order and one at a time, whoever
-//! dies meanwhile; and no group starves another.
+//! The messages of a group are processed in order and one at a time, whichever process is killed, and no group
+//! starves another.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A queue that is full is full to all publishers alike, to the message.
+//! A queue's length limit is exact, across all publishers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

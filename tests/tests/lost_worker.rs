@@ -1,5 +1,5 @@
-//! A worker and the leader die in one moment: nothing that the worker held is
-//! lost, or held for ever.
+//! A worker and the leader are killed at the same time: none of the worker's messages is lost or stays leased
+//! forever.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The end-to-end tests, as one program: it is linked once, and tests that wait run beside tests that compute.
+//! All end-to-end tests in one binary, so that it is linked once and waiting tests overlap with CPU-bound ones.
 //!
 //! `cargo test --workspace faults::` runs the tests of one file.
 

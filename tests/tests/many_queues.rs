@@ -1,4 +1,4 @@
-//! Ten thousand queues are kept, and cost nothing while nothing happens.
+//! Ten thousand queues persist, and cost nothing while idle.
 
 use std::time::Duration;
 

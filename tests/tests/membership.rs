@@ -1,4 +1,4 @@
-//! Nodes come late, stay away, lose their data, join and leave.
+//! Nodes start late, stay down, lose their data, join and leave.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,9 +1,8 @@
-//! The power fails: what was not fsynced is forgotten, and nothing that was
-//! confirmed is.
+//! A power loss discards unsynced writes, but no confirmed operation.
 //!
-//! The nodes run on disks that note every write until it is synced. After they
-//! are killed, under load, a random part of what was not synced is taken away,
-//! and they have to go on with the rest. `QUORATE_ROUNDS` runs more rounds.
+//! The nodes run on disks that journal every write until it is synced. The tests kill them under load and discard a
+//! random part of the unsynced writes; the nodes must recover from the rest. `QUORATE_ROUNDS` sets the number of
+//! rounds.
 
 use anyhow::{Result, ensure};
 use quorate_disk_shim::{Fault, Names, Variant};

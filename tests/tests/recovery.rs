@@ -1,4 +1,4 @@
-//! The operator's ways out: new addresses, one surviving disk, a backup.
+//! Disaster recovery: changed addresses, a single surviving disk, and restoring a backup.
 
 use std::fs;
 

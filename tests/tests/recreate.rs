@@ -1,4 +1,4 @@
-//! What was purged or deleted does not come back, whatever stands in its place.
+//! Purged or deleted messages never reappear, even in a new queue of the same name.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! A repeated request is done once, and answered as it was the first time.
+//! A retried request takes effect once and gets the original response.
 //!
-//! The calls here are made without the client library, under request ids that
-//! the test chooses, so that it can repeat a call whose answer it has lost, or
-//! whose answer it knows.
+//! The tests bypass the client library and choose their own request ids, so that they can repeat a call whether or
+//! not its response was lost.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Exchanges route as their kind says, and one publish is one entry.
+//! Each kind of exchange routes correctly, and one publish is one log entry.
 
 use std::collections::BTreeSet;
 

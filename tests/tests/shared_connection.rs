@@ -1,4 +1,4 @@
-//! The streams of a client share connections, and a node allows only so many on each.
+//! A client's streams share connections, and a node limits the streams per connection.
 
 use anyhow::Result;
 use quorate_test_cluster::Cluster;

@@ -1,5 +1,5 @@
-//! A queue with a single active consumer goes on when that one is stuck or dies,
-//! and never has two.
+//! A queue with a single active consumer fails over when that consumer is stuck or dies, and never has two active
+//! consumers.
 
 use std::time::Duration;
 

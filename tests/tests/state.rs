@@ -1,5 +1,5 @@
-//! Every feature is state: it is the same on all nodes and after everything that
-//! can happen to them, and goes on as it was.
+//! The state of every feature is the same on all nodes, and keeps working after snapshots, restarts and the
+//! addition of a node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! "Where is my message?": its whole life, from every node, whoever died.
+//! Every node returns a message's complete trace, even after failures.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Past a watermark publishes are refused, and everything else goes on.
+//! Past a watermark, publishes are refused and all other operations continue.
 
 use anyhow::{Context, Result};
 use quorate_client::{Client, Reason};

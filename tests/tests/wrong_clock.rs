@@ -1,5 +1,4 @@
-//! The clock of a node is a year ahead, and that node comes to lead: no lease and
-//! no life of a message ends early.
+//! A node whose clock is a year ahead becomes leader: no lease or message TTL expires early.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

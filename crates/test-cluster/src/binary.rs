@@ -1,4 +1,4 @@
-//! Where the `quorate` binary and the example programs are.
+//! Locates the `quorate` binary and the example programs.
 
 use std::env;
 use std::ffi::OsString;

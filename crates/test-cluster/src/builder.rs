@@ -1,4 +1,4 @@
-//! How a cluster is started.
+//! Configures and starts a cluster.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

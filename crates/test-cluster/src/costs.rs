@@ -1,4 +1,4 @@
-//! What the nodes of a cluster take: processor time, memory, disk.
+//! Resource usage of a cluster's nodes: CPU time, memory and disk.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! As much of HTTP as it takes to ask a node of ours for a page.
+//! A minimal HTTP client for fetching a page from a node.
 
 use std::net::SocketAddr;
 

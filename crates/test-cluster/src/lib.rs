@@ -1,7 +1,7 @@
 //! A cluster of real `quorate serve` processes on this machine.
 //!
-//! For end-to-end tests, fault injection, benches, and the `dev` and `demo`
-//! commands: all that start, kill and restart nodes do it here.
+//! End-to-end tests, fault injection, benchmarks and the `dev` and `demo` commands all start, kill and restart
+//! nodes through this crate.
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
@@ -15,16 +15,14 @@
 //! # Ok(()) }
 //! ```
 //!
-//! What it promises:
-//! - no process is left behind: not after a panic, and not when this process
-//!   is itself killed;
-//! - [`start`](Builder::start) returns when there is a leader and every node is
-//!   ready, and all waits are for a condition, with a limit;
-//! - the environment does not leak in: the nodes see no `QUORATE_*` variable but
-//!   those that the [`Builder`] sets;
-//! - when a test fails, the end of each node's log is printed with the failure.
+//! Guarantees:
+//! - No process is left behind, even after a panic or when this process is killed.
+//! - [`start`](Builder::start) returns once there is a leader and every node is ready. Every wait polls a condition
+//!   and has a timeout.
+//! - Nodes inherit no `QUORATE_*` variable; they see only those that the [`Builder`] sets.
+//! - When a test fails, the tail of each node's log is printed with the failure.
 //!
-//! Nodes are numbered from 0, which is not their id in the cluster.
+//! Nodes are numbered from 0. The number is not the node's id in the cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;

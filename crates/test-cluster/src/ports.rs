@@ -1,4 +1,4 @@
-//! Ports for nodes that must know each other before any of them runs.
+//! Allocates ports up front, because nodes need each other's addresses before any of them starts.
 
 use std::collections::HashSet;
 use std::fs;

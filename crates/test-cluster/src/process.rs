@@ -1,4 +1,4 @@
-//! One server process that cannot outlive this one.
+//! A server child process that cannot outlive its parent.
 
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt;

@@ -1,4 +1,4 @@
-//! Values of arguments that several commands have.
+//! Argument types and parsers shared by several commands.
 
 use std::time::Duration;
 

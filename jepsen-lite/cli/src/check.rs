@@ -1,4 +1,4 @@
-//! `jepsen-lite check`: stored runs, judged again without their cluster.
+//! `jepsen-lite check`: checks stored runs again, without a cluster.
 
 use std::path::{Path, PathBuf};
 

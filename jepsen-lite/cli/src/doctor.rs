@@ -1,4 +1,4 @@
-//! `jepsen-lite doctor`: what this machine can do, and why not.
+//! `jepsen-lite doctor`: reports which capabilities this machine has, and why any are missing.
 
 use std::path::PathBuf;
 

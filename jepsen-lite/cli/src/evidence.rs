@@ -1,7 +1,7 @@
-//! How much many runs must have seen together, to prove something.
+//! Evidence thresholds for a series of runs.
 //!
-//! One run shows one thing, and says by itself whether it was enough. Runs over minutes are to show all of them:
-//! for each kind of evidence there is a least rate, far below what a machine with two processors gets.
+//! A single run has the thresholds of its own schedule. A series that lasts minutes must produce every kind of
+//! evidence at a minimum rate, set far below the rate of a two-core machine.
 
 use jepsen_lite_core::verdict::Verdict;
 

@@ -1,7 +1,7 @@
-//! The folders of runs, and what people read in them.
+//! Run directories and their derived files.
 //!
-//! Beside what a run is judged by (see [`jepsen_lite_core::run`]) there are `report.html`, `history.edn` for the
-//! checkers of Jepsen, and `repro.txt` with the commands that do it again.
+//! Besides the checkers' inputs (see [`jepsen_lite_core::run`]), a directory holds `report.html`, `history.edn` for
+//! Jepsen's checkers, and `repro.txt` with the commands that reproduce the run.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, ErrorKind, Write as _};

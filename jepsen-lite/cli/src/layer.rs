@@ -1,4 +1,4 @@
-//! One run of a schedule on a layer, stored and judged.
+//! Runs a schedule once on a layer, then stores and checks the run.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `jepsen-lite list`: what there is to choose from.
+//! `jepsen-lite list`: lists the scenarios, workloads and faults.
 
 use jepsen_lite_core::schedule::Fault;
 use jepsen_lite_core::verdict::Verdict;

@@ -1,4 +1,4 @@
-//! A line every second while a run goes on.
+//! Prints a progress line every second during a run.
 
 use std::time::Duration;
 

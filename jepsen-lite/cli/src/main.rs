@@ -1,11 +1,11 @@
-//! `jepsen-lite`: tries to break the broker, and tells what it saw.
+//! `jepsen-lite`: tests the broker under injected faults and checks its invariants.
 //!
-//! A run puts a cluster under a load, does harm to it as a schedule says, and judges what is left: in a simulated
-//! world ([`sim`]), with real processes or containers ([`run`]). What a run left behind can be judged again
-//! ([`check`]), told as a page ([`report`]), carried out again ([`replay`]), and made smaller until it says why ([`shrink`]).
+//! A run puts a cluster under load, injects the faults of a schedule, and checks the recorded history. It uses the
+//! simulator ([`sim`]), or real processes or containers ([`run`]). A stored run can be checked again ([`check`]),
+//! rendered as HTML ([`report`]), repeated ([`replay`]) and reduced to a minimal failing schedule ([`shrink`]).
 //!
-//! Every command exits with 0 if all is valid, 1 if a promise was broken, 2 if too little was seen to say so, and 3
-//! if the harness itself failed, which says nothing about the broker.
+//! Every command exits with 0 if all runs are valid, 1 if an invariant was violated, 2 if the evidence is
+//! insufficient, and 3 if the harness itself failed, which says nothing about the broker.
 
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout)] // a program that talks to people

@@ -1,4 +1,4 @@
-//! `jepsen-lite replay`: a schedule that was kept, carried out again.
+//! `jepsen-lite replay`: runs a stored schedule again.
 
 use std::path::PathBuf;
 

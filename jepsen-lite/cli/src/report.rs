@@ -1,4 +1,4 @@
-//! `jepsen-lite report`: the page of a stored run.
+//! `jepsen-lite report`: writes the HTML report of a stored run.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! `jepsen-lite run`: scenarios, or what a seed draws, on real processes or containers.
+//! `jepsen-lite run`: runs scenarios or a generated schedule on real processes or containers.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

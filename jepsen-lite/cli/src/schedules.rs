@@ -1,4 +1,4 @@
-//! From what was asked for to the schedules that are carried out.
+//! Resolves command-line arguments to the schedules to run.
 
 use std::fs;
 use std::path::Path;

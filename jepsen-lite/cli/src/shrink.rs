@@ -1,4 +1,4 @@
-//! `jepsen-lite shrink`: the smallest schedule that still breaks what a run broke, kept as a file.
+//! `jepsen-lite shrink`: reduces a failing schedule to a minimal one with the same violation, and saves it.
 
 use std::collections::BTreeSet;
 use std::fs;

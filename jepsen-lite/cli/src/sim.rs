@@ -1,4 +1,4 @@
-//! `jepsen-lite sim`: seeds or a scenario in simulated worlds, several at a time.
+//! `jepsen-lite sim`: runs seeds or a scenario in the simulator, several in parallel.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

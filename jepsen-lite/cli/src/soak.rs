@@ -1,4 +1,4 @@
-//! `jepsen-lite soak`: simulations and processes in turn, until something is broken or the time is over.
+//! `jepsen-lite soak`: alternates between the simulator and real processes until a violation or the time limit.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What runs came to, for people to read.
+//! Formats run results for the terminal.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! Where lines for people go.
+//! Selects the output stream for human-readable lines.
 
 /// To whom a command talks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The program as people call it: what it says, and its exit codes.
+//! Tests the output and exit codes of the `jepsen-lite` program.
 
 use std::collections::BTreeMap;
 use std::fs;

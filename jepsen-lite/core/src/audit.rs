@@ -1,11 +1,11 @@
-//! What the replicas say that they applied.
+//! Parses and merges the replicas' audit logs.
 //!
-//! Each replica writes down every entry as it applies it; `docs/audit-log.md` is the page about the format, and
-//! only what a checker decides from is read of it. [`Audit`] is the logs of all replicas laid over each other:
-//! an entry that several have must be the same, and one that a replica applied again after a restart too.
+//! Each replica logs every entry as it applies it. `docs/audit-log.md` describes the format; only the fields that
+//! checkers need are parsed. [`Audit`] merges the logs of all replicas. All copies of an entry must be equal,
+//! whether they come from different replicas or from one that applied the entry again after a restart.
 //!
-//! A log may lack its end, where a machine lost power, and entries that a snapshot took the place of. What no
-//! replica has is a *hole*, and nothing is concluded from it.
+//! A log may lack its tail after a power loss, and the entries that a snapshot replaced. Entries that no replica
+//! logged are a *hole*, and checkers conclude nothing from a hole.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;

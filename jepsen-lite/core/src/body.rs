@@ -1,7 +1,6 @@
-//! Bodies that tell who they are, so that a damaged or mixed-up one is noticed.
+//! Self-verifying message bodies, which reveal corruption and mix-ups.
 //!
-//! A body is its key in eight bytes, and then filler whose length and bytes
-//! follow from the key.
+//! A body is its key in eight bytes, followed by filler whose length and contents derive from the key.
 
 /// Most bodies are small; one in this many is large.
 const LARGE_EVERY: u64 = 64;

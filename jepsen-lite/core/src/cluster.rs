@@ -1,4 +1,4 @@
-//! What a layer must be able to do to a cluster, for a schedule to be carried out on it.
+//! The interface that a layer implements so that schedules can run on its cluster.
 
 use std::collections::BTreeMap;
 

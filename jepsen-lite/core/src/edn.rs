@@ -1,13 +1,13 @@
-//! A run as Jepsen writes histories down: `history.edn`, for its checkers, Knossos and Elle.
+//! Exports a run in Jepsen's history format, `history.edn`, for Jepsen's checkers, Knossos and Elle.
 //!
-//! One operation map a line, `{:index :time :process :type :f :value}`, times in nanoseconds since the start. Each
-//! operation is one `:invoke` and one completion: `:ok` if it was done, `:fail` if it was certainly not, `:info` if
-//! nobody knows. What the faults and the harness did is of the process `:nemesis`.
+//! Each line is an operation map, `{:index :time :process :type :f :value}`, with times in nanoseconds since the
+//! start. An operation is one `:invoke` and one completion: `:ok` if it took effect, `:fail` if it certainly did
+//! not, `:info` if the outcome is unknown. Faults and harness actions belong to the process `:nemesis`.
 //!
-//! A process of theirs has one operation at a time, and none after one of unknown outcome. One of ours may have
-//! several. So the numbers here are others: as many for one of our processes as it needs.
+//! A Jepsen process has one operation in flight at a time, and none after an unknown outcome. A jepsen-lite process
+//! may have several, so it maps to as many Jepsen process numbers as it needs.
 //!
-//! A delivery that was pushed has been asked for by nobody; it is invoked and done in one moment, as `:deliver`.
+//! A pushed delivery has no request. It appears as a `:deliver` that is invoked and completed at the same instant.
 
 use std::collections::BTreeMap;
 use std::io::Write;

@@ -1,12 +1,11 @@
-//! Faults of a broker, made up: does the judge see them?
+//! Injects synthetic broker bugs into stored runs, to test that the checkers detect them.
 //!
-//! A checker that accepts everything accepts every good run. So each promise is broken on purpose, in a run that kept
-//! it: an [`Anomaly`] changes what is stored of the run to what would be stored if the broker had done one wrong
-//! thing, and says which promises are then broken. [`Anomaly::inject`] draws where by a seed; [`Anomaly::verify`]
-//! holds the judgement against what was expected, in both directions: what must be seen, and what must not.
+//! Valid runs cannot expose a checker that accepts everything, so each invariant is violated on purpose. An
+//! [`Anomaly`] edits a valid run to look as if the broker had made one mistake, and names the invariants that this
+//! violates. [`Anomaly::inject`] picks the location from a seed. [`Anomaly::verify`] checks both that the expected
+//! violations are reported and that unexpected ones are not.
 //!
-//! Some anomalies are no fault of the broker but of the run: too little was seen, or the harness failed. They must not
-//! be taken for more than that.
+//! Some anomalies model insufficient evidence or a harness failure. These must not be reported as violations.
 
 use anyhow::{Result, bail, ensure};
 

@@ -1,17 +1,16 @@
-//! Everything that clients asked for and were told.
+//! The history: every client request and its response.
 //!
-//! Times are the harness's own monotonic clock, from the start of the history. What the broker says of order,
-//! fences and log positions, and what it says of time, cluster time, is kept beside them and never mixed with
-//! them.
+//! Times come from the harness's monotonic clock, relative to the start of the history. The broker's fences, log
+//! positions and cluster time are stored separately and never mixed with them.
 //!
-//! An operation has a *process*: a number that no two participants of a run share, also when one takes the place
-//! of another. A process may have several operations under way. What it had asked for and was not told the
-//! outcome of, because it gave up or was killed, is of [unknown](Outcome::Unknown) outcome.
+//! Each operation belongs to a *process*, a number unique to one participant of the run; a replacement participant
+//! gets a new number. A process may have several operations in flight. If it gives up or is killed before the
+//! response, the outcome is [unknown](Outcome::Unknown).
 //!
-//! A transaction has no record of its own: its publishes and settlements are recorded like any others, share
-//! times, request and place, and bear one [`transaction`](Publish::transaction) number.
+//! A transaction has no record of its own. Its publishes and settlements are recorded like any others, and share
+//! their times, request id, log position and [`transaction`](Publish::transaction) number.
 //!
-//! On disk a history is one [`Record`] a line, in the order in which operations were over.
+//! On disk, a history is one [`Record`] per line, in order of completion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufRead;

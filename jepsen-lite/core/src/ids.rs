@@ -1,4 +1,4 @@
-//! Names that the broker gives, in the text form that it gives them.
+//! Identifiers assigned by the broker, in the broker's text format.
 
 use std::fmt;
 use std::str::FromStr;

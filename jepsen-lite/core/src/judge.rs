@@ -1,10 +1,10 @@
-//! Decides what a run came to, from what is stored of it.
+//! Computes the verdict of a stored run.
 //!
-//! Each promise that something in the run bears on is one [`Finding`]. Nothing that was not looked at counts as
-//! held: a promise without anything to check is unknown by itself, and the run is, if its evidence is thinner
-//! than its schedule asks for, or if none of the faults of one kind had an effect.
+//! Each invariant that applies to the run yields one [`Finding`]. An invariant with nothing to check is unknown,
+//! never valid. The whole run is unknown if it misses its schedule's evidence thresholds, or if no fault of some
+//! kind had an effect.
 //!
-//! Which promises apply follows from what is in the history, not from the name of the workload.
+//! The contents of the history determine which invariants apply, not the name of the workload.
 
 use std::collections::{BTreeMap, BTreeSet};
 

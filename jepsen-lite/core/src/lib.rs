@@ -1,31 +1,30 @@
-//! What every layer of jepsen-lite has in common: data, and decisions about data.
+//! The data types and checkers shared by all layers of jepsen-lite.
 //!
-//! A *run* puts a cluster under a workload while a *schedule* of faults is carried out. What the clients asked
-//! for and were told is the *history*; what the replicas say they applied is the *audit log*; what the faults
-//! did is the *effects*. The *checkers* decide from these, and from nothing else, which *invariants* held. So
-//! a stored run can be judged again without the cluster, by a better checker, or by somebody who does not
-//! trust this one.
+//! A *run* puts a cluster under a workload while a *schedule* of faults executes. It records the *history* (client
+//! requests and responses), the *audit log* (the entries that replicas applied) and the *effects* of the faults.
+//! The *checkers* decide from these records alone which *invariants* held. A stored run can therefore be checked
+//! again without the cluster, by an improved or an independent checker.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`schedule`] | which faults, when, on which nodes: explicit, so that it can be kept, edited, shortened |
-//! | [`cluster`] | what a layer must be able to do to a cluster, for a schedule to be carried out on it |
-//! | [`history`] | what the clients asked for and were told |
-//! | [`audit`] | what the replicas say that they applied |
-//! | [`view`] | what the broker shows of itself |
-//! | [`ids`] | names that the broker gives |
-//! | [`body`] | bodies that tell who they are |
-//! | [`check`] | the promises, each decided from a history |
-//! | [`resolve`] | what clients were not told, told by the log |
-//! | [`run`] | what is stored of a run |
-//! | [`edn`] | the same for the checkers of Jepsen |
-//! | [`model`] | a broker told naively, which the audit log is replayed on |
-//! | [`judge`] | decides what a stored run came to |
-//! | [`fuzz`] | faults of a broker, made up: does the judge see them? |
-//! | [`shrink`] | makes a schedule that fails smaller |
-//! | [`verdict`] | what a run came to: per invariant, with evidence |
+//! | [`schedule`] | faults with their times and targets; explicit, so that they can be stored, edited and shrunk |
+//! | [`cluster`] | the interface that a layer implements to run schedules |
+//! | [`history`] | client requests and responses |
+//! | [`audit`] | the entries that replicas applied |
+//! | [`view`] | queue counts, browsed messages and traces |
+//! | [`ids`] | identifiers assigned by the broker |
+//! | [`body`] | self-verifying message bodies |
+//! | [`check`] | the checkers of the invariants |
+//! | [`resolve`] | resolves unknown outcomes from the audit log |
+//! | [`run`] | the files of a stored run |
+//! | [`edn`] | export for Jepsen's checkers |
+//! | [`model`] | a naive broker model that replays the audit log |
+//! | [`judge`] | computes the verdict of a stored run |
+//! | [`fuzz`] | injects synthetic bugs to test the checkers |
+//! | [`shrink`] | minimizes a failing schedule |
+//! | [`verdict`] | results per invariant, with evidence |
 //!
-//! Nothing here starts a task, reads a clock or opens a connection.
+//! This crate starts no tasks, reads no clocks and opens no connections.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! JSON, one value a line.
+//! JSON Lines: one value per line.
 
 use std::io::BufRead;
 

@@ -1,14 +1,14 @@
-//! A broker told naively: what the audit log says happened, message by message.
+//! A naive broker model that tracks each message through the audit log.
 //!
-//! [`Replay`] goes through the log once and keeps, for every event, where its message was before and where it is
-//! afterwards. It follows `docs/semantics.md` and `docs/audit-log.md` and shares nothing with the broker: no
-//! deadlines, no dispatch, no routing. It believes every event, also one that cannot be, because what is wrong is
-//! for the checkers in [`check::replay`](crate::check::replay) to say.
+//! [`Replay`] reads the log once and records, for every event, the message's state before and after. It follows
+//! `docs/semantics.md` and `docs/audit-log.md`, shares no code with the broker, and has no timers, dispatch or
+//! routing. It accepts every event, even an impossible one; the checkers in [`check::replay`](crate::check::replay)
+//! report those.
 //!
-//! Three things the log does not tell, and the replay tells where they are: messages that are purged are told of
-//! when their contents are dropped ([`Queue::is_sure_in`]); settings are told as they are after an entry, not as they
-//! were within it ([`Queue::settings_in`]); and two copies of a message that come to one queue from others have the same
-//! name there ([`Step::is_double`]).
+//! The log is ambiguous in three cases, which the replay marks:
+//! - Purged messages are logged only when their contents are dropped ([`Queue::is_sure_in`]).
+//! - Settings are logged as of the end of an entry, not as they changed within it ([`Queue::settings_in`]).
+//! - Two copies of a message that reach one queue from other queues have the same id there ([`Step::is_double`]).
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;

@@ -1,12 +1,11 @@
-//! What clients were not told, told by the log.
+//! Resolves unknown outcomes from the audit log.
 //!
-//! A request of unknown outcome weakens every check: it may have been done, or not, or may yet be. When the run is
-//! over the log knows. What is executed up to the barrier was done, there; what is not in the log up to the barrier, nor
-//! after it, was not done and never will be. What comes after the barrier stays unknown, and is a [late
-//! effect](crate::check::nothing_is_late).
+//! A request of unknown outcome weakens every check, because it may take effect at any time or never. After the
+//! run, the log settles the question. A request executed up to the barrier took effect at that entry. A request
+//! that is nowhere in the log never took effect. A request executed after the barrier stays unknown, and is a
+//! [late effect](crate::check::nothing_is_late).
 //!
-//! That an outcome is known now does not mean that its client was told: such an answer is at
-//! [`NEVER`].
+//! The client never received a resolved outcome, so its response time is [`NEVER`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,16 +1,16 @@
-//! What is stored of a run, and where.
+//! The files of a stored run.
 //!
-//! | file | what it is |
+//! | file | contents |
 //! | --- | --- |
-//! | `schedule.json` | what was to be done |
-//! | `history.jsonl` | what clients asked for and were told |
-//! | `effects.json` | what the faults did |
-//! | `facts.json` | what else is known: how it ended, and what its layer has seen by itself |
-//! | `sights.jsonl` | what nodes said of themselves |
-//! | `audit/*.jsonl` | what each replica says that it applied |
-//! | `results.json` | what it came to |
+//! | `schedule.json` | the planned workload and faults |
+//! | `history.jsonl` | client requests and responses |
+//! | `effects.json` | the effects of the faults |
+//! | `facts.json` | how the run ended, and the layer's own observations |
+//! | `sights.jsonl` | status reports of the nodes |
+//! | `audit/*.jsonl` | the audit log of each replica |
+//! | `results.json` | the verdict and findings |
 //!
-//! Only the schedule and the history must be there; what is missing decides nothing.
+//! Only the schedule and the history are required. Nothing is concluded from a missing file.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

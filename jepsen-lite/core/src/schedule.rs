@@ -1,8 +1,8 @@
-//! Which faults, when, on which nodes.
+//! Schedules: the faults of a run, with their times and target nodes.
 //!
-//! A schedule is explicit: the runner carries out its steps and draws nothing itself but what a step leaves
-//! open by name (which follower, which pages), and that from the seed. It is a JSON file that can be kept,
-//! edited, shortened, and carried out on any layer that knows its faults.
+//! A schedule is explicit. The runner makes only the random choices that a step leaves open (which follower, which
+//! pages), and derives them from the seed. A schedule is a JSON file that can be stored, edited, shrunk, and run on
+//! any layer that supports its faults.
 
 use std::collections::BTreeMap;
 

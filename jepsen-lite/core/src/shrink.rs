@@ -1,20 +1,22 @@
-//! Makes a schedule that fails smaller, so that what is left of it says why.
+//! Minimizes a failing schedule, to isolate the cause of the failure.
 //!
-//! Whoever calls says what failing means: a trial carries a candidate out, as often as its layer needs, and tells
-//! whether the same promise was broken. The passes are, each on what the one before left:
+//! The caller defines failure: its trial runs a candidate as often as the layer needs, and returns whether the same
+//! invariant was violated. Each pass works on the result of the previous one:
 //!
-//! 1. the load ends earlier, by bisection, and steps that would come after its end are gone;
-//! 2. steps are taken out, by delta debugging (Zeller and Hildebrandt, *Simplifying and Isolating
-//!    Failure-Inducing Input*, 2002), no steps at all first;
-//! 3. there are fewer nodes;
-//! 4. parameters and settings are their defaults, and there are fewer clients;
-//! 5. single faults are undone earlier.
+//! 1. Shorten the load by bisection, dropping the steps after its end.
+//! 2. Remove steps by delta debugging (Zeller and Hildebrandt, *Simplifying and Isolating Failure-Inducing Input*,
+//!    2002), trying no steps at all first.
+//! 3. Use fewer nodes.
+//! 4. Reset parameters and settings to their defaults, and use fewer clients.
+//! 5. Undo individual faults earlier.
 //!
-//! They begin again until a round changes nothing, so the result is *1-minimal*: no single step, parameter or
-//! setting of it can go. A candidate is tried once. Because trials are what costs, their number is bounded.
+//! The passes repeat until a round changes nothing, so the result is *1-minimal*: no single step, parameter or
+//! setting can be removed. Trials are expensive, so each candidate is tried once and the number of trials is
+//! bounded.
 //!
-//! A step that means [the nodes of the step before](Target::Same) keeps its meaning when that step goes: it
-//! takes its target over, or, where that cannot be said ([the nodes after those](Target::Next)), it goes too.
+//! A step that targets [the previous step's nodes](Target::Same) inherits that target when the previous step is
+//! removed. Where the target cannot be expressed that way ([the next nodes](Target::Next)), the step is removed
+//! too.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What a run came to.
+//! The results of a run: its verdict, and the findings per invariant.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,6 @@
-//! What the broker shows of itself: counts of a queue, messages in it, and what happened to them.
+//! The results of the broker's read APIs: queue counts, browsed messages and message traces.
 //!
-//! These have the fields of the broker's API that a checker decides from, and are filled from it where the
-//! API is spoken.
+//! These types have only the API fields that checkers need. The code that calls the API fills them in.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,8 @@
-//! The control file: switches that a test sets, and counters that the shim
-//! keeps, while the program under test runs.
+//! The control file: fault switches that a test sets and counters that the shim updates while the program under
+//! test runs.
 //!
-//! The shim maps the file; a test reads and writes single numbers in it with
-//! ordinary file calls, which see the same pages. Setting one switch is one
-//! aligned eight-byte write, so no lock is needed.
+//! The shim memory-maps the file. A test reads and writes single numbers with ordinary file calls, which see the
+//! same pages. Setting a switch is one aligned eight-byte write, so no lock is needed.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,13 +1,12 @@
-//! The undo journal: what the shim writes before each change of a file, and
-//! what [`crate::PowerLoss`] reads after the processes are dead.
+//! The undo journal. The shim writes it before each file change, and [`crate::PowerLoss`] reads it after the
+//! processes are killed.
 //!
-//! A record is a header of [`HEADER_BYTES`] and a payload, appended by one
-//! `write`. It is in the page cache before the change it describes begins, so
-//! a SIGKILL at any point leaves a journal that can undo what was done. Only
-//! the last record can be torn, and then its change was never made.
+//! A record is a header of [`HEADER_BYTES`] and a payload, appended by one `write`. It is in the page cache before
+//! the change it describes begins, so after a SIGKILL at any point the journal can undo the changes made. Only the
+//! last record can be torn, and then its change was never made.
 //!
-//! Numbers are little-endian. The journal lives for one test run on one
-//! machine and is not a format to keep: a reader accepts only its own version.
+//! Numbers are little-endian. The format is not stable: a journal lasts for one test run on one machine, and a
+//! reader accepts only its own version.
 
 use std::fs::File;
 use std::io;

@@ -1,28 +1,23 @@
-//! A disk that forgets: power loss and disk faults for programs that believe
-//! they are durable.
+//! Simulates power loss and disk faults, to test a program's durability.
 //!
-//! A SIGKILL does not test durability. The page cache outlives the process, so
-//! whatever was written is there again, synced or not. This crate takes away
-//! what a power loss would have taken.
+//! A SIGKILL does not test durability: the page cache outlives the process, so all writes survive, synced or not.
+//! This crate discards the data that a power loss would have lost.
 //!
-//! While the program runs, its file functions are replaced by those of this
-//! library. Before every change of a file below the data folder they note the
-//! old bytes in an *undo journal*; `fsync` and `fdatasync` note that a file is
-//! durable. Creations, removals and renames are noted too, and become durable
-//! when their folder is synced. After the program was killed,
-//! [`PowerLoss::plan`] reads the journal and [`PowerLoss::undo`] rebuilds each
-//! file as its durable part and some of the 4 KiB pages written since; which,
-//! is up to the seed and the [`Variant`].
+//! While the program runs, this library intercepts its file functions. Before every change to a file under the data
+//! directory, it saves the old bytes in an *undo journal*; `fsync` and `fdatasync` mark a file as durable.
+//! Creations, removals and renames are journaled too, and become durable when their directory is synced. After the
+//! program is killed, [`PowerLoss::plan`] reads the journal and [`PowerLoss::undo`] rebuilds each file from its
+//! durable part and a subset of the 4 KiB pages written since. The seed and the [`Variant`] select the subset.
 //!
-//! In between, a [`Control`] makes writes fail for want of space or by an I/O
-//! error, and makes syncs fail, dawdle or lie.
+//! At run time, a [`Control`] makes writes fail with a full disk or an I/O error, and makes syncs fail, run slowly
+//! or report false success.
 //!
-//! # Two ways in
+//! # Loading the shim
 //!
 //! * **Preloaded** into any dynamically linked program: [`FaultyDisk::preload`].
-//! * **Linked** into a test binary that starts itself again as the program
-//!   under test: [`FaultyDisk::arm`]. The functions are in the binary as soon
-//!   as it uses this crate, and do nothing without the environment variables.
+//! * **Linked** into a test binary that re-executes itself as the program under test: [`FaultyDisk::arm`]. Any
+//!   binary that uses this crate contains the functions; they only pass calls through unless the environment
+//!   variables are set.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -42,21 +37,18 @@
 //!
 //! # Entropy and clocks
 //!
-//! A program that simulates needs more than its disk to be given: [`simulation`].
+//! For deterministic entropy and clocks, see [`simulation`].
 //!
-//! # What it does not model
+//! # Limits
 //!
-//! * Stores into mapped files, io_uring, direct system calls and glibc's stdio
-//!   are not seen; static binaries cannot be preloaded. sled, std and tokio use
-//!   none of these for files. Check [`Counters`]: a run with no syncs seen
-//!   proves nothing.
-//! * `sync_file_range` counts as nothing, which is what it guarantees.
-//! * A removed file comes back only if its link in the journal folder could be
-//!   made: keep data and journal on one file system. Folders come back empty,
-//!   then their files one by one. Symbolic links are not followed up.
-//! * A name is changed first and noted after, so a kill between the two makes
-//!   that change durable.
-//! * Linux on 64 bits with glibc.
+//! * Stores into mapped files, io_uring, direct system calls and glibc's stdio are not intercepted, and static
+//!   binaries cannot be preloaded. sled, std and tokio use none of these for files. Check [`Counters`]: a run with
+//!   no intercepted syncs proves nothing.
+//! * `sync_file_range` makes nothing durable, which matches its guarantees.
+//! * A removed file is restored only if it could be linked into the journal directory, so keep data and journal on
+//!   one file system. Directories are restored empty, then their files one by one. Symbolic links are not tracked.
+//! * A name change is journaled after it is made, so a kill between the two makes that change durable.
+//! * Only 64-bit Linux with glibc is supported.
 
 mod control;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64"))]

@@ -1,5 +1,4 @@
-//! The power-loss tool by hand: looks at, undoes or forgets what an undo
-//! journal holds.
+//! A command-line tool that inspects, undoes or discards the changes in an undo journal.
 
 #![allow(clippy::print_stdout)] // it talks to a person
 

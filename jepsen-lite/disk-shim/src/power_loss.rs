@@ -1,5 +1,4 @@
-//! What a power loss leaves of the files: planned from the undo journal after
-//! the processes were killed, then carried out on the data folder.
+//! Plans a power loss from the undo journal after the processes are killed, and applies it to the data directory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

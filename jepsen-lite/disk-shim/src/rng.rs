@@ -1,5 +1,5 @@
-//! Random numbers that are the same for a seed on every machine and for ever:
-//! SplitMix64. A repro line must not depend on the version of a library.
+//! SplitMix64: a seed gives the same numbers on every machine and in every version. Reproducing a run must not
+//! depend on a library's version.
 
 /// From one state to the next.
 pub(crate) const STEP: u64 = 0x9e37_79b9_7f4a_7c15;

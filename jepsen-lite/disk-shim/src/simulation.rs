@@ -1,9 +1,9 @@
-//! A world whose entropy and clocks are given: for programs that simulate.
+//! The simulator's interface to deterministic entropy and clocks.
 //!
-//! Linking this crate puts its own `getrandom` and `clock_gettime` into the program. They do nothing of their
-//! own unless [`SEED_VARIABLE`] is in the environment when the program starts: then all entropy follows from
-//! that seed, and clocks stand still at what [`set_clocks`] was last told. A program that wants this starts
-//! itself again with the variable set; what it drew before `main` is then given, too.
+//! Linking this crate replaces the program's `getrandom` and `clock_gettime`. They behave normally unless
+//! [`SEED_VARIABLE`] is set when the program starts. If it is, all entropy derives from that seed, and clocks stay
+//! at the last values passed to [`set_clocks`]. A program re-executes itself with the variable set, so that entropy
+//! drawn before `main` is deterministic too.
 
 use std::time::Duration;
 

@@ -1,9 +1,8 @@
-//! The shim at work: a small program writes with and without syncs, is gone,
-//! and the power loss takes exactly what was not synced.
+//! Tests the shim: a small program writes with and without syncs and ends, and the power loss must discard exactly
+//! the unsynced data.
 //!
-//! The program is this test binary, started again with the name of a role in
-//! [`ROLE`]; the shim is linked into it. One test preloads the shim into a
-//! foreign program instead.
+//! The program is this test binary, with the shim linked in, re-executed with a role name in [`ROLE`]. One test
+//! preloads the shim into an external program instead.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};

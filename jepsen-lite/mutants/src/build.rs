@@ -1,5 +1,5 @@
-//! The programs with the mutants compiled in, made by cargo in a target directory of
-//! their own, so that none is taken for a program that is to be used.
+//! Builds the programs with mutants compiled in. They get a separate cargo target directory, so that they cannot be
+//! mistaken for normal builds.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
-//! Looks for each mutant until what it breaks is found broken, and sees to it that
-//! the same seeds find nothing without it.
+//! Runs each mutant until an expected violation is found, then verifies that the same seeds pass without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

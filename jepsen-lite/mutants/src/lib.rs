@@ -1,15 +1,13 @@
-//! Proof that the suite can fail.
+//! Mutation testing: proves that the suite detects known bugs.
 //!
-//! The product holds deliberate faults, *mutants*, behind a switch that no normal
-//! build has ([`quorate-mutants`](../quorate_mutants/index.html)). Each stands in a
-//! [table] with the invariants that it must break, the layers on which that must be
-//! seen, and a budget. A [hunt](hunt::Hunter) runs seed after seed with the mutant
-//! until one of these invariants is found broken, and then the same seeds without
-//! it, which must find nothing. A mutant that survives its budget fails the suite,
-//! and so does one that is noticed only because a node crashed.
+//! The product contains deliberate bugs, *mutants*, behind a switch that normal builds lack
+//! ([`quorate-mutants`](../quorate_mutants/index.html)). A [table] lists each with the invariants it must violate,
+//! the layers that must detect it, and a budget. A [hunt](hunt::Hunter) runs successive seeds with the mutant until
+//! one of these invariants is violated, then runs the same seeds without it, which must pass. The suite fails if a
+//! mutant survives its budget, or is detected only because a node crashed.
 //!
-//! What it leaves out: how a run is done. A run is another process: a test
-//! program of a crate (layer 0), a simulated world (a) or `jepsen-lite run` (b).
+//! This crate does not implement runs. Each run is a child process: a crate's test binary (layer 0), the simulator
+//! (a) or `jepsen-lite run` (b).
 
 #![forbid(unsafe_code)]
 

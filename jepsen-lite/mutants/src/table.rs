@@ -1,9 +1,8 @@
-//! The mutants: what each does wrong, what must find it, and how hard that may be.
+//! The table of mutants: each one's bug, the checks that must detect it, and its budget.
 //!
-//! This is the only list. The branches stand in the product, at the place where a
-//! broker could well be wrong; a test holds the names in the sources against those
-//! here. What of the plan has no place in this broker stands at the end, with the
-//! reason.
+//! This is the only list. The mutant branches are in the product's code, where a real bug would be plausible; a
+//! test compares the names in the sources with this table. Planned mutants that do not apply to this broker are
+//! listed at the end, with the reason.
 
 /// A deliberate fault.
 #[derive(Clone, Copy, Debug)]

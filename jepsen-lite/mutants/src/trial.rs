@@ -1,7 +1,7 @@
-//! One run, in a process of its own: with a mutant or without, and what it found.
+//! Executes one run in a child process, with or without a mutant, and collects its findings.
 //!
-//! A process for each run, because a mutant is chosen for a whole process, and so
-//! that one that brings the process down is an answer like any other.
+//! Each run needs its own process because a mutant is selected per process, and so that a crash is an ordinary
+//! result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! Harm to the files of a node that does not run.
+//! Corrupts the files of a stopped node.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::Read as _;

@@ -1,4 +1,4 @@
-//! Nodes on disks that forget what was not synced, or fill up.
+//! Runs nodes on disks that lose unsynced writes or fill up.
 
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
-//! What this machine can do, and why not.
+//! Probes this machine's capabilities, and reports why any are missing.
 //!
-//! Each thing is tried, not looked up: a library is preloaded, a process is stopped, a packet filter is asked.
+//! Each probe tries the real operation: it preloads a library, stops a process or queries the packet filter.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;

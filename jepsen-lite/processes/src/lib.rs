@@ -1,24 +1,23 @@
-//! Clusters of real processes, in a world that is made to fail.
+//! Fault injection for clusters of real processes.
 //!
-//! The shipped binary runs as it ships; what is bent is what surrounds it, and none of it needs root. Between
-//! every two nodes, and between clients and nodes, stand [proxies](proxy) that hold back, slow down or break
-//! what passes them, in each direction by itself. Under each node lies a [disk](disks) that forgets what was
-//! not synced, fails, or fills up. Its [clocks](wrong_clock) go wrong while it runs. Signals freeze it, slow it
-//! down and kill it.
+//! The shipped binary runs unmodified. Faults are injected into its environment, and need no root. [Proxies](proxy)
+//! between every two nodes, and between clients and nodes, block, slow down or break traffic in each direction
+//! separately. Each node has a [disk](disks) that can lose unsynced writes, fail or fill up, and
+//! [clocks](wrong_clock) that can be skewed at run time. Signals pause, throttle and kill the process.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`machines`] | layer b: nodes as processes on this machine, as a cluster that every fault can be done to |
-//! | [`network`] | all proxies of a cluster, and who reaches whom |
-//! | [`proxy`] | a listener in front of another |
-//! | [`link`] | one direction between two places |
-//! | [`disks`] | disks that forget, fail or fill up |
-//! | [`damage`] | harm to the files of a node that does not run |
-//! | [`wrong_clock`] | clocks that are wrong |
-//! | [`process`] | what the kernel says of a process |
-//! | [`samples`] | what nodes and processes say of themselves during a run |
-//! | [`doctor`] | what this machine can do, and why not |
-//! | [`containers`] | layer c: the shipped image under an engine, as a cluster |
+//! | [`machines`] | layer b: a cluster of local processes that supports every fault |
+//! | [`network`] | all proxies of a cluster, and its connectivity |
+//! | [`proxy`] | a TCP proxy that injects faults |
+//! | [`link`] | one direction of traffic between two hosts |
+//! | [`disks`] | disks that lose unsynced writes, fail or fill up |
+//! | [`damage`] | corrupts the files of a stopped node |
+//! | [`wrong_clock`] | clock jumps and drift |
+//! | [`process`] | process statistics from the kernel |
+//! | [`samples`] | periodic samples of node status and resource usage |
+//! | [`doctor`] | probes this machine's capabilities |
+//! | [`containers`] | layer c: a cluster of containers that run the shipped image |
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! One direction between two ends: what happens to the bytes that go there.
+//! One direction of traffic between two hosts, and the faults applied to it.
 //!
-//! All connections between the ends share it, those dialled by the one as well as those dialled by the other,
-//! since a cut cable knows nothing of connections. Bytes are never reordered or lost within a connection: the
-//! transport promises that. What a network does to it shows as waiting, as slowness, or as its end.
+//! All connections between the two hosts share the link, whichever side opened them, as they would share a cable.
+//! Within a connection bytes are never reordered or lost, as TCP guarantees. Network faults appear as stalls, low
+//! throughput or a broken connection.
 
 use std::sync::Mutex;
 use std::sync::PoisonError;

@@ -1,12 +1,10 @@
 //! The network of a cluster: a proxy from every node to every other, and from the clients to every node.
 //!
-//! A cut is a matter of *directions*. What goes from i to j goes on connections that i has dialled (requests)
-//! and on those that j has dialled (answers), so the [`Link`] from i to j is shared by the proxies of both.
-//! The listeners are all there from the start, also those of nodes that may come, so that nothing has to be
-//! told to anybody when the cluster grows.
+//! Partitions are *directional*. Traffic from i to j flows on connections that i opened (requests) and on those
+//! that j opened (responses), so the proxies of both share the [`Link`] from i to j. All listeners exist from the
+//! start, including those for nodes that may be added, so growing the cluster needs no reconfiguration.
 //!
-//! Several faults may be there at a time. Each link behaves as all of them together say; undoing one leaves
-//! the others.
+//! Faults may overlap. Each link applies all active faults, and undoing one leaves the others in place.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,4 +1,4 @@
-//! What the kernel says of a process.
+//! Reads process statistics from the kernel.
 
 use std::fs;
 

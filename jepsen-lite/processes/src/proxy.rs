@@ -1,8 +1,8 @@
-//! A listener in front of another: connections to it go on to a target, over two [`Link`]s.
+//! A TCP proxy that forwards connections to a target over two [`Link`]s.
 //!
-//! It can hang up on all its connections, in the way that a host does that has forgotten them (RST), and it
-//! can refuse new ones as a host does on which nobody listens. A connection whose target does not answer is
-//! kept until its links are passable, so that behind a cut a dead target looks like a silent one.
+//! It can reset all its connections (RST), like a host that has lost their state, and refuse new ones, like a host
+//! with no listener. A connection to an unresponsive target stays open while its links are blocked, so that behind
+//! a partition a dead target looks like a silent one.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::pin;

@@ -1,8 +1,8 @@
-//! What nodes say of themselves, and what the kernel says of them, again and again during a run.
+//! Periodically samples each node's status and resource usage during a run.
 //!
-//! Nodes are asked past the proxies, so that a node that is cut off tells its part too. Each sample is a line of
-//! `node-N.jsonl`: `at_ms` since the samples began, `process` with what it uses, `status` with what it says of
-//! itself or null.
+//! Status requests bypass the proxies, so partitioned nodes are sampled too. Each sample is a line of
+//! `node-N.jsonl`: `at_ms` since sampling began, `process` with the resource usage, and `status` with the node's
+//! status or null.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};

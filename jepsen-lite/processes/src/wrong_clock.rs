@@ -1,9 +1,9 @@
-//! Clocks that are wrong, and go wrong while a node runs.
+//! Injects clock jumps and drift into a running node.
 //!
-//! The clocks are bent by a small library in C that is preloaded into the node. It is built here, with the C
-//! compiler that the workspace needs anyway. How it bends them stands in a file that it maps: a [`Clock`]
-//! writes there. Wall clocks jump as when somebody sets the date; a drift is one of all clocks, as of a bad
-//! quartz. The monotonic clock never jumps, and when a drift ends it stays where the drift has brought it.
+//! A small C library, preloaded into the node, skews the clocks. This module builds it with the C compiler that the
+//! workspace already needs. The library reads its settings from a memory-mapped file, which a [`Clock`] writes. A
+//! jump affects wall clocks only, like setting the date; drift affects all clocks, like a bad oscillator. The
+//! monotonic clock never jumps: when a drift ends, it keeps the accumulated offset.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt as _;

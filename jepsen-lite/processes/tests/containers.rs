@@ -1,9 +1,9 @@
-//! The cluster in containers, each fault with the effect that it must have.
+//! Injects each fault into a cluster of containers and checks its effect.
 //!
 //! `cargo build && cargo test -p jepsen-lite-processes --test containers -- --ignored --nocapture`
 //!
-//! Where no engine answers, this says so in letters that are seen, and tests nothing. One cluster serves all
-//! steps: containers are slow to come and go.
+//! If no container engine responds, the test prints a prominent notice and checks nothing. All steps share one
+//! cluster, because containers are slow to start and stop.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Every fault is done to a cluster of processes, has an effect that can be counted, and can be undone.
+//! Checks that every fault has a measurable effect on a cluster of processes and can be undone.
 //!
-//! `cargo test --workspace` does each fault once. The named scenarios, with their
-//! load, take about half a minute each and run by name, or all of them, with the seeds of their files or others:
+//! `cargo test --workspace` injects each fault once. The named scenarios run under load and take about half a
+//! minute each. Run all of them or select some by name, with their own seeds or others:
 //!
 //! ```text
 //! JEPSEN_LITE_SCENARIOS=kill-leader-loop,bitflip-minority JEPSEN_LITE_SEEDS=1,2,3 \

@@ -1,8 +1,8 @@
-//! Places on a chart.
+//! Chart coordinates and axes.
 //!
-//! A chart is as wide as the page lets it be: its coordinates run from 0 to [`WIDTH`], and the browser stretches
-//! them. Lines and dots keep their thickness (`vector-effect`), and no text stands inside: labels are HTML beside
-//! it, placed in per cent.
+//! A chart fills the page width: its coordinates run from 0 to [`WIDTH`], and the browser scales them. Lines and
+//! dots keep their thickness (`vector-effect`). Charts contain no text; labels are adjacent HTML elements,
+//! positioned in percent.
 
 /// Right edge of every chart, in its own units.
 pub(crate) const WIDTH: f64 = 10_000.0;

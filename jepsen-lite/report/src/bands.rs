@@ -1,7 +1,7 @@
-//! Faults and changes of the leader, across all charts.
+//! Draws faults and leader changes across all charts.
 //!
-//! One drawing lies behind everything that has the time axis. Each fault has a number there, which the list of
-//! what was done has too.
+//! One drawing is the background of everything on the time axis. Each fault has the same number there as in the
+//! list of faults.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Texts from a run are data, whatever is in them: bodies, names and errors may hold markup on purpose.
+//! Escapes text from a run. Bodies, names and errors may deliberately contain markup.
 
 use std::fmt;
 

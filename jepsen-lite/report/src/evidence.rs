@@ -1,7 +1,7 @@
-//! Evidence as a checker tells it, with the messages in it as links to their lives.
+//! Renders a checker's evidence with links to message timelines.
 //!
-//! A checker writes sentences. Whatever in them is the id of a message that the run knows, or the token of a
-//! lease that it knows, leads to the life of that message.
+//! Evidence is plain text. Each message id or lease token in it that occurs in the run becomes a link to that
+//! message's timeline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -1,9 +1,9 @@
-//! What became of each message.
+//! Classifies the outcome of each message.
 //!
-//! A loss is told by where it stands among the messages of its publisher. A *suffix* may be a drain that was
-//! not finished, a *prefix* a queue that was emptied; a message missing in the *middle*, with later ones
-//! delivered, is the proof of a hole. Nothing is called lost that the checker of I1 did not find lost: without
-//! its verdict a message that nobody saw again is only unknown.
+//! A loss is classified by its position among its publisher's messages. A lost *suffix* may be an unfinished drain,
+//! and a lost *prefix* a purged queue. A message missing in the *middle*, with later ones delivered, proves a gap.
+//! Only messages that the I1 checker reported are shown as lost; any other message that was never seen again is
+//! unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! One lane for each client and each node: who did what, when.
+//! Draws one timeline lane for each client and each node.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,27 +1,27 @@
-//! The report of a run: one HTML file that tells a stranger what happened.
+//! Renders a run as one HTML report.
 //!
-//! [`html`] makes the page of a [`Run`]. The file needs nothing else: no network, no library; its style and a
-//! little script are inside. Without JavaScript everything but the lives of messages is there.
+//! [`html`] builds the page for a [`Run`]. The file is self-contained: styles and a small script are inline, and it
+//! needs no network or library. Only the message timelines need JavaScript.
 //!
-//! From top to bottom the page answers what one asks in turn: did it hold, what was done to the cluster, was
-//! that enough to prove something, which promises were looked at, what happened when, and what happened to *this*
-//! message. Colours are never alone: what they tell is also told by a shape, a pattern or a letter.
+//! From top to bottom, the page shows the verdict, the faults, whether the evidence was sufficient, the invariants
+//! checked, the run's timeline and the timelines of single messages. Every colour is paired with a shape, a pattern
+//! or a letter.
 //!
-//! However long a run was, the page stays below about five megabytes: drawings are sums over parts of the time,
-//! and of the lives of messages those go in first that somebody may ask for.
+//! The page stays below about five megabytes for a run of any length: charts aggregate over time buckets, and the
+//! most relevant message timelines are included first.
 //!
-//! | module | what it draws or tells |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`run`] | what a page is made of |
-//! | `story` | from what was recorded to that ([`of`]) |
-//! | `summary`, `words` | verdict, faults, what was seen, in plain words |
-//! | `promises`, `evidence` | the promises, whether they held, and what shows that they did not |
-//! | `axis`, `bands` | the time that all charts have in common, and the faults across them |
+//! | [`run`] | the page's data model |
+//! | `story` | converts a recorded run to that model ([`of`]) |
+//! | `summary`, `words` | the verdict, faults and observations in plain words |
+//! | `promises`, `evidence` | the invariants, their results and the evidence of violations |
+//! | `axis`, `bands` | the shared time axis, and the faults drawn across all charts |
 //! | `lanes` | a lane for each client and node |
-//! | `plots` | latency, rate |
-//! | `fate`, `scatter` | what became of each publish |
-//! | `lives` | what the page carries of each message, for its script |
-//! | `page`, `escape` | the frame |
+//! | `plots` | latency and throughput |
+//! | `fate`, `scatter` | the outcome of each publish |
+//! | `lives` | per-message data for the page's script |
+//! | `page`, `escape` | page layout and escaping |
 
 #![forbid(unsafe_code)]
 

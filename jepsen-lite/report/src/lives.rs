@@ -1,8 +1,8 @@
-//! The lives of messages, as the page carries them.
+//! Encodes message timelines for the page's script.
 //!
-//! A page may stand for a hundred thousand operations, and is one file. Lives are lists of numbers, with texts
-//! that repeat kept once. Those that somebody may ask for go in first: witnesses, losses, whatever did not go
-//! smoothly. Of the others so many as there is room for, evenly over the run; the page says how many.
+//! One file may cover a hundred thousand operations, so timelines are lists of numbers and repeated strings are
+//! stored once. Messages named in violations, lost messages and other irregular ones are included first. The
+//! remaining space holds an even sample of the others, and the page states how many.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The page: verdict, promises, the run in time, the lives of messages.
+//! Assembles the page: verdict, invariants, run timeline and message timelines.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! How long answers took, and how many there were.
+//! Latency and throughput charts.
 
 use std::fmt::Write as _;
 

@@ -1,7 +1,7 @@
-//! The table of promises: what was promised, whether it held, and the evidence where it did not.
+//! The table of invariants, with their results and the evidence of violations.
 //!
-//! One promise may be checked in several ways. It stands once in the table, with its gravest result, and the
-//! checks under it.
+//! An invariant may have several checks. It appears once, with its most severe result, and its checks are listed
+//! below it.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,8 +1,7 @@
-//! What a page is made of.
+//! The data model of the report.
 //!
-//! Plain data in the words of the page: one clock (milliseconds since the load began), clients by name, nodes by
-//! number, messages by id. Whoever has a run, stored or just ended, lays it out like this; nothing in here knows
-//! how a history is written down.
+//! Plain data with one clock (milliseconds since the load began), clients by name, nodes by number and messages by
+//! id. Callers convert a stored or just finished run to these types, which are independent of the history format.
 
 use std::collections::BTreeMap;
 

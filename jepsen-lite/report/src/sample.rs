@@ -1,4 +1,4 @@
-//! Runs made by hand, for tests: what a page must show, and what it must not be harmed by.
+//! Synthetic runs for tests: content that a page must show, and input that must not break it.
 
 use jepsen_lite_core::cluster::{Done, Effect};
 use jepsen_lite_core::schedule::{Evidence, Fault, Schedule, Workload};

@@ -1,7 +1,7 @@
-//! Every publish as a dot: when it was made, and how long until a worker had the message.
+//! A scatter plot of publishes: publish time against time to delivery.
 //!
-//! What no worker ever had stands above, in rows of its own, so that a hole is seen even among thousands. Losses
-//! are buttons, not dots: they can be told apart by their letter and reached by the keyboard.
+//! Undelivered messages get their own rows above the plot, so that one loss is visible among thousands of messages.
+//! Losses are buttons rather than dots: each has a letter and is reachable by keyboard.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

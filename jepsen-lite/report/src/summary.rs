@@ -1,4 +1,4 @@
-//! What a stranger reads first: what was done, what was seen, what held.
+//! The summary at the top of the report: faults, observations and results.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,6 +1,6 @@
-//! Pages of runs made by hand.
+//! Tests the reports of synthetic runs.
 //!
-//! To look at them: `JEPSEN_LITE_PAGES=DIR cargo test -p jepsen-lite-report` writes them there.
+//! To view the pages, `JEPSEN_LITE_PAGES=DIR cargo test -p jepsen-lite-report` writes them to that directory.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A run in words that someone understands who sees a report for the first time.
+//! Plain-language descriptions of a run, for first-time readers of a report.
 
 use jepsen_lite_core::cluster::{Done, Effect};
 use jepsen_lite_core::schedule::{Evidence, Fault};

@@ -1,10 +1,10 @@
-//! The faults of a schedule, done to the simulated cluster.
+//! Injects a schedule's faults into the simulated cluster.
 //!
-//! Everything here runs among the people of the world: it orders what is to be done to machines, disks and the
-//! network, and speaks to nodes as an operator does, through the client library. What a fault began is kept with
-//! the nodes it was done to, so that it can be undone, and so that overlapping faults do not undo each other.
+//! This code runs on the harness machine. It queues commands for machines, disks and the network, and talks to
+//! nodes through the client library, as an operator does. Each active fault is stored with its target nodes, so
+//! that it can be undone without undoing an overlapping fault.
 //!
-//! Left out, and said so when asked for: a change of the build, since there is one in this process.
+//! Upgrades are reported as unsupported, because the process contains only one build.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;

@@ -1,9 +1,8 @@
-//! Many runs, each in a process of its own, several at a time.
+//! Executes runs in parallel, one child process each.
 //!
-//! A program that wants to simulate calls [`serve`] first thing in `main`. In the real world that does nothing.
-//! In a process that [`Fleet`] has started it reads its order from the standard input, carries it out, writes
-//! what came of it as a line of JSON to the standard output, and ends the process: so the program that starts
-//! the runs and the program that is the run are one file, and nothing of the former's state is in the latter.
+//! A program that simulates calls [`serve`] first in `main`. In a normal process the call does nothing. In a
+//! process started by [`Fleet`], it reads a job from standard input, runs it, writes the result to standard output
+//! as a line of JSON, and exits. Parent and child are thus the same executable but share no state.
 
 use std::io::{Read as _, Write as _};
 use std::process::{Child, Command, Stdio};

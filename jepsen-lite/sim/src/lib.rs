@@ -1,19 +1,18 @@
-//! A whole cluster in one thread, in time that does not pass by itself.
+//! A deterministic simulator: a whole cluster in one thread, on virtual time.
 //!
-//! The broker's own code runs here: consensus, state machine, node, native gateway and client library, with
-//! real HTTP/2 and protobuf between them. What is simulated is what surrounds it: the [network](net), the disks,
-//! the [clocks and processors](machine). Everything that happens follows from a schedule and its seed, and
-//! happens again from them, to the byte; a minute of it takes about a second.
+//! It runs the broker's real code: consensus, state machine, node, native gateway and client library, with real
+//! HTTP/2 and protobuf between them. The [network](net), the disks, and the [clocks and CPUs](machine) are
+//! simulated. A schedule and its seed determine a run byte for byte. A simulated minute takes about a second.
 //!
-//! # What makes it deterministic
+//! # Determinism
 //!
-//! * One process per run, that starts itself again with the seed in its environment, so that what is
-//!   process-wide begins equal; entropy and clocks of the C library are those of [`quorate_disk_shim::simulation`].
-//! * One thread. Machines run one after the other, in an order drawn anew for each tick, and speak to each
-//!   other through the network only.
-//! * No real input, no blocking threads: storage does its work in steps that the simulator makes.
+//! * Each run has its own process, re-executed with the seed in its environment, so process-wide state starts out
+//!   identical. [`quorate_disk_shim::simulation`] replaces the C library's entropy and clocks.
+//! * There is one thread. Machines run one after another, in an order shuffled for each tick, and communicate only
+//!   through the network.
+//! * There is no real input and there are no blocking threads: the simulator drives storage step by step.
 //!
-//! The [trace] proves it: two runs of a seed have one hash.
+//! The [trace] verifies this: two runs of a seed have the same hash.
 
 #![forbid(unsafe_code)]
 

@@ -1,16 +1,16 @@
-//! A simulated machine: a tokio runtime of its own, whose time and processor are given.
+//! A simulated machine: a tokio runtime whose time and CPU share the simulator controls.
 //!
-//! Each node lives in its own runtime on paused time, and so do the clients. All of them are run by one thread,
-//! one after the other, a millisecond of virtual time each: see [`Machine::run`]. That makes the faults of a
-//! process what they are in reality, for every task in it, also for those that libraries spawn:
+//! Each node has its own runtime on paused time, and the clients have another. One thread runs the runtimes in
+//! turn, for one millisecond of virtual time each: see [`Machine::run`]. Process faults therefore affect every
+//! task, including those that libraries spawn:
 //!
-//! * **killed**: the runtime is dropped, and with it all tasks, timers and connections;
-//! * **paused**: the runtime is not run. Its clocks go on, and what it had set timers for happens late;
-//! * **slow**: it is run in some of the milliseconds only;
-//! * **drifting clocks**: a millisecond of the world is more or less than one of the machine, for its timers,
-//!   its `Instant::now` and its wall clock alike.
+//! * **killed**: the runtime is dropped, with all its tasks, timers and connections;
+//! * **paused**: the runtime is not run. Its clocks keep advancing, so its timers fire late;
+//! * **slow**: the runtime is run in only some of the ticks;
+//! * **drifting clocks**: the machine's timers, `Instant::now` and wall clock all advance by more or less than a
+//!   millisecond per tick.
 //!
-//! Within a tick a machine runs until nothing is left to do at that moment; then its time goes on to the next.
+//! Within a tick a machine runs until it is idle; then its time advances to the next tick.
 
 use std::pin::{Pin, pin};
 use std::task::Poll;

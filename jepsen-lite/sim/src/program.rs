@@ -1,4 +1,4 @@
-//! The program of a node: what the server's `main` does, on a simulated machine.
+//! Runs a node on a simulated machine: the equivalent of the server's `main`.
 
 use std::io;
 use std::net::SocketAddr;

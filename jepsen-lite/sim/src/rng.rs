@@ -1,7 +1,7 @@
-//! Random numbers that are the same for a seed on every machine and for ever: SplitMix64.
+//! SplitMix64: a seed gives the same numbers on every machine and in every version.
 //!
-//! Each part of the simulator draws from a stream of its own ([`Rng::stream`]), so that one part drawing more
-//! does not change what another draws.
+//! Each part of the simulator has its own stream ([`Rng::stream`]), so that extra draws in one part do not affect
+//! the others.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

@@ -1,4 +1,4 @@
-//! One run: a schedule, carried out in a world of its own, and judged.
+//! Runs one schedule in a fresh simulation and checks the result.
 
 use std::fs::{self, File};
 use std::io::BufWriter;

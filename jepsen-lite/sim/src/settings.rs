@@ -1,4 +1,4 @@
-//! The settings of a schedule, which are written as on the command line, as settings of simulated nodes.
+//! Converts a schedule's settings, written like command-line flags, to the settings of simulated nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! What happened in a run, in its order, as one number.
+//! A hash of a run's events, in order.
 //!
-//! Whatever matters is noted: every arrival on the network with its bytes, every entry applied, every change of
-//! a leader, every fault, each with its virtual time. Two runs with the same hash did the same. With a
-//! writer, the notes are written out as lines too: the first line in which two runs differ is where to look.
+//! It covers every network delivery with its bytes, every applied entry, every leader change and every fault, each
+//! with its virtual time. Two runs with the same hash behaved identically. Given a writer, the trace also writes
+//! one line per event; the first line that differs shows where two runs diverge.
 
 use std::fmt;
 use std::io::Write;

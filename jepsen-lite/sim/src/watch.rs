@@ -1,14 +1,14 @@
-//! What is checked while a run is under way: that replicas do not differ, and that the protocol is obeyed.
+//! Invariants checked during a run: replicas agree, and nodes follow the protocol.
 //!
-//! | invariant | here |
+//! | invariant | check |
 //! | --- | --- |
-//! | I10 convergence | whatever a node applies at an index is what every other node applied there: one term, one state hash; a snapshot holds the state of its index |
-//! | I14 cluster time | the time of an entry is not before that of the entry before it |
-//! | I20 membership | a node that was removed ends by itself when nothing keeps it from learning that; of a node whose disk was emptied no leader knows more to be stored than it had |
-//! | I19 raft | a node's term, commit and applied index never go back within a life; a term and a node make one leadership; what is committed is, byte for byte, on the disks of a majority |
+//! | I10 convergence | all nodes have the same term and state hash at an index; a snapshot holds the state at its index |
+//! | I14 cluster time | an entry's time is never earlier than the previous entry's |
+//! | I20 membership | a removed node exits if it can learn of its removal; no leader's matched index for a wiped node exceeds the log that the node had |
+//! | I19 raft | a node's term, commit index and applied index never decrease within an incarnation; a term and a node identify one leadership; committed entries are on a majority's disks, byte for byte |
 //!
-//! A violation is written down with its time; the first ones are kept. The clients' side of the story is told by
-//! the checkers of `jepsen-lite-core`, when the run is over.
+//! Violations are recorded with their time, and the first ones are kept. The checkers of `jepsen-lite-core` check
+//! the client history after the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,11 +1,11 @@
-//! The world of a run: machines, their disks, the network, and the time that passes for all of them.
+//! The simulated world: machines, disks, the network and virtual time.
 //!
-//! A tick is a millisecond. In each, what the clients ordered is done, the network delivers what is due, and
-//! every machine runs for its share of the tick, in an order that the seed draws anew. The clients, the nemesis
-//! and whoever judges are the *people*: one machine more, on the network, that never fails.
+//! A tick is a millisecond. In each tick, queued commands are executed, the network delivers the bytes that are
+//! due, and every machine runs for its share of the tick, in an order shuffled by the seed. The clients, the
+//! nemesis and the checkers run on the harness machine ([`PEOPLE`]), an extra host on the network that never fails.
 //!
-//! The people cannot reach into another machine, since everything outside of theirs stands still while they run.
-//! What they want done to the world they [order](Orders::order), and it is done between two ticks.
+//! The harness cannot act on another machine directly, because everything else is suspended while it runs. It
+//! [queues commands](Orders::order), which are executed between two ticks.
 
 use std::collections::VecDeque;
 use std::pin::pin;

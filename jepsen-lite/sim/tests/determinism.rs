@@ -1,8 +1,8 @@
-//! A seed is a run: the same events with the same bytes, in whichever process, whatever ran before.
+//! Checks that a seed produces the same events and bytes in any process, whatever ran before.
 //!
-//! The world here is small and hard: gRPC servers and clients on several machines, over HTTP/2, with everything
-//! that is known to draw random numbers or to read clocks in between. It is run twice per seed, in processes of
-//! their own, the second time from the last seed to the first.
+//! The setup is small but demanding: gRPC servers and clients on several machines, over HTTP/2, using everything
+//! known to draw random numbers or read clocks. Each seed runs twice, in separate processes, the second time in
+//! reverse seed order.
 
 #![allow(clippy::print_stdout)]
 

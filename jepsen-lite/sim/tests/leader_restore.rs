@@ -1,6 +1,6 @@
-//! A leader that restarts within the election timeout and leads on gives a log id to a second entry: acknowledged
-//! messages are lost, or replicas differ. That is openraft's default, and Quorate has it switched off. Here it is
-//! switched on, and the simulator must find what it does; and nothing with it off, on the same seeds.
+//! A leader that restarts within the election timeout and resumes leadership reuses a log id for a second entry:
+//! acknowledged messages are lost, or replicas diverge. This is openraft's default, which Quorate disables. The
+//! simulator must find the violation with it enabled, and none on the same seeds with it disabled.
 
 #![allow(clippy::print_stdout)]
 

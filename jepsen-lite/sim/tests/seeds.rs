@@ -1,5 +1,5 @@
-//! A seed is a run of the whole cluster: generated schedules, carried out twice in processes of their own, the second
-//! time from the last seed to the first, do the same to the byte; and nothing is violated in them.
+//! Checks that whole-cluster runs are deterministic. Each generated schedule runs twice, in separate processes, the
+//! second time in reverse seed order. Both runs must match byte for byte and violate no invariant.
 
 #![allow(clippy::print_stdout)]
 

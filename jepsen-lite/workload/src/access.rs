@@ -1,8 +1,8 @@
-//! How participants get to the cluster, and how they are cut off from it.
+//! Connects participants to the cluster, and disconnects them.
 //!
-//! Each participant has clients of its own, whose connections are made by whoever runs the load: over TCP to
-//! real processes, in memory in the simulator. All connections of one process hang on a lifeline. When that is
-//! cut they break, and none can be made any more: what a process leaves behind when it dies.
+//! Each participant has its own clients. The caller supplies their connections: TCP for real processes, in-memory
+//! streams in the simulator. All connections of a process share a kill switch, the *lifeline*. Cutting it breaks
+//! them and prevents new ones, as when a process dies.
 
 use std::fmt;
 use std::future::Future;

@@ -1,8 +1,8 @@
 //! AMQP 0-9-1, through lapin.
 //!
-//! AMQP tells no message id, token or place in the log, and does not answer an ack. Its records bear
-//! [`MessageId::UNTOLD`], and are judged by the keys in the bodies. A participant stays with one node, leader or not,
-//! until its connection fails, and then takes the next.
+//! AMQP returns no message id, token or log position, and has no response to an ack. Its records carry
+//! [`MessageId::UNTOLD`] and are checked by the keys in the bodies. A participant stays connected to one node,
+//! leader or not, and moves to the next when its connection fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};

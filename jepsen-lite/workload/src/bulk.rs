@@ -1,7 +1,7 @@
 //! The workload `bulk`: bodies of 100 to 1,200 KiB.
 //!
-//! They pass the sizes from which storage engines, frames and windows treat a value otherwise. Few messages at
-//! a time, and longer leases. Parameters are those of [`Mix`].
+//! These sizes cross the thresholds at which storage engines, frames and windows handle a value differently. Few
+//! messages are in flight, and leases are longer. Parameters are those of [`Mix`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;

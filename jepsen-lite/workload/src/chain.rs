@@ -1,10 +1,10 @@
-//! The workload `chain`: three queues that transactions join.
+//! The workload `chain`: three queues joined by transactions.
 //!
-//! Items are published to the first queue. Workers take an item from one queue, ack it and publish it to the
-//! next, as one transaction; at the last queue it is acked alone. So every item that is acked in one queue is
-//! in the next exactly once, and at the end the last queue has acked as many as were published to the first.
-//! Workers also nack, forget, and try the same transaction twice, which must be refused as a whole. Parameters
-//! are those of [`Mix`]; its `consumers` and `pullers` are for each queue.
+//! Items are published to the first queue. In one transaction, a worker acks an item in one queue and publishes it
+//! to the next; in the last queue it only acks. So every item acked in one queue is in the next exactly once, and
+//! in the end the last queue has as many acks as the first had publishes. Workers also nack, abandon deliveries,
+//! and submit the same transaction twice, which must be refused as a whole. Parameters are those of [`Mix`];
+//! `consumers` and `pullers` apply to each queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! Everybody who takes part in a load, and what can be done to them.
+//! The participants of a load, and the faults that apply to them.
 //!
-//! A crew has *publishers*, who are told to end first, and *workers*. A worker is killed as a process is: its
-//! connections break, its tasks are gone in one moment, nobody says goodbye to the broker, and what it had
-//! under way is of unknown outcome. Another one takes its place, under a number of its own.
+//! A crew has *publishers*, which are stopped first, and *workers*. Killing a worker models a process crash: its
+//! connections break, its tasks end at once without notifying the broker, and its in-flight requests have unknown
+//! outcomes. A replacement starts under a new process number.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,9 +1,9 @@
-//! The workload `dead-letter`: a storm of nacks, and an operator who gives dead letters another chance.
+//! The workload `dead-letter`: frequent nacks, and an operator that redrives dead letters.
 //!
-//! Workers nack and reject nearly half of what they get, so that messages die of their attempts and of
-//! rejections all the time. The dead of one queue go to another; those of a second queue stay in its dead set.
-//! An operator redrives some of both now and then, back to where they died. Parameters are those of [`Mix`],
-//! for each of the two queues, and `redrive_ms`: the time between two redrives.
+//! Workers nack or reject nearly half of their deliveries, so messages are constantly dead-lettered, by exhausted
+//! attempts or by rejection. One queue has a dead-letter queue; a second keeps its dead messages in its dead set.
+//! An operator periodically redrives some of both to their source queue. Parameters are those of [`Mix`], for each
+//! of the two queues, and `redrive_ms`, the interval between redrives.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

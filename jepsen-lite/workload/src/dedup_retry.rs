@@ -1,13 +1,13 @@
-//! The workload `dedup-retry`: publishers who publish the same thing again, on purpose.
+//! The workload `dedup-retry`: publishers that deliberately repeat publishes.
 //!
-//! Each message has a dedup id. A publisher that does not know what came of a publish tries again, under the
-//! same dedup id and with the same body, until it knows; and half of the time also when it does know, at once
-//! or after a while, so that a failover or a restart may lie between. *Hasty* publishers have so little
-//! patience with an attempt that the client library sends the same request again while the first is under way.
-//! However often it is tried, one id is one message for as long as it is remembered.
+//! Each message has a dedup id. After an unknown outcome, a publisher retries with the same dedup id and body until
+//! the outcome is known. Half of the time it also repeats a publish of known outcome, at once or after a pause that
+//! may span a failover or restart. *Hasty* publishers use an attempt timeout so short that the client library
+//! resends a request while the first attempt is in flight. However often it is sent, a dedup id yields one message
+//! while the broker remembers it.
 //!
-//! Parameters are those of [`Mix`], where `publishers` counts patient and hasty ones; and `dedup_window_ms`.
-//! With a window that is shorter than a run, an id may come to be a second message.
+//! Parameters are `dedup_window_ms` and those of [`Mix`], where `publishers` includes the hasty ones. If the window
+//! is shorter than the run, an id may yield a second message.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! The workload `delay`: messages that are published for later, and messages that do not live long.
+//! The workload `delay`: delayed messages and messages with a short TTL.
 //!
-//! Most messages have a delay, some a short life, some both. An operator puts delayed ones off, calls them in,
-//! and cancels them, by their dedup ids. Nobody may get a message before its time, or when its life is over.
-//! Parameters are those of [`Mix`], `delay_ms` and `ttl_ms` (the longest delay and the longest life), and
-//! `operate_ms`: the time between two acts of the operator.
+//! Most messages have a delay, some a short TTL, some both. An operator postpones, expedites and cancels delayed
+//! messages by dedup id. No message may be delivered before it is due or after it expires. Parameters are those of
+//! [`Mix`], `delay_ms` and `ttl_ms` (the maximum delay and TTL), and `operate_ms`, the interval between operator
+//! actions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,9 +1,8 @@
 //! The workload `fan-out`: one publish to several queues, or to none.
 //!
-//! Publishers send single messages and small batches to a topic exchange, with routing keys of two words. Each
-//! of the three queues behind it is bound by a pattern that all of them match, so that every message is a
-//! message of its own in each queue. Parameters are those of [`Mix`]; its `consumers` and `pullers` are for
-//! each queue.
+//! Publishers send single messages and small batches to a topic exchange, with two-word routing keys. Each of the
+//! three queues is bound with a pattern that matches all of these keys, so every queue gets its own copy of every
+//! message. Parameters are those of [`Mix`]; `consumers` and `pullers` apply to each queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! The workload `fifo`: a queue whose order is watched.
+//! The workload `fifo`: tests delivery order in one queue.
 //!
-//! Several publishers with windows of unconfirmed messages, and workers who mostly do well: what comes back
-//! must not overtake or be overtaken in its first delivery. Messages are tried as often as it takes. Parameters
-//! are those of [`Mix`].
+//! Several publishers keep windows of unconfirmed messages, and workers mostly succeed. First deliveries must stay
+//! in order despite redeliveries. Attempts are unlimited. Parameters are those of [`Mix`].
 
 use std::collections::BTreeMap;
 

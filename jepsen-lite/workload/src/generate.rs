@@ -1,13 +1,12 @@
-//! A schedule out of a seed.
+//! Generates a schedule from a seed.
 //!
-//! Everything about a run follows from its seed: how many nodes there are and how they are set, what the
-//! clients do, and which faults come when. A quarter of the time nothing is wrong, because losses appear
-//! without faults too. Otherwise a window of five to ten seconds has faults of one to three families, which
-//! overlap. What comes out is explicit, and valid as a file: it can be kept, edited, and shortened.
+//! The seed determines the number of nodes, their settings, the workload, and the faults with their times. The load
+//! is divided into windows of five to ten seconds. A quarter of them have no faults, because messages can be lost
+//! without faults too. The others have overlapping faults from one to three families. The result is an explicit
+//! schedule that can be saved as a file, edited and shrunk.
 //!
-//! A schedule is generated for a [`Layer`] and has only faults that this layer knows. Seeds are a way to
-//! find something. What was found is kept as a schedule, because the next change here gives a seed another
-//! meaning.
+//! A schedule is generated for a [`Layer`] and contains only faults that the layer supports. Save a failure as a
+//! schedule, not as a seed: any change to the generator changes the schedule that a seed produces.
 
 use std::collections::BTreeMap;
 

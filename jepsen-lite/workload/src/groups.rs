@@ -1,8 +1,8 @@
-//! The workload `groups`: messages that are done group by group, each group in its order.
+//! The workload `groups`: message groups, each processed in order.
 //!
-//! Twenty groups in turn, and workers who nack, put off, give back and forget, with short leases. A message is
-//! tried as often as it takes, because one that is given up lets its group go on. Parameters are those of
-//! [`Mix`].
+//! Messages rotate through twenty groups. Workers have short leases, and nack, postpone, release and abandon
+//! deliveries. Attempts are unlimited, because dead-lettering a message would unblock its group. Parameters are
+//! those of [`Mix`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A message as a workload writes it: what is recorded of it, and what is sent.
+//! A workload's message: its history record and the data that is sent.
 
 use std::time::Duration;
 

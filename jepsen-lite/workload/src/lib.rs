@@ -1,30 +1,30 @@
-//! What clients do to a cluster, and what is done to the cluster meanwhile.
+//! Client workloads, and the nemesis that injects faults while they run.
 //!
-//! A *workload* is some people with queues: publishers, workers, operators, who behave well or not, by the
-//! seed. All that they ask for and are told goes into the history of `jepsen-lite-core`. The *nemesis* carries
-//! out a schedule of faults on whatever implements [`Cluster`](jepsen_lite_core::cluster::Cluster).
+//! A *workload* is a set of queues with publishers, workers and operators, whose behaviour and misbehaviour derive
+//! from the seed. All their requests and responses go into the history of `jepsen-lite-core`. The *nemesis*
+//! executes a schedule of faults on any implementation of [`Cluster`](jepsen_lite_core::cluster::Cluster).
 //!
-//! All of it runs unchanged in front of real processes and in the simulator. So it knows no time but Tokio's,
-//! starts nothing but Tokio's tasks, draws from the seed alone, waits in an order that does not depend on
-//! chance, and gets its connections from whoever runs it ([`access`]).
+//! The same code runs against real processes and in the simulator. It therefore uses only Tokio's clock and tasks,
+//! takes all randomness from the seed, waits in a deterministic order, and gets its connections from the caller
+//! ([`access`]).
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`load`] | a workload at work: from its declarations to the last message |
-//! | [`workload`] | what a workload is; [`by_name`] makes one |
-//! | [`queue`] | one queue, used as many users do at once, and misused a little |
-//! | [`crew`] | everybody who takes part, and what can be done to them: killed, paused, made to nack |
-//! | [`protocol`] | how the queue workload talks to the broker |
-//! | [`native`] | the native API, and how its types become those of the history |
+//! | [`load`] | runs a workload, from declaring its queues to draining them |
+//! | [`workload`] | the workload interface; [`by_name`] creates one |
+//! | [`queue`] | one queue with many concurrent clients and some misuse |
+//! | [`crew`] | the participants, which can be killed, paused or made to nack |
+//! | [`protocol`] | the queue workload's interface to the broker |
+//! | [`native`] | the native API, and conversion of its types to history records |
 //! | [`amqp`] | AMQP 0-9-1, through lapin |
-//! | [`recorder`] | writes the history |
-//! | [`operator`] | what an operator does to queues, written down |
-//! | [`nemesis`] | carries out a schedule of faults |
-//! | [`watch`] | what nodes say of themselves |
-//! | [`trial`] | the whole course of a run |
-//! | [`scenarios`] | the schedules that have a name |
-//! | [`generate`] | a schedule out of a seed |
-//! | [`repeat`] | the command that does a run again |
+//! | [`recorder`] | records the history |
+//! | [`operator`] | performs and records operator actions on queues |
+//! | [`nemesis`] | executes a schedule of faults |
+//! | [`watch`] | polls node status |
+//! | [`trial`] | the phases of a run |
+//! | [`scenarios`] | the named schedules |
+//! | [`generate`] | generates a schedule from a seed |
+//! | [`repeat`] | the command that reproduces a run |
 
 #![forbid(unsafe_code)]
 

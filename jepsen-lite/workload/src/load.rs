@@ -1,4 +1,4 @@
-//! A workload at work on a cluster: from its declarations to the last message.
+//! Runs a workload on a cluster, from declaring its queues to draining them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

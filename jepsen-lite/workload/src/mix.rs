@@ -1,4 +1,4 @@
-//! Who takes part in a workload of publishers and workers, and how they behave.
+//! The number and behaviour of a workload's publishers and workers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,13 +1,13 @@
 //! The workload `mutex`: one message is a lock, and its fence guards a register.
 //!
-//! Whoever has the message in hand holds the lock: it reads the register, works, and writes one more than it
-//! read. Leases are no mutual exclusion by themselves: a holder may stand still until its lease is over, and go on
-//! working while another one holds the lock. So it shows the fence of its lease with each access, and the register,
-//! which is outside of the broker, refuses whoever comes with a lower one than it has seen. Then no write is ever
-//! lost, if the broker gives each lease a higher fence than all before.
+//! The process that has leased the message holds the lock: it reads the register, works, and writes the value plus
+//! one. A lease alone does not give mutual exclusion, because a holder may pause until its lease expires and resume
+//! while another process holds the lock. So every access presents the lease's fence, and the register, which is
+//! outside the broker, refuses a fence lower than the highest it has seen. No write is lost as long as the broker's
+//! fences strictly increase.
 //!
-//! Holders give the lock back, nack it, or forget that they have it; some work for longer than their lease.
-//! Parameters are `holders`, `lease_ms`, and `timeout_ms`.
+//! Holders release, nack or abandon the lock, and some work past the end of their lease. Parameters are `holders`,
+//! `lease_ms` and `timeout_ms`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};

@@ -1,4 +1,4 @@
-//! The native API, and how its types become those of the history.
+//! The adapter for the native API, and conversion of its types to history records.
 
 use std::time::Duration;
 

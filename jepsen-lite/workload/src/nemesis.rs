@@ -1,16 +1,16 @@
-//! Carries out a schedule.
+//! Executes a schedule of faults.
 //!
-//! The nemesis begins and undoes each step at its time, on any [`Cluster`]. It decides two things only: which
-//! nodes a step means when it begins, drawn by the seed where the step leaves that open; and whether the step
-//! is safe there. A step is *unsafe* if the system does not promise to survive it (data of a majority
-//! damaged), and *void* if there is nobody to do it to. Neither is done; both are written down, as is what was
-//! done and what it did. So the effects of a run say what it proved.
+//! The nemesis starts and undoes each step on time, on any [`Cluster`]. It makes only two decisions: which nodes a
+//! step targets, using the seed where the step leaves that open, and whether the step is safe on them. A step is
+//! *unsafe* if the system does not guarantee to survive it (damage to a majority's data), and *void* if it has no
+//! target. Both kinds are skipped. Skipped steps, executed steps and their effects are all recorded, so the effects
+//! show what a run tested.
 //!
-//! A step begins when it is known whom it means, which may take until somebody leads. What takes long, as to remove a
-//! node does, delays the steps after it. All last as long as they would have.
+//! A step starts once its targets are resolved, which may mean waiting for a leader. A slow step, such as removing
+//! a node, delays later steps but does not shorten them.
 //!
-//! At the end everything is undone that is not, in the order in which that can work: what stands still goes
-//! on, then networks, clocks, disks, stopped nodes, members. Healing again does no harm.
+//! At the end, the remaining faults are undone in dependency order: pauses, network, clocks, disks, stopped nodes,
+//! membership. Healing is idempotent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

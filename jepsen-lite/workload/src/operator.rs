@@ -1,4 +1,4 @@
-//! What an operator does to queues, written down.
+//! Performs and records operator actions on queues.
 
 use std::time::Duration;
 

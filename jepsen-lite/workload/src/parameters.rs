@@ -1,4 +1,4 @@
-//! The numbers that a schedule gives to its workload.
+//! The numeric parameters that a schedule passes to its workload.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What every participant has: a number, a way to the cluster, a pen, and ears.
+//! State common to all participants: process number, cluster access, recorder and control signals.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

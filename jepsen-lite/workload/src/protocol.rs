@@ -1,12 +1,11 @@
-//! How a workload talks to the broker, whatever the protocol.
+//! A workload's protocol-independent interface to the broker.
 //!
-//! The [queue workload](crate::queue) knows the broker by this trait alone. [`Native`](crate::native::Native)
-//! is the API `quorate.v1`, through the Rust client, and [`Amqp`](crate::amqp::Amqp) is AMQP 0-9-1. A protocol that tells no
-//! message ids answers with [`MessageId::UNTOLD`].
+//! The [queue workload](crate::queue) uses only this trait. [`Native`](crate::native::Native) implements it for the
+//! `quorate.v1` API through the Rust client, and [`Amqp`](crate::amqp::Amqp) for AMQP 0-9-1. A protocol without
+//! message ids returns [`MessageId::UNTOLD`].
 //!
-//! An adapter decides one thing with care: whether an error means that nothing was done
-//! ([`Outcome::Refused`]) or that nobody knows ([`Outcome::Unknown`]). A timeout, a broken connection and
-//! whatever it does not understand are unknown.
+//! An adapter must classify errors carefully: either the request had no effect ([`Outcome::Refused`]) or it may
+//! have had one ([`Outcome::Unknown`]). Timeouts, broken connections and unrecognized errors are unknown.
 
 use std::fmt;
 use std::time::Duration;

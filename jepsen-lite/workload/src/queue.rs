@@ -1,14 +1,13 @@
-//! The workload `queue`: a queue used the way many users do at once, and misused a little.
+//! The workload `queue`: one queue with many concurrent clients and some misuse.
 //!
-//! Publishers keep a window of unconfirmed messages, or publish a few as one. Push consumers and pull
-//! workers ack most of what they get; by the seed they also nack, put off,
-//! release, dead-letter, extend, work for long, forget a delivery, settle it when
-//! its lease has run out, settle it twice, and close a consumer that still holds
-//! deliveries. What is given up goes to another queue.
+//! Publishers keep a window of unconfirmed messages, or publish small batches. Push consumers and pull workers ack
+//! most deliveries. Depending on the seed they also nack, postpone, release, dead-letter, extend, work slowly,
+//! abandon a delivery, settle it after its lease has expired, settle it twice, and close a consumer that still
+//! holds deliveries. Dead letters go to another queue.
 //!
-//! It knows the broker by [`Protocol`] alone, so that it runs through any protocol. Its parameters are those of
-//! [`Mix`]. The workloads [`fifo`](crate::fifo), [`groups`](crate::groups), [`bulk`](crate::bulk) and
-//! [`dead_letter`](crate::dead_letter) are the same people with other settings and habits.
+//! The workload uses only [`Protocol`], so it runs over any protocol. Its parameters are those of [`Mix`]. The
+//! workloads [`fifo`](crate::fifo), [`groups`](crate::groups), [`bulk`](crate::bulk) and
+//! [`dead_letter`](crate::dead_letter) use the same participants with different settings and behaviour.
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;

@@ -1,10 +1,10 @@
-//! Writes down what participants ask for and are told.
+//! Records the participants' requests and responses.
 //!
-//! Times are Tokio's, which is the real clock in front of real processes and the simulated one in the
-//! simulator, from the moment at which the recorder was made.
+//! Times are relative to the recorder's creation and come from Tokio's clock: real time with real processes,
+//! virtual time in the simulator.
 //!
-//! A worker may be killed at any moment. So whatever is asked for is held by a [`Pending`], which writes it
-//! down when it is dropped: with the answer, if there was one by then, and else as of unknown outcome.
+//! A worker may be killed at any moment, so each request is held by a [`Pending`] that records it when dropped:
+//! with the response if one arrived, otherwise with an unknown outcome.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

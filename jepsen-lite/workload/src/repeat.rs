@@ -1,4 +1,4 @@
-//! The command that does a run again.
+//! Builds the command that reproduces a run.
 
 use std::path::Path;
 

@@ -1,6 +1,6 @@
-//! The schedules that have a name.
+//! The named schedules.
 //!
-//! They are the files of `jepsen-lite/scenarios`, and go with the program, so that a name means the same anywhere.
+//! The files of `jepsen-lite/scenarios` are embedded in the program, so a name means the same schedule everywhere.
 
 use anyhow::{Context as _, Result};
 use jepsen_lite_core::schedule::Schedule;

@@ -1,7 +1,7 @@
-//! What participants are told: go on, stand still, nack everything, end.
+//! Control signals for participants: run, pause, nack everything, stop.
 //!
-//! Those who wait are woken in the order in which they began to wait, which keeps a simulated run the same
-//! each time. (`tokio::sync::watch` would wake them in an order of chance.)
+//! Waiters are woken in FIFO order, which keeps simulated runs deterministic. (`tokio::sync::watch` would wake them
+//! in random order.)
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

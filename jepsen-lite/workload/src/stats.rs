@@ -1,9 +1,9 @@
-//! The workload `stats`: looks at a queue while it is written to.
+//! The workload `stats`: reads a queue during concurrent writes.
 //!
-//! The people of [`queue`](crate::queue), and readers who ask for its counts, its obstacles and its messages.
-//! Such answers are linearizable: each contains all that was done before it was asked for, and nothing else
-//! than one moment of the log. Parameters are those of [`Mix`], `readers`, and `read_ms`: the time between two
-//! looks of one reader.
+//! It adds readers to the participants of [`queue`](crate::queue). The readers request the queue's counts, delivery
+//! obstacles and messages. These reads are linearizable: each reflects every operation that completed before it was
+//! sent, and shows the state at a single log index. Parameters are those of [`Mix`], `readers`, and `read_ms`, the
+//! interval between one reader's requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,16 +1,16 @@
-//! The whole course of a run, on any cluster.
+//! The phases of a run, on any cluster.
 //!
-//! 1. The load begins, and the schedule is carried out.
-//! 2. All faults are undone. The load goes on, so that it can be seen whether the cluster serves again.
-//! 3. The cluster has a time, its schedule says how long, to be *whole*: one leads, a write and a read are
-//!    served, and every member has applied what was there when the faults were over.
-//! 4. The load ends; everybody gets an answer, or does not in time.
-//! 5. What is left in the queues is taken.
-//! 6. A barrier is committed: what is applied after it is late. All members come to the same state.
+//! 1. The load starts and the schedule executes.
+//! 2. All faults are undone. The load continues, to show whether the cluster serves again.
+//! 3. The cluster must recover (become *whole*) within the time that the schedule allows: it has a leader, serves a
+//!    write and a read, and every member has applied the log as of the end of the faults.
+//! 4. The load stops. Each outstanding request completes or times out.
+//! 5. The queues are drained.
+//! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
 //!
-//! Everything waits in bounds. Where the cluster does not do in time what it should, that is a finding, and the
-//! course goes on with what is left: whatever is there is worth judging. Where the harness itself fails, no new
-//! fault is begun, the cluster is healed all the same, and the failure is told.
+//! Every wait has a timeout. If the cluster misses one, that is a finding, and the run continues so that the rest
+//! can still be checked. If the harness itself fails, it starts no new fault, heals the cluster anyway and reports
+//! the failure.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! What nodes say of themselves during a run.
+//! Polls node status during a run.
 //!
-//! A look asks all nodes that are known at the same time, the endpoints of the cluster first, in their order.
-//! From the looks of a run follows what it saw: who led when, whose state was what at which index, who fell so
-//! far behind that it needed a snapshot.
+//! Each poll queries all known nodes concurrently, listing the cluster's endpoints first and in order. The polls
+//! show which node led when, each node's state at an index, and which nodes fell far enough behind to need a
+//! snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! What a workload is.
+//! The interface that every workload implements.
 
 use std::fmt;
 

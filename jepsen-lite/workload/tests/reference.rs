@@ -1,6 +1,5 @@
-//! Every workload on a cluster where nothing is wrong: what it writes down must be valid in every respect, so
-//! that whatever a checker finds in a run with faults was not there before. And a run with a fault or two, from
-//! its schedule to its end.
+//! Runs every workload on a healthy cluster. Each history must be fully valid, so that a violation in a run with
+//! faults can be attributed to the faults. Also runs a short schedule with faults from start to end.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What AMQP clients get beyond RabbitMQ, and what they share with native ones.
+//! AMQP features beyond RabbitMQ's, and features shared with native clients.
 
 use anyhow::{Context, Result};
 use lapin::options::{BasicNackOptions, BasicRejectOptions};

@@ -1,4 +1,4 @@
-//! What a client on a follower sees when other nodes fail, and when its own is cut off.
+//! An AMQP client on a follower, when other nodes fail and when its own node is partitioned.
 
 use anyhow::{Context, Result};
 use futures_util::StreamExt as _;

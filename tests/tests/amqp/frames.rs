@@ -1,4 +1,4 @@
-//! Bytes that no client library would send.
+//! Raw AMQP frames that no client library would send.
 
 use anyhow::Result;
 use lapin::types::FieldTable;

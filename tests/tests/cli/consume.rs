@@ -1,4 +1,4 @@
-//! `consume` keeps its leases, acks only what its reader took, and uses no attempt when it ends.
+//! `consume` keeps its leases alive, acks only messages that its reader has read, and uses no attempt on exit.
 
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};

@@ -1,4 +1,4 @@
-//! Dead letters: looked at, given another chance, and that taken back.
+//! Inspecting and redriving dead letters, and undoing a redrive.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,4 @@
-//! `consume --exec` does not blame messages for its own accidents.
+//! `consume --exec` does not count its own failures against messages.
 
 use std::fs;
 use std::io::Read as _;

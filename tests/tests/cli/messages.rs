@@ -1,5 +1,4 @@
-//! Messages as an operator sees them: settings of queues that are in force,
-//! browse, operate, schedule, transact, trace.
+//! Operator commands: effective queue settings, browse, operate, schedule, transact and trace.
 
 use anyhow::{Result, ensure};
 use quorate_test_cluster::Cluster;

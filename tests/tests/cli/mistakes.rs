@@ -1,4 +1,4 @@
-//! What is typed wrong, and what a command says to it.
+//! Error messages for mistyped commands and arguments.
 
 use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;

@@ -1,4 +1,4 @@
-//! What scripts rely on: exit codes and JSON. Every command is run at least once.
+//! The CLI's contract with scripts: exit codes and JSON. Every command is run at least once.
 
 mod consume;
 mod dead_letters;

@@ -1,4 +1,4 @@
-//! Exchanges, bindings, and what they make of a publish.
+//! Commands for exchanges and bindings, and the routing of publishes.
 
 use anyhow::{Result, ensure};
 use quorate_test_cluster::Cluster;

@@ -1,31 +1,27 @@
-//! Every command in the pages of the repository runs as it is written there.
+//! Runs every command in the repository's Markdown pages as written.
 //!
-//! A page is a script. The commands in its shell blocks (fenced, `sh`, `bash`
-//! or `console`) are run from top to bottom in one shell, in an empty
-//! folder, so a page can use what it has set, written or started further up. Each
-//! must exit with 0, and so must every part of a pipe. Around it are:
+//! Each page is a script. The commands in its fenced shell blocks (`sh`, `bash` or `console`) run from top to
+//! bottom in one shell, in an empty directory, so later blocks can use the variables, files and processes of
+//! earlier ones. Each command must exit with 0, and so must every part of a pipe. The environment provides:
 //!
-//! - three nodes, to which `QUORATE_ENDPOINT` points; or none, for a page that
-//!   starts `quorate dev` itself: then that, and its clients, are led to free
-//!   ports by `QUORATE_FIRST_PORT` and `QUORATE_ENDPOINT`;
-//! - `quorate`, the binary under test, also as `cargo run --release -- …`, and the
-//!   common programs listed in `shell.rs`. There are no others: a page cannot
-//!   start a container or a build by accident, and a program that no reader has
-//!   is noticed.
+//! - Three nodes, to which `QUORATE_ENDPOINT` points. A page that starts `quorate dev` itself gets none;
+//!   `QUORATE_FIRST_PORT` and `QUORATE_ENDPOINT` then direct that cluster and its clients to free ports.
+//! - `quorate`, the binary under test, also as `cargo run --release -- …`, and the common programs listed in
+//!   `shell.rs`. No other program is available, so a page cannot start a container or a build by accident, or
+//!   depend on a program that readers lack.
 //!
-//! In a block with prompts, lines that begin with `$ ` are typed, and the others
-//! are what came out: for the reader, not compared. What needs to be said about a
-//! block is said in comments directly before its fence, and is about its last
-//! command; those before it must just succeed:
+//! In a block with prompts, lines that begin with `$ ` are commands. The other lines are sample output and are not
+//! compared. Comments directly before the fence annotate the block. Expectations apply to its last command; earlier
+//! commands only have to succeed:
 //!
-//! | comment | what it says |
+//! | comment | meaning |
 //! | --- | --- |
-//! | `<!-- not run: needs a container engine -->` | the whole block is left out, for this reason |
+//! | `<!-- not run: needs a container engine -->` | the whole block is skipped, for this reason |
 //! | `<!-- exits: 1 -->` | the exit code |
-//! | `<!-- prints: STALE_LEASE -->` | its output, or what it says on standard error, has this text, however wide its columns; may be repeated |
-//! | `<!-- until: Ctrl-C -->` | it goes on until it has printed this text; then it gets Ctrl-C, and must end |
+//! | `<!-- prints: STALE_LEASE -->` | standard output or standard error contains this text, ignoring column widths; may be repeated |
+//! | `<!-- until: Ctrl-C -->` | the command runs until it prints this text; then it gets Ctrl-C and must exit |
 //!
-//! There is no third way: a block that is not marked is run.
+//! Every block that is not marked as skipped is run.
 
 #![cfg(target_os = "linux")]
 

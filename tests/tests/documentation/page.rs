@@ -1,4 +1,4 @@
-//! What a page asks its reader to type.
+//! Extracts the commands from a Markdown page.
 
 use std::mem;
 

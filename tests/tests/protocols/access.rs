@@ -1,4 +1,4 @@
-//! Logins and permissions on these ports.
+//! Logins and permissions on each protocol's port.
 
 use anyhow::Result;
 use quorate_client::{Client, Permissions, Role};

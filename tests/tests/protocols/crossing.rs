@@ -1,4 +1,4 @@
-//! What is published through one protocol is consumed through each other one.
+//! A message published through one protocol can be consumed through every other.
 
 use anyhow::{Context, Result};
 use base64::Engine as _;

@@ -1,4 +1,4 @@
-//! Clients that stop halfway, announce too much, or do nothing.
+//! Clients that stall mid-request, announce oversized input, or stay idle.
 
 use anyhow::Result;
 

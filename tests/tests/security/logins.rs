@@ -1,4 +1,4 @@
-//! Switching authentication on, tokens, and what survives.
+//! Enabling authentication, token revocation and expiry, and the persistence of users.
 
 use std::time::Duration;
 

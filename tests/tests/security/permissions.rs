@@ -1,4 +1,4 @@
-//! What patterns allow, and what one user can do with another's.
+//! Permission patterns, and isolation between users.
 
 use std::time::Duration;
 

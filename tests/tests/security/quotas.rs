@@ -1,4 +1,4 @@
-//! Each limit of a quota, of a vhost and of a user.
+//! Each quota limit, per vhost and per user.
 
 use anyhow::Result;
 use quorate_client::{Quota, QuotaOwner, Reason};

@@ -1,4 +1,4 @@
-//! TLS on every port, and what each side says when it fails.
+//! TLS on every port, and the errors that each side reports when it fails.
 
 use std::fs;
 use std::time::{Duration, SystemTime};

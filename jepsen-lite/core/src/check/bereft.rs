@@ -1,12 +1,12 @@
-//! Nothing is given to the dead.
+//! Checks that dead sessions receive no messages.
 //!
-//! A worker that is killed says no goodbye: the broker must find out by itself that its connections are gone, end its
-//! sessions, and give what they held to others. A session that it keeps is a taker without hands, to which message after
-//! message is leased until its attempts are used up.
+//! A killed worker does not close its sessions. The broker must detect the lost connections, end the sessions and
+//! redeliver their messages to other consumers. A leaked session would keep receiving leases until the messages run
+//! out of attempts.
 //!
-//! Which sessions a process had follows from the leases that it got: clients know their fences, and the log says to which
-//! session each was granted. When a session must have ended is a matter of real time, since it is the nodes that notice.
-//! So nothing is held against the broker but what stands in the log behind something that was asked for long after.
+//! Sessions are matched to processes through leases: the client records each fence, and the audit log names the
+//! session it was granted to. Nodes detect lost connections in real time, so the deadline for a session is in real
+//! time too. A lease is a violation only if it follows, in the log, a request that was sent after that deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

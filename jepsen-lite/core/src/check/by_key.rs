@@ -1,4 +1,4 @@
-//! What is decided from the keys in the bodies alone, for a protocol that tells no message ids and answers no ack.
+//! Checks that use only the keys in message bodies, for protocols without message ids or ack responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 

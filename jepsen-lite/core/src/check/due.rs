@@ -1,4 +1,4 @@
-//! Delays and lives, as clients can tell.
+//! Checks delays and TTLs from the client history.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Leases that exclude each other: those of a group, and those of different
-//! consumers of a queue that has a single active one.
+//! Checks mutual exclusion of leases: within a message group, and between the consumers of a queue with a single
+//! active consumer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

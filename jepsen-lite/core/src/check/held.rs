@@ -1,4 +1,4 @@
-//! No message is forgotten where it stands.
+//! Checks that no message is stuck: each browsed message is ready, delayed, leased, or dead with a reason.
 
 use super::{Finding, Violation};
 use crate::view::Seen;

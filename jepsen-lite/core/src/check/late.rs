@@ -1,4 +1,4 @@
-//! Nothing of a run takes effect when it is over.
+//! Checks that no request takes effect after the run's final barrier.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What a trace tells of a message is a life that a message can have.
+//! Checks that each message's trace is a valid sequence of state transitions.
 
 use std::collections::BTreeMap;
 

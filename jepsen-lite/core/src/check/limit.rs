@@ -1,4 +1,4 @@
-//! The maximum length of a queue that rejects.
+//! Checks the maximum length of a queue that rejects publishes when full.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! What clients were told, held against what the replicas applied.
+//! Compares the client history with the audit log.
 //!
-//! The replicas' word is not taken for more than it is: that an entry stands where it stands is believed,
-//! because [`replicas_agree`] and [`index_order_is_real_time_order`] would find a lie.
+//! These checks trust the log position of each entry, because [`replicas_agree`] and
+//! [`index_order_is_real_time_order`] would detect a wrong one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

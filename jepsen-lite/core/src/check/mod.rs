@@ -1,15 +1,11 @@
-//! The promises, each decided from a history.
+//! The checkers: each decides one invariant from a history.
 //!
-//! Every function looks for evidence against one promise and returns what it
-//! found. What the clients do not know is never held against the broker: a
-//! publish of unknown outcome may appear or not, an ack of unknown outcome may
-//! have been the last or not. What they do know is decided by the order that the
-//! broker itself vouches for (fences, message ids, cluster time), not by the
-//! order of receipt; receipt counts only where it proves that something was
-//! known before something else was asked for.
+//! Each function returns the violations that it found. An unknown outcome never counts against the broker: such a
+//! publish may or may not appear, and such an ack may or may not have been final. Known outcomes are ordered by the
+//! broker's own values (fences, message ids, cluster time), not by time of receipt. Receipt matters only where it
+//! proves that one response arrived before another request was sent.
 //!
-//! The history must be complete: the queues were drained, and what the drain
-//! found is part of it.
+//! The history must be complete: it includes the final drain of the queues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,4 +1,4 @@
-//! Each exactly once.
+//! Checks that each expected item was found exactly once, and that nothing else was.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -1,4 +1,4 @@
-//! A lock that is a message guards a register, if its holders say who they are by their fence.
+//! Checks that a message used as a lock protects a register, provided that holders present their fence.
 
 use super::{Finding, Violation};
 use crate::history::History;

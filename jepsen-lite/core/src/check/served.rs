@@ -1,4 +1,4 @@
-//! A minority that is down stops nobody.
+//! Checks that the cluster stays available while a minority of nodes is down.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Every promise, kept and broken by the smallest history that does.
+//! Tests each checker with minimal valid and invalid histories.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What clients got is what replicas gave.
+//! Checks that every delivery a client received matches a lease in the audit log.
 
 use std::collections::BTreeMap;
 

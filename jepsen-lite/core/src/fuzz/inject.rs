@@ -1,7 +1,7 @@
-//! Where each anomaly goes, and what it changes.
+//! Chooses a location for each anomaly and edits the run there.
 //!
-//! `None` = there is no place for it. What an anomaly does not change stays as it was: who saw what, when, and in
-//! which order.
+//! `None` means that the run has no suitable location. The rest of the run is unchanged, including its
+//! observations, times and order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

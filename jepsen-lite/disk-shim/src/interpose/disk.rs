@@ -1,4 +1,4 @@
-//! The disk under test: what is its, what is recorded of it, what is to fail.
+//! The disk under test: tracks which files belong to it, journals their changes and injects failures.
 
 #![deny(unsafe_code)]
 

@@ -1,22 +1,18 @@
-//! The C functions that the shim puts in place of glibc's, and what they keep.
+//! The C functions that replace glibc's, and their state.
 //!
-//! This is the one module with `unsafe` code: it defines C symbols, gets raw
-//! pointers from its callers and talks to the kernel directly. Three rules
-//! hold throughout.
+//! This is the only module with `unsafe` code: it defines C symbols, takes raw pointers from its callers and makes
+//! system calls directly. Three rules hold throughout.
 //!
-//! * Only raw system calls are made here. A call of the standard library's
-//!   file functions would come back into this module, at worst for a lock that
-//!   is held; reading is not ours and may be done.
-//! * A change is recorded, made and counted under one lock, so the journal has
-//!   the order in which things happened and old bytes are read before they
-//!   change.
-//! * Without the environment variables every function is its system call.
+//! * Use raw system calls only. The standard library's file functions would re-enter this module and could deadlock
+//!   on its lock. Reads are not intercepted, so they are allowed.
+//! * A change is recorded, made and counted under one lock, so the journal is in execution order and old bytes are
+//!   read before they are overwritten.
+//! * Without the environment variables, every function just makes its system call.
 //!
-//! Not seen: stores into mapped files, io_uring, direct system calls, glibc's
-//! own stdio, and `sync_file_range`. The last is left out on purpose. It makes
-//! nothing durable that a power loss would leave alone, and the storage crate
-//! puts its own function, a call of `fdatasync`, in that place; two
-//! definitions could not be linked into one program.
+//! Not intercepted: stores into mapped files, io_uring, direct system calls, glibc's own stdio, and
+//! `sync_file_range`. The last is omitted on purpose. It gives no durability against power loss, and the storage
+//! crate defines that symbol itself, as a call of `fdatasync`; two definitions could not be linked into one
+//! program.
 
 #![allow(unsafe_code)] // see above: symbols, pointers and system calls
 

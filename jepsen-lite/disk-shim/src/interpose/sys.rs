@@ -1,4 +1,4 @@
-//! The system calls that the shim makes for itself, behind safe functions.
+//! Safe wrappers for the shim's own system calls.
 
 use std::ffi::{CStr, CString};
 use std::mem::MaybeUninit;

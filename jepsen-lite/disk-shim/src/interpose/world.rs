@@ -1,16 +1,16 @@
-//! Entropy and clocks of a simulated world.
+//! Deterministic entropy and clocks for the simulator.
 //!
-//! A program is deterministic if what it draws and what its clocks show are. Both come from the C library, in
-//! whichever crate they are asked for: the hash maps of the standard library, tokio's unbiased `select!` and
-//! the order in which its `watch` wakes, and every generator of `rand` draw their seeds from `getrandom`;
-//! `Instant::now` and `SystemTime::now` are `clock_gettime`. So these two symbols are all that must be caught.
+//! A deterministic run needs reproducible random numbers and clocks, and every crate gets both from the C library.
+//! The standard library's hash maps, tokio's unbiased `select!`, the wake order of its `watch`, and every generator
+//! of `rand` are seeded from `getrandom`. `Instant::now` and `SystemTime::now` call `clock_gettime`. Intercepting
+//! these two symbols is therefore enough.
 //!
-//! With the variable [`SEED_VARIABLE`](crate::simulation::SEED_VARIABLE) in the environment, entropy is a SplitMix64 sequence of
-//! that seed and the clocks show what the simulator sets. Without it, both are as they were. The decision is
-//! made once, at the first call, before `main`: a world is simulated from its beginning or not at all.
+//! If [`SEED_VARIABLE`](crate::simulation::SEED_VARIABLE) is set in the environment, entropy is the SplitMix64
+//! sequence of that seed and the simulator sets the clocks. Otherwise both behave normally. The mode is chosen
+//! once, at the first call, before `main`, so a process is simulated from its start or not at all.
 //!
-//! One thread is assumed, not checked: two that draw do so in an order that no seed decides. Clocks of
-//! processor time stay true.
+//! The code assumes a single thread but does not check it; with two threads, the seed would not determine the order
+//! of their draws. CPU-time clocks stay real.
 
 use std::ffi::c_void;
 use std::mem::transmute;

@@ -1,4 +1,4 @@
-//! Faults, carried out by the engine.
+//! Injects faults through the container engine.
 
 use std::collections::BTreeMap;
 

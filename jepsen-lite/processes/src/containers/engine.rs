@@ -1,4 +1,4 @@
-//! The engine's command line.
+//! Wraps the container engine's command line.
 
 use std::collections::BTreeMap;
 use std::path::Path;

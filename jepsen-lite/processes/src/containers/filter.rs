@@ -1,8 +1,7 @@
-//! Packets that do not arrive.
+//! Packet filters for network partitions.
 //!
-//! A cut stands where packets come in, in the network namespace of the container: whoever sends does not notice,
-//! as with a broken line. It is gone with the namespace when a container ends, so it is laid down again when one
-//! starts.
+//! Rules drop incoming packets in the container's network namespace, so the sender gets no error, as with a broken
+//! link. The rules disappear with the namespace when a container stops, so they are reinstalled when it starts.
 
 use std::fmt::Write as _;
 

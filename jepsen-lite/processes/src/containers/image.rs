@@ -1,8 +1,7 @@
-//! Images of a binary that is already built.
+//! Builds images from a prebuilt binary.
 //!
-//! The Dockerfile is the one that users build, `deploy/Dockerfile`; the binary goes in by its switch for that. A
-//! registry is needed for the base image alone, and not where one is there under its name: `.ci/base-image` makes
-//! a stand-in from Debian's packages.
+//! It uses the shipped `deploy/Dockerfile` in its prebuilt mode. A registry is needed only if the base image is
+//! missing locally; `.ci/base-image` builds a substitute from Debian packages.
 
 use std::fs;
 use std::path::Path;

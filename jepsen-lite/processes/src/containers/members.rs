@@ -1,4 +1,4 @@
-//! Nodes become members, and stop being ones.
+//! Membership changes: adds and removes nodes.
 
 use std::time::Duration;
 

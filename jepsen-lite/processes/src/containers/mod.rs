@@ -1,23 +1,23 @@
 //! Layer c: the cluster as it ships, in containers.
 //!
-//! What only this layer sees is what lies around the binary: image, entry point, signals to process 1, volumes,
-//! addresses that go and come, the kernel's own retransmission, the out-of-memory killer, a starved processor,
-//! an image that is exchanged node by node. The engine is driven by its command line, `docker` and
-//! `docker compose` or `docker-compose`, as an operator would; nothing is mocked. Where no engine answers, or one
-//! lacks what a fault needs, that is said, and the fault is skipped with the reason.
+//! Only this layer tests the binary's environment: the image, the entry point, signals to PID 1, volumes, addresses
+//! that disappear and return, kernel retransmission, the OOM killer, CPU starvation and rolling image upgrades. It
+//! drives the engine as an operator would, through `docker` and `docker compose` or `docker-compose`; nothing is
+//! mocked. If no engine responds, or the engine lacks a feature that a fault needs, the fault is skipped and the
+//! reason reported.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`engine`] | the command line, with a deadline for everything |
-//! | [`image`] | images from a finished binary, without a registry |
-//! | [`layout`] | names, ports, addresses, as in `jepsen-lite/processes/compose/compose.yaml` |
-//! | `filter` | who drops whose packets, and which part of them |
-//! | `members` | a node that was emptied or added becomes a member; one that left is forgotten |
+//! | [`engine`] | the engine's command line, with a timeout on every call |
+//! | [`image`] | builds images from a prebuilt binary, without a registry |
+//! | [`layout`] | names, ports and addresses, as in `jepsen-lite/processes/compose/compose.yaml` |
+//! | `filter` | drops all or a fraction of the packets between two ends |
+//! | `members` | adds wiped and new nodes to the cluster, and removes departed ones |
 //!
-//! A node that is cut off alone leaves the `peer` network; its address and route are gone, as when a cable is
-//! pulled. Cuts in one direction, or between groups, are packet filters in the network namespace of the
-//! container, which needs root on the engine's machine. So does keeping clients away: were a node to leave the
-//! `client` network, the engine would publish its port through the other one.
+//! To isolate a single node, the layer disconnects it from the `peer` network; its address and route disappear, as
+//! when a cable is pulled. One-way partitions and partitions between groups use packet filters in the container's
+//! network namespace, which need root on the engine's host. Cutting off clients uses filters too: if a node left
+//! the `client` network, the engine would publish its port through the other one.
 
 mod cluster;
 pub mod engine;

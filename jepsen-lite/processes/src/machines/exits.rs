@@ -1,4 +1,4 @@
-//! Processes that ended, and what their logs say that no log should.
+//! Detects unexpected process exits and suspicious lines in node logs.
 
 use std::collections::BTreeMap;
 use std::fs;

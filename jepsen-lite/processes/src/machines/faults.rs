@@ -1,4 +1,4 @@
-//! Each fault, done and undone.
+//! Injects and undoes each fault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Nodes become members, and stop being ones.
+//! Membership changes: adds and removes nodes.
 //!
-//! A change can take effect though nobody was told. So each is asked for again until the members are what they
-//! should be, by the word of the leader.
+//! A change can take effect even if its response is lost, so each is retried until the leader reports the expected
+//! members.
 
 use std::time::Duration;
 

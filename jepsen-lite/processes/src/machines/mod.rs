@@ -1,21 +1,21 @@
-//! Layer b: real processes of the shipped binary on this machine, and everything that can be done to them.
+//! Layer b: local processes of the shipped binary, and the faults that can be injected into them.
 //!
-//! Each node has a disk that can fail and forget, clocks that can be wrong, and proxies before it; it writes an
-//! audit log and a log of its own. All of it lies in the folder of the run:
+//! Each node has a faulty disk, adjustable clocks and proxies in front of it, and writes an audit log and a server
+//! log. All files are in the run directory:
 //!
-//! | path | what it is |
+//! | path | contents |
 //! | --- | --- |
-//! | `cluster/node-N`, `cluster/journal-N` | data of node N, and what its disk knows of it |
-//! | `cluster/node-N.log` | its output, over all its starts |
-//! | `audit/node-N.jsonl` | what it says it applied |
-//! | `nodes/node-N.jsonl` | [samples](crate::samples) of its state and its process |
+//! | `cluster/node-N`, `cluster/journal-N` | the data of node N, and its disk's undo journal |
+//! | `cluster/node-N.log` | its output, across restarts |
+//! | `audit/node-N.jsonl` | its audit log |
+//! | `nodes/node-N.jsonl` | [samples](crate::samples) of its status and resource usage |
 //!
-//! A fault that lasts is kept with the nodes it was done to, so that it can be undone and its effects told.
-//! Effects are counted where they strike: by the disk that failed a call, by the clock that was read, by the
-//! link that held bytes back. Whether a paused process stood still, its own processor time says.
+//! An active fault is stored with its target nodes, so that it can be undone and its effects reported. Effects are
+//! counted where they occur: the disk counts failed calls, the clock counts reads, and the link counts blocked
+//! bytes. A pause is verified from the process's CPU time.
 //!
-//! The operator's part is played here too: a node whose data is damaged or gone is emptied and added as a new
-//! one, in place of the old.
+//! This module also acts as the operator: it wipes a node whose data is damaged or lost, and adds it as a new
+//! member in place of the old one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -1,4 +1,4 @@
-//! What clients asked for, as the charts count it.
+//! Converts client requests to the calls that the charts count.
 
 use std::time::Duration;
 

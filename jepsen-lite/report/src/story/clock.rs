@@ -1,4 +1,4 @@
-//! When entries of the log were written, by the clock of the clients.
+//! Maps log entries to times on the clients' clock.
 
 use jepsen_lite_core::history::History;
 

@@ -1,4 +1,4 @@
-//! A history with what has to be looked up in it.
+//! A history with lookup indexes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,8 @@
-//! From what was recorded to what a page is made of.
+//! Converts a recorded run to the report's data model.
 //!
-//! Clients and nodes tell of the same things by clocks that have nothing to do with each other. Where a client
-//! was told a log index, its own clock gives that entry a time; what only the log tells of stands between its
-//! neighbours, and is marked as estimated. So a node's clock may be wrong by a year and the page is not.
+//! Client and node clocks are unrelated, so the report uses the clients' clock. An entry whose log index was
+//! returned to a client gets its time from that client. Other entries are placed between their neighbours and
+//! marked as estimated. The report is therefore correct even if a node's clock is off by a year.
 
 mod calls;
 mod clock;

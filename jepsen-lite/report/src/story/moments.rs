@@ -1,4 +1,4 @@
-//! What happened to each message: as its clients saw it, and as the log has it.
+//! Collects each message's events from the client history and the audit log.
 
 use std::collections::{BTreeMap, BTreeSet};
 

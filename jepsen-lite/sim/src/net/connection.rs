@@ -1,4 +1,4 @@
-//! The ends of connections: what a program reads, writes, dials and accepts.
+//! Simulated sockets: read, write, connect and accept.
 
 use std::io;
 use std::pin::Pin;

@@ -1,18 +1,18 @@
-//! The network of a simulated cluster: streams of bytes between hosts, that arrive late, or not at all.
+//! The simulated network: byte streams between hosts, with latency and faults.
 //!
-//! It is TCP as a program sees it. What is written arrives in order, after a latency that the seed decides, or
-//! the connection breaks; while a direction is cut, bytes are kept, and delivered late when it heals, as
-//! retransmission does. A process that dies closes its connections; a machine that loses power says nothing,
-//! and its peers are told only when they talk to it after it is back. A process that stands still is connected
-//! to, and written to, until its buffers are full.
+//! It models TCP as a program sees it. Bytes arrive in order, after a latency derived from the seed, or the
+//! connection breaks. During a partition, bytes are buffered and delivered after it heals, as with retransmission.
+//! A killed process closes its connections. A machine that loses power sends nothing, and its peers find out only
+//! when they send to it after it restarts. A paused process still accepts connections and data until its buffers
+//! are full.
 //!
-//! Nothing here runs by itself. [`Network::deliver`] lets everything arrive that is due by then; the simulator
-//! calls it once per tick. So an answer is never in the same tick as its question.
+//! The network is passive. The simulator calls [`Network::deliver`] once per tick to deliver everything that is
+//! due, so a response never arrives in the same tick as its request.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! | --- | --- |
-//! | [`connection`] | the two ends that programs hold: `AsyncRead`, `AsyncWrite`, a listener, a connecting future |
-//! | [`rule`] | what faults do to directions |
+//! | [`connection`] | the socket types: `AsyncRead`, `AsyncWrite`, a listener and a connect future |
+//! | [`rule`] | fault rules for each direction between hosts |
 
 pub mod connection;
 pub mod rule;

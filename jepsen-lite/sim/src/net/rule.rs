@@ -1,4 +1,4 @@
-//! What faults do to the directions between hosts.
+//! Fault rules for each direction between hosts.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! On a cluster that only takes notes.
+//! Tests the nemesis on a mock cluster that only records calls.
 
 use jepsen_lite_core::schedule::{Evidence, Workload};
 

@@ -1,4 +1,4 @@
-//! I4: what was acked never comes again.
+//! I4: an acked message is never redelivered.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! I5: attempts count failures, and a message dies of the last one that it has, once.
+//! I5: attempts count failures, and a message is dead-lettered once, when its last attempt fails.
 
 use std::collections::HashMap;
 

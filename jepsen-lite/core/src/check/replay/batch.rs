@@ -1,4 +1,4 @@
-//! I16: a publish is taken whole, in its order, or not at all.
+//! I16: a batch publish is atomic and keeps its order.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! I13 and I11: what came in is there or went out, and whoever looks sees that.
+//! I13 and I11: every enqueued message is still present or counted as removed, and reads return those counts.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

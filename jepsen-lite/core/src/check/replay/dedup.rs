@@ -1,4 +1,4 @@
-//! I7: a dedup id is one message for as long as it is known.
+//! I7: a dedup id yields one message for as long as the queue remembers the id.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! I15: not before its time, and not after.
+//! I15: a message is delivered neither before its delay ends nor after its TTL expires.
 
 use std::collections::BTreeSet;
 

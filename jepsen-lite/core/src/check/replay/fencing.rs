@@ -1,4 +1,4 @@
-//! I9: only the token of the current lease settles.
+//! I9: only the token of the current lease can settle a message.
 
 use std::collections::{HashMap, HashSet};
 

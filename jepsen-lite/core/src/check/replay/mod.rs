@@ -1,12 +1,12 @@
-//! The promises that are decided by replaying the audit log.
+//! Checkers that replay the audit log.
 //!
-//! The log says of every applied entry what was asked, what it was answered and what happened to messages. So
-//! nothing is unknown here: each file decides one promise exactly, event by event, from a [`Replay`]. Only where the
-//! log itself leaves something open (settings that change within an entry, messages that are purged and told of
-//! later) it is counted as [undecided](Looked::undecided) and not held against anybody.
+//! For every applied entry the log records the requests, their responses and the message events, so no outcome is
+//! unknown. Each module decides its invariant exactly, event by event, from a [`Replay`]. Cases that the log leaves
+//! ambiguous (settings that change within an entry, purged messages that are logged later) count as
+//! [undecided](Looked::undecided), not as violations.
 //!
-//! A log with a hole, or replicas that differ, decide nothing. All checks take one walk through the log, and look
-//! things up in maps; a million events take seconds.
+//! Nothing is decided if the log has a hole or the replicas differ. Each check is one pass over the log with map
+//! lookups; a million events take seconds.
 
 mod acked;
 mod attempts;

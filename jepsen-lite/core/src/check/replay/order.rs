@@ -1,4 +1,4 @@
-//! I6: who is next is who stands first.
+//! I6: the next message leased is the first ready one in its group, or by priority and position.
 
 use std::collections::{BTreeSet, HashMap};
 

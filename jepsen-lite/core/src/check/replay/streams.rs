@@ -1,4 +1,4 @@
-//! I26: nobody is given the same thing twice.
+//! I26: no consumer receives the same delivery twice.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,8 +1,8 @@
-//! Audit logs in short, for the tests of the checks.
+//! A compact notation for audit logs, for the checkers' tests.
 //!
-//! A line is an entry: cluster time, and then requests and events with ` / ` between them. What begins with a digit is an
-//! event: a message, what happened to it, and fields; anything else is a request: its kind, and fields. Values are
-//! JSON, or else texts. Indexes count from 1, and events are those of queue `q` with id 9 unless they say otherwise.
+//! Each line is an entry: the cluster time, then requests and events separated by ` / `. An item that begins with a
+//! digit is an event: message, change and fields. Any other item is a request: kind and fields. Values are JSON, or
+//! else plain strings. Indexes start at 1, and events default to queue `q` with id 9.
 
 use serde_json::{Map, Value, json};
 

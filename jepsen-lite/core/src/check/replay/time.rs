@@ -1,4 +1,4 @@
-//! I14: a lease lasts as long as was granted, and not longer.
+//! I14: a lease lasts exactly as long as was granted.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,4 +1,4 @@
-//! The life of one message in one queue.
+//! Linearizability of the operations on one message in one queue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,17 +1,17 @@
-//! Linearizability by search: is there any order of what was done that explains what clients were told?
+//! Linearizability by search: looks for an order of operations that explains the responses clients received.
 //!
-//! The other checkers believe the broker's word on order, its fences and log indexes. This one believes none of
-//! it. An operation takes effect at one moment between its question and its answer; one of unknown outcome at any
-//! moment after its question, or never. The search is that of Wing and Gong (*Testing and Verifying Concurrent
-//! Objects*, 1993) with Lowe's memory of what was tried (*Testing for Linearizability*, 2017): a set of operations
-//! that are done and the state that they lead to are looked at once.
+//! The other checkers trust the broker's fences and log indexes for ordering; this one does not. An operation takes
+//! effect at one instant between its request and its response. An operation of unknown outcome takes effect at any
+//! time after its request, or never. The search algorithm is that of Wing and Gong (*Testing and Verifying
+//! Concurrent Objects*, 1993) with Lowe's memoization (*Testing for Linearizability*, 2017): each pair of a set of
+//! completed operations and a resulting state is visited once.
 //!
-//! Of the broker's word one thing is believed: cluster time never goes back, which is [decided
-//! elsewhere](super::time_goes_forward). Operations that bear it are put into its order, which leaves little to
-//! search, and a lease runs out by it and by nothing else.
+//! The search assumes only that cluster time never goes back, which is
+//! [checked separately](super::time_goes_forward). Operations that carry a cluster time are ordered by it, which
+//! prunes most of the search, and leases expire by cluster time alone.
 //!
-//! The search is hopeless for a whole queue of any length, and cheap for what is done to one
-//! [message](a_message_is_linearizable), and for a queue of few operations.
+//! The search is intractable for a whole queue with a long history. It is cheap for a single
+//! [message](a_message_is_linearizable), and for a queue with few operations.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

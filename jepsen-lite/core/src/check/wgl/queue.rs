@@ -1,4 +1,4 @@
-//! A whole queue of few operations.
+//! Linearizability of a whole queue with few operations.
 
 use std::collections::{BTreeMap, BTreeSet};
 

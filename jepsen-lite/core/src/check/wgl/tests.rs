@@ -1,4 +1,4 @@
-//! The search against histories that are known, and against a witness: the order of the log.
+//! Tests the search against known histories, and against the log order as a reference.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
