@@ -1,4 +1,4 @@
-# Development tasks. `just` lists them; CI runs the checks of `just verify` first.
+# Development tasks. `just` lists them; `just verify` runs the static checks that CI starts with.
 
 _default:
     @just --list --unsorted
