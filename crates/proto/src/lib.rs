@@ -1,8 +1,7 @@
-//! Generated messages and services, and nothing else.
+//! Generated protobuf messages and gRPC services.
 //!
-//! [`v1`] is the public API of a cluster (`proto/quorate/v1`); its comments are
-//! the reference. [`internal`] is spoken between nodes of one cluster and on
-//! their disks, and may change with any version.
+//! [`v1`] is the public API of a cluster (`proto/quorate/v1`); its comments are the reference. [`internal`]
+//! holds the node-to-node protocol and stored formats, and may change in any version.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic, unreachable_pub)]
 
@@ -13,7 +12,7 @@ pub mod v1 {
     /// The descriptor set of the public API, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/quorate_v1.bin"));
 
-    /// The type URL under which an [`ErrorDetail`] stands in the status details.
+    /// The type URL of an [`ErrorDetail`] in the status details.
     pub const ERROR_DETAIL_TYPE_URL: &str = "type.googleapis.com/quorate.v1.ErrorDetail";
 
     /// The request metadata that names the vhost of a call, percent-encoded.
