@@ -1,7 +1,7 @@
-//! A worker whose effects, in a database of its own, happen once per message: it
-//! may be killed at any moment, and started again, also several times at once.
+//! A worker whose database updates happen exactly once per message. It can be killed and restarted at any
+//! moment, and several instances can run at once.
 //!
-//! It counts how often each body came, which is just what must not be done twice:
+//! It counts the occurrences of each body, so processing a message twice would give a wrong count:
 //!
 //! ```text
 //! cargo run -p quorate-client --features sqlite --example idempotent_consumer -- \
@@ -22,7 +22,7 @@ use crate::support::{WorkerArgs, quietly, say};
 
 #[derive(Debug, Parser)]
 struct Args {
-    /// Queue to work on; it is declared if it is not there
+    /// Queue to consume; declared if it does not exist
     #[arg(long)]
     queue: String,
     /// SQLite database with the counts
@@ -32,7 +32,7 @@ struct Args {
     worker: WorkerArgs,
 }
 
-/// What the messages are for.
+/// The handler: increments the count for the message's body.
 fn count(work: &Transaction<'_>, delivery: &Delivery) -> Result<(), HandlerError> {
     let body = std::str::from_utf8(delivery.body())?;
     work.execute(

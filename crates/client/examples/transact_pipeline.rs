@@ -1,6 +1,5 @@
-//! A worker that takes each message from one queue and puts its result into the
-//! next, as one transaction: whatever is killed, and whenever, each message of the
-//! first queue is once in the last.
+//! A worker that acks each message from one queue and publishes its result to the next in one transaction.
+//! Each message of the first queue reaches the last exactly once, even if workers or nodes are killed.
 //!
 //! A chain of two steps:
 //!
@@ -18,17 +17,17 @@ use crate::support::{PAUSE, WorkerArgs, quietly, say};
 
 #[derive(Debug, Parser)]
 struct Args {
-    /// Queue to take from; it is declared if it is not there
+    /// Source queue; declared if it does not exist
     #[arg(long)]
     from: String,
-    /// Queue to put into; it is declared if it is not there
+    /// Destination queue; declared if it does not exist
     #[arg(long)]
     to: String,
     #[command(flatten)]
     worker: WorkerArgs,
 }
 
-/// What this step does: it adds its name to the message's way.
+/// The work of this step: appends the source queue's name to the `way` header.
 fn step(delivery: &Delivery) -> Message {
     let mut headers = delivery.headers().clone();
     let way = headers.entry("way".to_owned()).or_default();
@@ -58,7 +57,7 @@ async fn work(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Moves one message on; false if it comes again, or was moved without our knowing.
+/// Moves one message to the next queue. Returns false if the transaction was refused or its outcome is unknown.
 async fn advance(to: &str, mut delivery: Delivery) -> anyhow::Result<bool> {
     let id = delivery.message_id().to_owned();
     let result = step(&delivery);
@@ -70,8 +69,8 @@ async fn advance(to: &str, mut delivery: Delivery) -> anyhow::Result<bool> {
             ))?;
             Ok(true)
         }
-        // Nothing was done: somebody else holds the message by now, or it waits for
-        // room in the next queue, which is not its fault.
+        // Nothing was applied. Either the lease has ended, or the next queue is full, which should not count
+        // as a failed attempt.
         Err(Error::Refused(refusal)) => match refusal.refused_part().map(|refused| refused.reason) {
             Some(Reason::StaleLease) => {
                 say(format_args!("too late for {id}"))?;
@@ -79,14 +78,14 @@ async fn advance(to: &str, mut delivery: Delivery) -> anyhow::Result<bool> {
             }
             Some(Reason::QueueFull) => {
                 say(format_args!("no room for {id}"))?;
-                // A release that gets lost costs the rest of the lease.
+                // If the release is lost, the message waits until its lease expires.
                 let _ = delivery.release().await;
                 tokio::time::sleep(PAUSE).await;
                 Ok(false)
             }
             _ => Err(Error::Refused(refusal).into()),
         },
-        // All of it was done, or nothing: if nothing, the message comes again.
+        // The transaction was applied entirely or not at all. If it was not, the message is redelivered.
         Err(error) if error.is_retryable() => {
             say(format_args!("lost sight of {id}: {error}"))?;
             Ok(false)

@@ -1,7 +1,8 @@
-//! Users, permissions, API tokens and quotas. These calls concern the whole cluster, whatever the client's own vhost is.
+//! Users, permissions, API tokens and quotas. These calls apply to the whole cluster, not to the client's
+//! vhost.
 //!
-//! While authentication is enabled each needs the role `admin`, and is refused with `ACCESS_REFUSED` without it. At
-//! machine version 1 changes are refused with `UPGRADE_PENDING`.
+//! While authentication is enabled, each call requires the `admin` role and is refused with `ACCESS_REFUSED`
+//! without it. At machine version 1, changes are refused with `UPGRADE_PENDING`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,63 +14,64 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Commit, commit};
 
-/// Each role includes those before it.
+/// A user's role. Each role includes the rights of the roles listed before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Role {
-    /// May do what its permissions allow.
+    /// Limited to the user's per-vhost permissions.
     #[default]
     User,
-    /// Also sees metrics, connections, and all queues and exchanges without their messages.
+    /// Can also view metrics, connections, and all queues and exchanges, but not their messages.
     Monitor,
-    /// May do everything in every vhost.
+    /// Has full access to every vhost.
     Admin,
 }
 
-/// Regular expressions over the names of queues and exchanges. They are not anchored, and an empty one matches nothing.
+/// A user's permissions in one vhost, as regular expressions over queue and exchange names. The expressions
+/// are not anchored, and an empty one matches nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// Declare, change and delete.
+    /// Names the user may declare, change and delete.
     pub configure: String,
-    /// Put messages in.
+    /// Names the user may publish to.
     pub write: String,
-    /// Take messages out, or look at them.
+    /// Names the user may consume from or browse.
     pub read: String,
 }
 
-/// Whose a quota is.
+/// The vhost or user that a quota applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuotaOwner {
-    /// A vhost's.
+    /// A vhost.
     Vhost(String),
-    /// A user's, over all vhosts.
+    /// A user, across all vhosts.
     User(String),
 }
 
-/// None = no limit.
+/// Resource limits of a vhost or user. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quota {
-    /// On each node.
+    /// Maximum connections per node.
     pub connections: Option<u64>,
-    /// Of all those connections.
+    /// Maximum channels across those connections.
     pub channels: Option<u64>,
-    /// In the cluster. A queue counts for the user who declared it.
+    /// Maximum queues in the cluster. A queue counts against the user who declared it.
     pub queues: Option<u64>,
-    /// Of the messages in those queues.
+    /// Maximum bytes of the messages in those queues.
     pub bytes: Option<u64>,
 }
 
-/// Who may do what; see [`Client::describe_access`].
+/// The cluster's access configuration; see [`Client::describe_access`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Access {
-    /// Logins and permissions are enforced.
+    /// Whether logins and permissions are enforced.
     pub auth_enabled: bool,
-    /// By name.
+    /// Users, sorted by name.
     pub users: Vec<UserInfo>,
-    /// By user and name; expired ones too.
+    /// API tokens, including expired ones, sorted by user and name.
     pub tokens: Vec<TokenInfo>,
-    /// Those that have a limit.
+    /// The quotas that set at least one limit.
     pub quotas: Vec<(QuotaOwner, Quota)>,
 }
 
@@ -77,13 +79,13 @@ pub struct Access {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UserInfo {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// Its role.
+    /// The user's role.
     pub role: Role,
-    /// Without one it logs in with a token or a certificate.
+    /// Whether the user has a password. A user without one logs in with a token or a certificate.
     pub has_password: bool,
-    /// By vhost.
+    /// Permissions, keyed by vhost.
     pub permissions: BTreeMap<String, Permissions>,
 }
 
@@ -91,29 +93,33 @@ pub struct UserInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TokenInfo {
-    /// Who it logs in.
+    /// The user that the token authenticates.
     pub user: String,
-    /// Unique among that user's tokens.
+    /// The token's name, unique per user.
     pub name: String,
-    /// Milliseconds since the Unix epoch; None = never.
+    /// Expiry time in milliseconds since the Unix epoch. `None` if the token never expires.
     pub expires_at_ms: Option<u64>,
 }
 
 impl Client {
-    /// Adds a user. A password has 1 to 1,024 bytes.
+    /// Adds a user. A password must be 1 to 1,024 bytes long.
     ///
     /// # Errors
     ///
-    /// Refused with `USER_EXISTS`, `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_EXISTS`, `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn add_user(&self, name: &str, password: Option<&str>, role: Role) -> Result<Commit> {
         self.put_user(name, password, role.wire(), false).await
     }
 
-    /// Changes the password of a user. Open AMQP connections and streams stay.
+    /// Changes a user's password. Existing AMQP connections and streams stay open.
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND` or `INVALID_ARGUMENT`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn set_password(&self, name: &str, password: &str) -> Result<Commit> {
         self.put_user(name, Some(password), v1::Role::Unspecified, true)
             .await
@@ -123,7 +129,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND`, or `ADMIN_REQUIRED` for the last administrator; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND`, or `ADMIN_REQUIRED` for the last
+    /// administrator. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no
+    /// response arrives.
     pub async fn set_role(&self, name: &str, role: Role) -> Result<Commit> {
         self.put_user(name, None, role.wire(), true).await
     }
@@ -153,7 +161,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND`, or `ADMIN_REQUIRED` for the last administrator; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND`, or `ADMIN_REQUIRED` for the last
+    /// administrator. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no
+    /// response arrives.
     pub async fn delete_user(&self, name: &str) -> Result<Commit> {
         let request = v1::DeleteUserRequest {
             request_id: None,
@@ -162,11 +172,13 @@ impl Client {
         Ok(commit(self.call(request).await?.commit))
     }
 
-    /// Sets what a user may do in a vhost. None closes the vhost to the user.
+    /// Sets a user's permissions in a vhost. `None` revokes the user's access to the vhost.
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND`, `VHOST_NOT_FOUND`, `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND`, `VHOST_NOT_FOUND`, `INVALID_ARGUMENT` or
+    /// `LIMIT_EXCEEDED`. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if
+    /// no response arrives.
     pub async fn set_permissions(
         &self,
         user: &str,
@@ -193,12 +205,15 @@ impl Client {
         Ok(commit(self.call(request).await?.commit))
     }
 
-    /// Makes an API token, which cannot be read again. Without a `ttl` it does not expire.
+    /// Creates an API token and returns its secret, which cannot be retrieved later. Without a `ttl`, the
+    /// token never expires.
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND`, `LIMIT_EXCEEDED`, or `INVALID_ARGUMENT` if the user has a token of that name;
-    /// unreachable. After an unknown outcome, revoke the token and make it again.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND`, `LIMIT_EXCEEDED`, or `INVALID_ARGUMENT` if
+    /// the user already has a token with that name. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. After an unknown outcome, revoke
+    /// the token and create it again.
     pub async fn create_token(&self, user: &str, name: &str, ttl: Option<Duration>) -> Result<String> {
         let ttl_ms = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
         let request = v1::CreateTokenRequest {
@@ -213,7 +228,9 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND`, or `INVALID_ARGUMENT` if there is no such token; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND`, or `INVALID_ARGUMENT` if there is no such
+    /// token. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn revoke_token(&self, user: &str, name: &str) -> Result<Commit> {
         let request = v1::RevokeTokenRequest {
             request_id: None,
@@ -223,11 +240,13 @@ impl Client {
         Ok(commit(self.call(request).await?.commit))
     }
 
-    /// Replaces a quota. What is above it already stays.
+    /// Replaces a quota. Existing resources above the new limits are kept.
     ///
     /// # Errors
     ///
-    /// Refused with `USER_NOT_FOUND` or `VHOST_NOT_FOUND`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `USER_NOT_FOUND` or `VHOST_NOT_FOUND`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn set_quota(&self, owner: QuotaOwner, quota: Quota) -> Result<Commit> {
         let Quota {
             connections,
@@ -256,11 +275,12 @@ impl Client {
         ))
     }
 
-    /// Turns the enforcement of logins and permissions on or off.
+    /// Enables or disables the enforcement of logins and permissions.
     ///
     /// # Errors
     ///
-    /// Refused with `ADMIN_REQUIRED`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `ADMIN_REQUIRED`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn set_auth_enabled(&self, enabled: bool) -> Result<Commit> {
         Ok(commit(
             self.call(v1::SetAuthRequest {
@@ -272,11 +292,11 @@ impl Client {
         ))
     }
 
-    /// All users, permissions, tokens and quotas. Linearizable.
+    /// Returns all users, permissions, tokens and quotas. The read is linearizable.
     ///
     /// # Errors
     ///
-    /// Unreachable.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn describe_access(&self) -> Result<Access> {
         let answer = self.call(v1::DescribeAccessRequest {}).await?;
         let token = |v1::TokenInfo {
@@ -350,7 +370,7 @@ fn user_info(user: v1::UserInfo) -> UserInfo {
 }
 
 impl Role {
-    /// `user`, `monitor` or `admin`.
+    /// Returns `user`, `monitor` or `admin`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

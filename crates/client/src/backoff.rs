@@ -1,4 +1,4 @@
-//! Pauses that grow, with jitter, so that many clients do not come back at once.
+//! Exponential backoff with jitter, so that clients do not all retry at once.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ impl Backoff {
         }
     }
 
-    /// The next pause: between half and all of a span that doubles each time.
+    /// Returns the next delay: 50% to 100% of an interval that doubles on each call, up to the maximum.
     pub(crate) fn pause(&mut self) -> Duration {
         let span = self.next;
         self.next = (span * 2).min(self.max);
         span.mul_f64(self.random.jitter())
     }
 
-    /// Something went well: start over.
+    /// Resets the interval after a success.
     pub(crate) fn reset(&mut self) {
         self.next = self.initial;
     }

@@ -13,14 +13,14 @@ use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::links::Link;
 
-/// The bytes of a backup file as they arrive; see [`Cluster::backup`].
+/// A backup file streamed from the leader; see [`Cluster::backup`].
 #[derive(Debug)]
 pub struct Backup {
     parts: Streaming<v1::BackupResponse>,
     timeout: Duration,
 }
 
-/// A part of a backup file.
+/// A chunk of a backup file.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackupPart {
@@ -28,17 +28,19 @@ pub struct BackupPart {
     pub data: Bytes,
     /// The last log index that the backup contains.
     pub index: u64,
-    /// About how long the whole file is.
+    /// The estimated size of the whole file.
     pub estimated_bytes: u64,
 }
 
 impl Cluster {
-    /// Begins a backup that holds everything that was confirmed before this call. `quorate serve --restore` starts a new
-    /// cluster from it. The leader writes a snapshot first: use a long [timeout](crate::Client::with_timeout).
+    /// Starts a backup that contains everything confirmed before this call. `quorate serve --restore` starts
+    /// a new cluster from it. The leader writes a snapshot first, so use a long
+    /// [timeout](crate::Client::with_timeout).
     ///
     /// # Errors
     ///
-    /// Refused while another backup is being read; unreachable.
+    /// [`Refused`](crate::Error::Refused) while another backup is being read.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn backup(&self) -> Result<Backup> {
         let parts = self.client.call_slow(v1::BackupRequest {}).await?;
         let timeout = self.client.timeout();
@@ -47,11 +49,11 @@ impl Cluster {
 }
 
 impl Backup {
-    /// The next part. None: the file is whole.
+    /// Returns the next chunk, or `None` when the file is complete.
     ///
     /// # Errors
     ///
-    /// If the transfer broke off. What was read so far is of no use then.
+    /// Fails if the transfer is interrupted. Discard the chunks received so far.
     pub async fn next(&mut self) -> Result<Option<BackupPart>> {
         let cause = match tokio::time::timeout(self.timeout, self.parts.message()).await {
             Ok(Ok(part)) => {

@@ -1,4 +1,4 @@
-//! What leads from an exchange to queues and other exchanges.
+//! Bindings from exchanges to queues and other exchanges.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::message::{Commit, commit};
 use crate::queue::Declared;
 
-/// A way from an exchange to a queue or another exchange.
+/// A routing rule from an exchange to a queue or another exchange.
 ///
 /// ```no_run
 /// use quorate_client::{Binding, Destination, HeaderMatch};
@@ -25,45 +25,46 @@ use crate::queue::Declared;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Binding {
-    /// The exchange it leads from.
+    /// The source exchange.
     pub source: String,
-    /// Where it leads.
+    /// The destination queue or exchange.
     pub destination: Destination,
-    /// Of a direct exchange the routing key, of a topic exchange a pattern: words
-    /// between dots, where `*` is one word and `#` any number. Up to 255 bytes.
+    /// The routing key for a direct exchange, or the pattern for a topic exchange. A pattern is dot-separated
+    /// words, where `*` matches one word and `#` any number of words. Up to 255 bytes.
     pub routing_key: String,
-    /// Of a headers exchange: which messages go this way.
+    /// The match condition for a headers exchange.
     pub headers: Option<HeaderMatch>,
 }
 
-/// Where a binding leads. Text is the name of a queue.
+/// The destination of a binding. A string converts to a queue name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Destination {
-    /// The queue of this name.
+    /// The queue with this name.
     Queue(String),
-    /// The exchange of this name.
+    /// The exchange with this name.
     Exchange(String),
 }
 
-/// Which headers a message must have, up to 64.
+/// The match condition of a headers binding, with up to 64 headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderMatch {
-    /// One of them is enough; else it needs all.
+    /// If true, one matching header is enough. If false, all must match.
     pub any: bool,
-    /// Headers with these values.
+    /// Headers that must have these values.
     pub headers: BTreeMap<String, String>,
-    /// Headers with any value.
+    /// Headers that must be present, with any value.
     pub present: Vec<String>,
 }
 
 impl Client {
-    /// Ensures that a binding exists. Two that differ in anything are two
-    /// bindings; a queue gets a message once, however many lead to it.
+    /// Creates a binding if it does not exist. Bindings that differ in any field are distinct. A queue
+    /// receives a message once, even if several bindings match.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_NOT_FOUND`, `QUEUE_NOT_FOUND`, `LIMIT_EXCEEDED` or
-    /// `INVALID_ARGUMENT`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND`, `QUEUE_NOT_FOUND`, `LIMIT_EXCEEDED` or
+    /// `INVALID_ARGUMENT`. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn bind(&self, binding: Binding) -> Result<Declared> {
         let request = v1::BindRequest {
             request_id: None,
@@ -76,12 +77,13 @@ impl Client {
         })
     }
 
-    /// Removes a binding, if it is there.
+    /// Removes a binding if it exists.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_NOT_FOUND` or `INVALID_ARGUMENT`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn unbind(&self, binding: Binding) -> Result<Commit> {
         let request = v1::UnbindRequest {
             request_id: None,
@@ -92,7 +94,7 @@ impl Client {
 }
 
 impl Binding {
-    /// From the exchange `source`, without a key: what a fanout exchange needs.
+    /// Creates a binding from the exchange `source` with no routing key, which is enough for a fanout exchange.
     pub fn new(source: impl Into<String>, destination: impl Into<Destination>) -> Self {
         Self {
             source: source.into(),
@@ -102,14 +104,14 @@ impl Binding {
         }
     }
 
-    /// Routing key of a direct exchange, or pattern of a topic exchange.
+    /// Sets the routing key (direct exchange) or pattern (topic exchange).
     #[must_use]
     pub fn routing_key(mut self, key: impl Into<String>) -> Self {
         self.routing_key = key.into();
         self
     }
 
-    /// Which messages of a headers exchange go this way.
+    /// Sets the match condition for a headers exchange.
     #[must_use]
     pub fn headers(mut self, headers: HeaderMatch) -> Self {
         self.headers = Some(headers);
@@ -118,25 +120,25 @@ impl Binding {
 }
 
 impl Destination {
-    /// The queue of this name.
+    /// The queue with this name.
     pub fn queue(name: impl Into<String>) -> Self {
         Self::Queue(name.into())
     }
 
-    /// The exchange of this name.
+    /// The exchange with this name.
     pub fn exchange(name: impl Into<String>) -> Self {
         Self::Exchange(name.into())
     }
 }
 
 impl HeaderMatch {
-    /// A message needs all of the headers that are added.
+    /// Creates a condition that requires all of the added headers.
     #[must_use]
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// A message needs one of the headers that are added.
+    /// Creates a condition that requires at least one of the added headers.
     #[must_use]
     pub fn any() -> Self {
         Self {
@@ -145,14 +147,14 @@ impl HeaderMatch {
         }
     }
 
-    /// Adds a header with a value.
+    /// Adds a header that must have this value.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.insert(name.into(), value.into());
         self
     }
 
-    /// Adds a header with any value.
+    /// Adds a header that must be present, with any value.
     #[must_use]
     pub fn present(mut self, name: impl Into<String>) -> Self {
         self.present.push(name.into());

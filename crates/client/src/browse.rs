@@ -1,4 +1,4 @@
-//! Looking at messages without touching them.
+//! Read-only inspection of queued messages.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::message::{given, nonzero};
 use crate::pages::pages;
 use crate::state::MessageState;
 
-/// A look at a queue in the making; see [`Client::browse`].
+/// Builder for a browse request; see [`Client::browse`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens until `page` or `messages` is called"]
 pub struct Browse {
@@ -26,7 +26,7 @@ pub struct Browse {
     view: View,
 }
 
-/// A look at one message in the making; see [`Client::get_message`].
+/// Builder for a request that reads one message; see [`Client::get_message`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct GetMessage {
@@ -35,122 +35,121 @@ pub struct GetMessage {
     view: View,
 }
 
-/// Whose state is looked at.
+/// The node that serves the read.
 #[derive(Clone, Debug)]
 enum View {
-    /// The leader's, linearizably.
+    /// The leader, with a linearizable read.
     Leader,
-    /// That of any node, as it is.
+    /// Any node, from its local state.
     Local,
-    /// That of the node at this address, as it is.
+    /// The node at this address, from its local state.
     Node(String),
 }
 
-/// Some messages of a queue.
+/// One page of a queue's messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// In the order of the queue. May be fewer than were asked for, and even
-    /// none, although there are more.
+    /// The messages, in queue order. A page can be short, or even empty, although more pages follow.
     pub messages: Vec<MessageInfo>,
-    /// Where the next page begins. None = this was the last.
+    /// The start position of the next page. `None` on the last page.
     pub next: Option<u64>,
-    /// The answer contains everything up to this log index.
+    /// The response reflects all log entries up to this index.
     pub read_index: u64,
 }
 
-/// A message of a queue.
+/// A message in a queue, as returned by a browse.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageInfo {
-    /// Its id.
+    /// The message id.
     pub message_id: String,
-    /// The queue it is in.
+    /// The name of the queue.
     pub queue: String,
-    /// Its place in that queue.
+    /// The message's position in the queue.
     pub position: u64,
-    /// Its state.
+    /// The current state.
     pub state: MessageState,
-    /// Of a delayed message: when it will be ready, in cluster time, milliseconds
-    /// since the Unix epoch.
+    /// When a delayed message becomes ready, in cluster time (milliseconds since the Unix epoch).
     pub ready_at_ms: Option<u64>,
-    /// Of a leased message.
+    /// The current lease, if the message is leased.
     pub lease: Option<LeaseInfo>,
-    /// 0 to 9.
+    /// The priority, 0 to 9.
     pub priority: u32,
-    /// The group it belongs to.
+    /// The message group, if any.
     pub group: Option<String>,
-    /// The dedup id it was published with.
+    /// The dedup id that the message was published with.
     pub dedup_id: Option<String>,
-    /// Leases in this queue that ended in failure.
+    /// The number of failed delivery attempts in this queue.
     pub attempts: u32,
-    /// Leases in this queue at all.
+    /// The total number of leases granted in this queue.
     pub grants: u32,
-    /// In cluster time, milliseconds since the Unix epoch.
+    /// The publish time, in cluster time (milliseconds since the Unix epoch).
     pub published_at_ms: u64,
-    /// In cluster time, milliseconds since the Unix epoch. None = never.
+    /// The expiry time, in cluster time (milliseconds since the Unix epoch). `None` if the message never
+    /// expires.
     pub expires_at_ms: Option<u64>,
-    /// Bytes of its body and headers.
+    /// The size of the body and headers in bytes.
     pub content_bytes: u64,
-    /// Why the first attempt failed, if its holder said.
+    /// The error that the consumer reported for the first failed attempt, if any.
     pub first_error: Option<String>,
-    /// Why the last attempt failed, if its holder said.
+    /// The error that the consumer reported for the last failed attempt, if any.
     pub last_error: Option<String>,
-    /// Of a message in the dead set.
+    /// Set if the message is in the dead set.
     pub dead: Option<DeadInfo>,
-    /// Of a message that came from another queue as a dead letter.
+    /// Set if the message was dead-lettered into this queue from another.
     pub dead_letter: Option<DeadLetterInfo>,
-    /// The [redrive](crate::Redriven::redrive) that set it free, if one did.
+    /// The id of the [redrive](crate::Redriven::redrive) that requeued the message, if any.
     pub redrive: Option<u64>,
-    /// Its body; None unless it was asked for.
+    /// The body. `None` unless content was requested.
     pub body: Option<Bytes>,
-    /// Its headers; empty unless they were asked for.
+    /// The headers. Empty unless content was requested.
     pub headers: BTreeMap<String, String>,
-    /// The exchange it was published to, if it was one.
+    /// The exchange that the message was published to, if any.
     pub exchange: Option<String>,
-    /// The routing key it was published with, if it has one.
+    /// The routing key that the message was published with, if any.
     pub routing_key: Option<String>,
 }
 
-/// Who holds a message. A lease that was pulled has no session.
+/// The current lease on a message. A lease from [`Client::lease`] has no session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Session of the consumer that holds it.
+    /// The session of the consumer that holds the lease.
     pub session: Option<u64>,
-    /// Number of the consumer in its session.
+    /// The consumer's number within its session.
     pub consumer: Option<u32>,
     /// The node that the consumer is connected to.
     pub node_id: Option<u64>,
-    /// When it began, in cluster time, milliseconds since the Unix epoch.
+    /// The start of the lease, in cluster time (milliseconds since the Unix epoch).
     pub since_ms: u64,
-    /// When it ends, in cluster time, milliseconds since the Unix epoch.
+    /// The end of the lease, in cluster time (milliseconds since the Unix epoch).
     pub until_ms: u64,
     /// See [`Delivery::fence`](crate::Delivery::fence).
     pub fence: u64,
 }
 
-/// Why a message is in the dead set.
+/// Why and since when a message is in the dead set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadInfo {
     /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
     pub reason: String,
-    /// In cluster time, milliseconds since the Unix epoch.
+    /// When the message entered the dead set, in cluster time (milliseconds since the Unix epoch).
     pub since_ms: u64,
-    /// It waits for room in the queue's dead-letter target, and goes there by
-    /// itself.
+    /// Whether the message is waiting for capacity in the queue's dead-letter target. It moves there
+    /// automatically.
     pub backlog: bool,
 }
 
-/// Names a message of a queue. Text is a message id.
+/// Identifies a message in a queue. A string converts to a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Selector {
-    /// By its id. Of several copies in the queue: the one that entered last.
+    /// Selects by message id. If the queue holds several copies, selects the one enqueued last.
     MessageId(String),
-    /// By the dedup id it was published with.
+    /// Selects by the dedup id that the message was published with.
     DedupId(String),
 }
 
 impl Client {
-    /// Looks at messages of a queue, in its order, without touching them: at all
-    /// of them, unless a filter chooses.
+    /// Lists a queue's messages in queue order, without leasing or changing them. Lists all messages unless a
+    /// filter is set.
     ///
     /// ```no_run
     /// use futures_util::StreamExt as _;
@@ -177,8 +176,7 @@ impl Client {
         }
     }
 
-    /// Looks at one message of a queue, by its id or
-    /// [dedup id](Selector::dedup_id).
+    /// Reads one message of a queue by message id or [dedup id](Selector::dedup_id), without leasing it.
     pub fn get_message(&self, queue: impl Into<String>, message: impl Into<Selector>) -> GetMessage {
         let request = v1::GetMessageRequest {
             queue: queue.into(),
@@ -204,16 +202,14 @@ impl Client {
 macro_rules! whose_state {
     ($builder:ident) => {
         impl $builder {
-            /// Ask any node for its own state, which may be behind. This works without a
-            /// leader.
+            /// Reads from any node's local state, which may be stale. Works without a leader.
             pub fn local(mut self) -> Self {
                 self.request.local = true;
                 self.view = View::Local;
                 self
             }
 
-            /// Ask the node at `endpoint` (`host:port`) for its own state, which may be
-            /// behind.
+            /// Reads from the local state of the node at `endpoint` (`host:port`), which may be stale.
             pub fn at(mut self, endpoint: &str) -> Self {
                 self.request.local = true;
                 self.view = View::Node(bare(endpoint).to_owned());
@@ -227,35 +223,36 @@ whose_state!(Browse);
 whose_state!(GetMessage);
 
 impl Browse {
-    /// Look only at these.
+    /// Returns only the messages that match `filter`.
     pub fn filter(mut self, filter: MessageFilter) -> Self {
         self.request.filter = Some(filter.into_wire());
         self
     }
 
-    /// Bodies and headers too. A page then ends at 4 MiB.
+    /// Includes bodies and headers. A page is then limited to 4 MiB.
     pub fn with_content(mut self) -> Self {
         self.request.with_content = true;
         self
     }
 
-    /// Most messages of a page: 1 to 1,000; default 100.
+    /// Sets the maximum number of messages per page: 1 to 1,000; default 100.
     pub fn page_size(mut self, messages: u32) -> Self {
         self.request.page_size = messages;
         self
     }
 
-    /// Begin where the page before [ended](Page::next), instead of at the head.
+    /// Starts at `position`, the previous page's [`next`](Page::next), instead of at the head of the queue.
     pub fn from(mut self, position: u64) -> Self {
         self.request.from = position;
         self
     }
 
-    /// One page.
+    /// Fetches one page.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn page(self) -> Result<Page> {
         let with_content = self.request.with_content;
         let answer = self.client.look(&self.view, self.request).await?;
@@ -269,9 +266,9 @@ impl Browse {
         })
     }
 
-    /// All pages, each fetched when the one before is read. Messages that move
-    /// within the queue meanwhile may be seen twice or not at all. Ends after the
-    /// first error, which is one of those of [`page`](Self::page).
+    /// Streams the messages of all pages, fetching each page on demand. A message that moves within the queue
+    /// meanwhile may appear twice or not at all. The stream ends after the first error; see
+    /// [`page`](Self::page) for the errors.
     pub fn messages(self) -> impl Stream<Item = Result<MessageInfo>> + Send + Unpin + 'static {
         pages(self.request.from, move |from| {
             let page = self.clone().from(from).page();
@@ -284,17 +281,18 @@ impl Browse {
 }
 
 impl GetMessage {
-    /// Body and headers too.
+    /// Includes the body and headers.
     pub fn with_content(mut self) -> Self {
         self.request.with_content = true;
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND` or `MESSAGE_NOT_FOUND`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `MESSAGE_NOT_FOUND`.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn send(self) -> Result<MessageInfo> {
         let with_content = self.request.with_content;
         let answer = self.client.look(&self.view, self.request).await?;
@@ -303,12 +301,12 @@ impl GetMessage {
 }
 
 impl Selector {
-    /// By the id of the message.
+    /// Selects by message id.
     pub fn message_id(id: impl Into<String>) -> Self {
         Self::MessageId(id.into())
     }
 
-    /// By the dedup id it was published with.
+    /// Selects by the dedup id that the message was published with.
     pub fn dedup_id(id: impl Into<String>) -> Self {
         Self::DedupId(id.into())
     }

@@ -1,4 +1,4 @@
-//! One call with all its attempts.
+//! Unary calls and their retry loop.
 
 use std::time::Duration;
 
@@ -16,47 +16,47 @@ use crate::links::{Link, Links};
 use crate::request_id::{RequestId, RequestIds, Ticket};
 use crate::steering::Steering;
 
-/// What all calls of a client share.
+/// State shared by all calls of a client.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) config: Config,
     pub(crate) links: Links,
     ids: RequestIds,
-    /// For calls that wait long by nature: under the ids of all others, one of
-    /// them would keep the broker from forgetting any of those.
+    /// A separate client id for long polls. Under the shared id, one pending long poll would force the broker
+    /// to retain the outcomes of all later requests.
     waiting_ids: RequestIds,
 }
 
-/// A unary method of the API, as its request.
+/// A unary API method, implemented on its request type.
 pub(crate) trait Call: Clone + Send {
     type Answer: Send;
-    /// What to call it when its outcome is unknown.
+    /// The name of the call in [`Error::Unknown`].
     const ACTION: &'static str;
     const EFFECT: Effect;
-    /// Only for [`Effect::Repeatable`].
+    /// Sets the request id. Only used for [`Effect::Repeatable`].
     fn identify(&mut self, _id: v1::RequestId) {}
     fn send(self, link: &Link) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
 }
 
-/// What a call does to the cluster.
+/// A call's effect on the cluster, which decides whether it can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
-    /// Nothing: repeat it as often as you like.
+    /// No effect on replicated state: always safe to retry.
     None,
-    /// Has a request id: repeat it under the same one.
+    /// Has a request id: retried with the same id.
     Repeatable,
-    /// Has none: once it may have been applied, do not repeat it.
+    /// Has no request id: not retried once it may have been applied.
     Once,
 }
 
-/// Time limits of one call.
+/// Timeouts of one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// All attempts together.
+    /// The deadline for all attempts together.
     pub(crate) deadline: Instant,
-    /// The first attempt.
+    /// The timeout of the first attempt.
     pub(crate) attempt: Duration,
-    /// The answer may take long by nature.
+    /// Whether the call is a long poll.
     pub(crate) waits: bool,
 }
 
@@ -70,13 +70,13 @@ impl Caller {
         }
     }
 
-    /// Calls the leader until there is an answer or the deadline has passed.
+    /// Calls the leader, retrying until a response arrives or the deadline passes.
     pub(crate) async fn call<C: Call>(&self, call: C, limits: Limits) -> Result<C::Answer> {
         let (answer, _) = self.call_named(call, limits).await?;
         Ok(answer)
     }
 
-    /// The same, and the id of the request if it has one.
+    /// Like `call`, but also returns the request id, if there is one.
     pub(crate) async fn call_named<C: Call>(
         &self,
         call: C,
@@ -143,8 +143,8 @@ impl Caller {
         }
     }
 
-    /// Calls one node, whether or not it leads, within `patience`. For what
-    /// changes no replicated state.
+    /// Calls one node, leader or not, with `patience` as the timeout. Only for calls that change no
+    /// replicated state.
     pub(crate) async fn call_node<C: Call>(
         &self,
         address: &str,
@@ -174,11 +174,9 @@ impl Caller {
             .unwrap_or_else(|_| Err(unreachable("no answer in time".to_owned())))
     }
 
-    /// Calls the known nodes one after the other until one answers. For what any
-    /// node can answer.
+    /// Tries the known nodes in turn until one responds. For calls that any node can serve.
     pub(crate) async fn call_any<C: Call>(&self, call: C) -> Result<C::Answer> {
-        // The same node is not asked twice, so a slow one gets as much as two
-        // attempts elsewhere.
+        // Each node is tried only once, so it gets twice the attempt timeout.
         let patience = self.config.attempt_timeout * 2;
         let mut causes = Vec::new();
         for address in self.links.addresses() {
@@ -204,7 +202,7 @@ impl Caller {
         }
     }
 
-    /// Limits with the configured length of an attempt.
+    /// Returns limits that use the configured attempt timeout.
     pub(crate) fn limits(&self, timeout: Duration) -> Limits {
         Limits {
             deadline: Instant::now() + timeout,
@@ -214,7 +212,7 @@ impl Caller {
     }
 }
 
-/// What is remembered from attempt to attempt.
+/// Retry state of one call.
 struct Course {
     action: &'static str,
     effect: Effect,
@@ -243,8 +241,8 @@ impl Course {
         }
     }
 
-    /// When to give up on the next attempt: later each time it goes to the same
-    /// node, which is then slow rather than gone.
+    /// Returns the deadline of the next attempt. The timeout doubles with each consecutive attempt on the
+    /// same node, which is then slow rather than down.
     fn attempt_ends(&mut self, link: &Link) -> Instant {
         if self.last_address == link.address {
             self.attempt = self.attempt.saturating_mul(2);
@@ -257,7 +255,7 @@ impl Course {
         now + self.attempt.min(left)
     }
 
-    /// Prepares another attempt, or says that there is none.
+    /// Prepares the next attempt, or returns the final error if the call cannot be retried.
     async fn again(&mut self, links: &Links, link: &Link, again: Again) -> Result<()> {
         self.maybe |= again.maybe && self.effect != Effect::None;
         if again.maybe && self.effect == Effect::Once {
@@ -269,8 +267,7 @@ impl Course {
         self.wait(pause, again.cause).await
     }
 
-    /// Nobody could be asked: prepares another attempt, or says that there is
-    /// none.
+    /// Backs off after no leader was found, or returns the final error if the deadline would pass.
     async fn no_leader(&mut self, cause: String) -> Result<()> {
         let pause = self.steering.pause();
         self.wait(pause, cause).await
@@ -299,7 +296,7 @@ impl Course {
     }
 }
 
-/// A client of the broker service with our limits.
+/// Returns a broker service client with this crate's response size limit.
 pub(crate) fn broker(link: &Link) -> BrokerClient<tonic::transport::Channel> {
     BrokerClient::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
 }

@@ -1,4 +1,4 @@
-//! The handle that everything starts from.
+//! The [`Client`] handle.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use crate::request_id::RequestId;
 use crate::settle::{Order, SettleDesk};
 use crate::target::Target;
 
-/// A connection to a cluster. Cheap to clone; clones share connections and
-/// request ids, and may be used from many tasks at once.
+/// A client for one cluster. Cloning is cheap: clones share connections and request ids, and can be used
+/// concurrently.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) caller: Arc<Caller>,
@@ -26,8 +26,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Finds the leader through any of the nodes given as `host:port`, with
-    /// default time limits.
+    /// Connects with the default timeouts, finding the leader through any of the given nodes (`host:port`).
     ///
     /// ```no_run
     /// # async fn example() -> quorate_client::Result<()> {
@@ -47,7 +46,7 @@ impl Client {
         Self::builder().endpoints(endpoints).connect().await
     }
 
-    /// Chooses endpoints and time limits.
+    /// Returns a builder for endpoints, timeouts and other options.
     #[must_use]
     pub fn builder() -> Builder {
         Builder::new()
@@ -62,8 +61,7 @@ impl Client {
         }
     }
 
-    /// This client with another limit for a whole call; see
-    /// [`Builder::timeout`].
+    /// Returns a clone of this client with a different call timeout; see [`Builder::timeout`].
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self {
@@ -72,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Publishes a message to a queue or an exchange. The answer is the confirm: it is on disk on a
+    /// Publishes a message to a queue or an exchange. `Ok` is the confirm: the message is on disk on a
     /// majority of the nodes.
     ///
     /// ```no_run
@@ -82,25 +80,25 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// For many messages, a [`Publisher`](crate::Publisher) keeps many under
-    /// way at a time.
+    /// For throughput, use a [`Publisher`](crate::Publisher), which keeps many publishes in flight.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`, `EXCHANGE_NOT_FOUND`, `QUEUE_FULL` (of
-    /// any queue that the message goes to), `UNROUTABLE`, `MESSAGE_TOO_LARGE`,
-    /// `HEADERS_TOO_LARGE` or `INVALID_ARGUMENT`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, `EXCHANGE_NOT_FOUND`, `QUEUE_FULL` (if any
+    /// destination queue is full), `UNROUTABLE`, `MESSAGE_TOO_LARGE`, `HEADERS_TOO_LARGE` or
+    /// `INVALID_ARGUMENT`. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn publish(&self, target: impl Into<Target>, message: impl Into<Message>) -> Result<Published> {
         self.publish_all(target, [message.into()]).await
     }
 
-    /// Publishes 1 to 4,096 messages, together up to 16 MiB, as one: all of
-    /// them go to all queues that their target leads to, or none to any.
+    /// Publishes 1 to 4,096 messages, up to 16 MiB in total, atomically: either every message reaches all its
+    /// destination queues, or nothing is published.
     ///
     /// # Errors
     ///
-    /// Those of [`publish`](Self::publish); invalid if their number or size is
-    /// out of bounds.
+    /// Same as [`publish`](Self::publish). [`Invalid`](crate::Error::Invalid) if the number or size of the
+    /// messages is out of range.
     pub async fn publish_all<I>(&self, target: impl Into<Target>, messages: I) -> Result<Published>
     where
         I: IntoIterator<Item = Message>,
@@ -125,14 +123,14 @@ impl Client {
         self.caller.call(call, self.caller.limits(self.timeout)).await
     }
 
-    /// A call, and the id of its request if it has one.
+    /// Makes a call and also returns its request id, if it has one.
     pub(crate) async fn call_named<C: Call>(&self, call: C) -> Result<(C::Answer, Option<RequestId>)> {
         self.caller
             .call_named(call, self.caller.limits(self.timeout))
             .await
     }
 
-    /// A call that the broker may answer only after `wait`.
+    /// Makes a long poll, which the broker may hold for up to `wait`.
     pub(crate) async fn call_waiting<C: Call>(&self, call: C, wait: Duration) -> Result<C::Answer> {
         let mut limits = self.caller.limits(self.timeout + wait);
         limits.attempt += wait;
@@ -140,7 +138,7 @@ impl Client {
         self.caller.call(call, limits).await
     }
 
-    /// A call whose one attempt may take all of the time.
+    /// Makes a call in which a single attempt may use the whole timeout.
     pub(crate) async fn call_slow<C: Call>(&self, call: C) -> Result<C::Answer> {
         let mut limits = self.caller.limits(self.timeout);
         limits.attempt = self.timeout;
@@ -173,7 +171,8 @@ impl Client {
         self.desk.place(self, order);
     }
 
-    /// This client for the task of its desk, which must not keep that alive.
+    /// Returns a clone for the settle batcher's task. It has a separate batcher, so the task does not keep
+    /// its own channel open.
     pub(crate) fn without_desk(&self) -> Self {
         Self {
             desk: Arc::default(),

@@ -1,4 +1,4 @@
-//! Looking at a cluster and changing its members.
+//! Cluster status and membership changes.
 
 use std::time::Duration;
 
@@ -9,73 +9,75 @@ use crate::client::Client;
 use crate::config::bare;
 use crate::error::Result;
 
-/// Operations on a cluster; see [`Client::cluster`].
+/// Cluster administration calls; see [`Client::cluster`].
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(crate) client: Client,
 }
 
-/// What a node knows of itself and its cluster.
+/// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Hexadecimal; empty while the node belongs to no cluster.
+    /// The cluster id in hexadecimal. Empty while the node belongs to no cluster.
     pub cluster_id: String,
-    /// The node.
+    /// The node id.
     pub node_id: u64,
-    /// `leader`, `follower`, `candidate`, `learner`, `waiting` (for a cluster)
-    /// or `removed`.
+    /// `leader`, `follower`, `candidate`, `learner`, `waiting` (not yet in a cluster) or `removed`.
     pub role: String,
-    /// The highest term it has seen.
+    /// The highest term that the node has seen.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The current leader, if the node knows it.
     pub leader: Option<NodeAddress>,
-    /// The last entry of its log.
+    /// The index of the last log entry.
     pub last_log_index: u64,
-    /// The last entry that it knows to be on a majority.
+    /// The highest log index that the node knows to be committed.
     pub committed_index: u64,
-    /// The last entry that its state contains.
+    /// The highest log index applied to the state machine.
     pub applied_index: u64,
-    /// The last entry that its latest snapshot contains.
+    /// The last log index in the latest snapshot.
     pub snapshot_index: u64,
-    /// The last entry that is no longer in its log.
+    /// The highest log index purged from the log.
     pub purged_index: u64,
-    /// The entry at which `state_hash` was taken.
+    /// The log index at which `state_hash` was computed.
     pub state_index: u64,
-    /// Two nodes with equal `state_index` have equal hashes, or one is broken.
+    /// A hash of the replicated state. Nodes with the same `state_index` have the same hash unless one has
+    /// diverged.
     pub state_hash: String,
-    /// The cluster's time, milliseconds since the Unix epoch.
+    /// The cluster time, in milliseconds since the Unix epoch.
     pub cluster_time_ms: u64,
-    /// Bytes of its log.
+    /// The size of the log in bytes.
     pub log_bytes: u64,
-    /// Bytes of everything it has on disk.
+    /// The node's total disk usage in bytes.
     pub disk_bytes: u64,
-    /// Of the program.
+    /// The server version.
     pub version: String,
-    /// Since the process started.
+    /// The time since the process started.
     pub uptime: Duration,
-    /// All of them, learners too.
+    /// All members, including learners.
     pub members: Vec<Member>,
-    /// Since this leader last heard from a quorum. None = it does not lead.
+    /// The time since this leader last heard from a quorum. `None` if the node is not the leader.
     pub quorum_ack_age: Option<Duration>,
-    /// What takes how much of `disk_bytes`; measured every few seconds.
+    /// A breakdown of `disk_bytes`, measured every few seconds.
     pub disk: Vec<DiskUse>,
 }
 
-/// A [`NodeStatus`], and what else the node tells about itself.
+/// A [`NodeStatus`] plus machine versions and health.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeDetails {
-    /// Also reached by dereferencing.
+    /// The basic status, also available through `Deref`.
     pub status: NodeStatus,
-    /// The version of the state machine that is in force on the node.
+    /// The state machine version that is active on the node.
     pub machine_version: u32,
     /// The newest machine version that the node supports.
     pub machine_version_max: u32,
-    /// Where and from whose its state differs, if it does. Such a node serves no clients.
+    /// Set if the node's state has diverged: describes where, and from which node. A diverged node serves no
+    /// clients.
     pub diverged: Option<String>,
-    /// Why it can neither serve nor redirect, if so.
+    /// Set to the reason if the node can neither serve nor redirect requests.
     pub not_ready: Option<String>,
-    /// Set while it is short of disk space or memory, or no majority has room: why. A leader refuses publishes then.
+    /// Set to the reason while this node is low on disk space or memory, or no majority of nodes has enough.
+    /// A leader refuses publishes while this is set.
     pub alarm: Option<String>,
 }
 
@@ -87,61 +89,61 @@ impl std::ops::Deref for NodeDetails {
     }
 }
 
-/// What one part of a node's data directory takes.
+/// Disk usage of one part of a node's data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiskUse {
-    /// `log`, `contents`, `snapshots`, `journal`, or what a later node adds.
+    /// `log`, `contents`, `snapshots` or `journal`. Later releases may add parts.
     pub part: String,
     /// Bytes on disk.
     pub disk_bytes: u64,
-    /// Bytes of what is in it that are in use. None where nobody counts.
+    /// Bytes of live data. `None` if this is not tracked for the part.
     pub live_bytes: Option<u64>,
 }
 
-/// What the process of a node has used of its machine since it started.
+/// Resource usage of a node's process since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Processor time of all threads, in user and system mode; in steps of 10 ms.
+    /// User and system CPU time of all threads, with a resolution of 10 ms.
     pub cpu: Duration,
-    /// Written to disks, in whole pages; 0 if its kernel does not count them.
+    /// Bytes written to disk, in whole pages. 0 if the kernel does not count them.
     pub written_bytes: u64,
-    /// Resident memory now.
+    /// Current resident memory.
     pub resident_bytes: u64,
-    /// The most of it there ever was.
+    /// Peak resident memory.
     pub resident_peak_bytes: u64,
 }
 
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// Drawn by the node when its store was created.
+    /// The node id, chosen at random when the node's store was created.
     pub node_id: u64,
-    /// As configured.
+    /// The configured node name.
     pub name: String,
     /// `host:port` for clients.
     pub client_address: String,
     /// `host:port` for the other nodes.
     pub peer_address: String,
-    /// False: a learner.
+    /// True for a voter, false for a learner.
     pub voter: bool,
-    /// The last entry known to be on it. None unless the leader was asked.
+    /// The highest log index known to be replicated to this member. Only the leader reports it.
     pub matched_index: Option<u64>,
-    /// Whether it leads.
+    /// Whether this member is the leader.
     pub leader: bool,
 }
 
-/// A node, and where clients dial it.
+/// A node's id and client address.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeAddress {
-    /// The node.
+    /// The node id.
     pub node_id: u64,
     /// `host:port`.
     pub client_address: String,
 }
 
 impl Client {
-    /// Operations on the cluster.
+    /// Returns a handle for cluster administration.
     #[must_use]
     pub fn cluster(&self) -> Cluster {
         Cluster { client: self.clone() }
@@ -149,36 +151,36 @@ impl Client {
 }
 
 impl Cluster {
-    /// What the leader knows.
+    /// Returns the leader's status.
     ///
     /// # Errors
     ///
-    /// Unreachable if there is no leader; [`status_all`](Self::status_all)
+    /// [`Unreachable`](crate::Error::Unreachable) if there is no leader. [`status_all`](Self::status_all)
     /// works without one.
     pub async fn status(&self) -> Result<NodeStatus> {
         Ok(self.client.call(v1::StatusRequest {}).await?.into())
     }
 
-    /// What the node at `endpoint` (`host:port`) knows.
+    /// Returns the status of the node at `endpoint` (`host:port`).
     ///
     /// # Errors
     ///
-    /// Unreachable if it does not answer within the probe timeout.
+    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout.
     pub async fn status_of(&self, endpoint: &str) -> Result<NodeStatus> {
         Ok(self.details_of(endpoint).await?.status)
     }
 
-    /// As [`status_of`](Self::status_of), with the details.
+    /// Like [`status_of`](Self::status_of), but returns [`NodeDetails`].
     ///
     /// # Errors
     ///
-    /// Unreachable if the node does not answer within the probe timeout.
+    /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout.
     pub async fn details_of(&self, endpoint: &str) -> Result<NodeDetails> {
         Ok(self.client.caller.links.status(bare(endpoint)).await?.into())
     }
 
-    /// What each node knows, by the address it was asked at: the given
-    /// endpoints, and the members that they tell of.
+    /// Returns each node's status, paired with the address that was queried. Queries the configured endpoints
+    /// and the members that they report.
     pub async fn status_all(&self) -> Vec<(String, Result<NodeStatus>)> {
         let answers = self.details_all().await.into_iter();
         answers
@@ -186,7 +188,7 @@ impl Cluster {
             .collect()
     }
 
-    /// As [`status_all`](Self::status_all), with the details.
+    /// Like [`status_all`](Self::status_all), but returns [`NodeDetails`].
     pub async fn details_all(&self) -> Vec<(String, Result<NodeDetails>)> {
         let mut asked: Vec<String> = self.client.caller.links.addresses();
         let mut answers = self.ask(&asked).await;
@@ -194,7 +196,7 @@ impl Cluster {
         let told: Vec<String> = known
             .clone()
             .flat_map(|status| &status.members)
-            // Asked already, perhaps under another address of the same node.
+            // Skip members that have already responded, possibly at another address.
             .filter(|member| known.clone().all(|status| status.node_id != member.node_id))
             .map(|member| bare(&member.client_address).to_owned())
             .collect();
@@ -214,14 +216,15 @@ impl Cluster {
         join_all(asking).await
     }
 
-    /// Brings in a node that was started without peers and waits at
-    /// `peer_address` (`host:port`), and returns its id. It takes as long as
-    /// the node needs to catch up: use a long
+    /// Adds a node and returns its id. The node must have been started without peers and listen at
+    /// `peer_address` (`host:port`). The call returns when the node has caught up, so use a long
     /// [timeout](Client::with_timeout).
     ///
     /// # Errors
     ///
-    /// Refused; unknown, then see [`status`](Self::status); unreachable.
+    /// [`Refused`](crate::Error::Refused) if the leader rejects the change.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives. After an unknown outcome, check [`status`](Self::status).
     pub async fn add(&self, peer_address: impl Into<String>) -> Result<u64> {
         let request = v1::AddNodeRequest {
             peer_address: peer_address.into(),
@@ -234,19 +237,23 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Refused; unknown, then see [`status`](Self::status); unreachable.
+    /// [`Refused`](crate::Error::Refused) if the leader rejects the change.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives. After an unknown outcome, check [`status`](Self::status).
     pub async fn remove(&self, node_id: u64) -> Result<()> {
         let request = v1::RemoveNodeRequest { node_id };
         self.client.call_slow(request).await?;
         Ok(())
     }
 
-    /// Hands leadership to a voter (None = the most advanced one), and returns
-    /// the node that leads then.
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `None`. Returns the new
+    /// leader.
     ///
     /// # Errors
     ///
-    /// Refused; unknown, then see [`status`](Self::status); unreachable.
+    /// [`Refused`](crate::Error::Refused) if the leader rejects the change.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives. After an unknown outcome, check [`status`](Self::status).
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<NodeAddress> {
         let request = v1::TransferLeaderRequest { to: to.unwrap_or(0) };
         let answer = self.client.call_slow(request).await?;
@@ -258,8 +265,9 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// Refused; unreachable if the node does not answer within the client's
-    /// timeout (a snapshot that it has begun is finished all the same).
+    /// [`Refused`](crate::Error::Refused) if the node rejects the request.
+    /// [`Unreachable`](crate::Error::Unreachable) if it does not respond within the client's timeout; a
+    /// snapshot that has started still completes.
     pub async fn snapshot(&self, endpoint: &str) -> Result<u64> {
         let caller = &self.client.caller;
         let answer = caller
@@ -268,11 +276,12 @@ impl Cluster {
         Ok(answer.snapshot_index)
     }
 
-    /// What the node at `endpoint` (`host:port`) has used of its machine.
+    /// Returns the resource usage of the node at `endpoint` (`host:port`).
     ///
     /// # Errors
     ///
-    /// Refused by a node that cannot tell; unreachable if it does not answer within the client's timeout.
+    /// [`Refused`](crate::Error::Refused) if the node cannot measure its usage.
+    /// [`Unreachable`](crate::Error::Unreachable) if it does not respond within the client's timeout.
     pub async fn usage_of(&self, endpoint: &str) -> Result<Usage> {
         let caller = &self.client.caller;
         let answer = caller

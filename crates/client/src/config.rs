@@ -1,4 +1,4 @@
-//! What can be chosen about a client, with its defaults.
+//! Client options and their defaults.
 
 use std::io;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::random::Random;
 use crate::tls::Tls;
 use crate::vhost::DEFAULT_VHOST;
 
-/// Collects endpoints and time limits, and makes a [`Client`].
+/// Builder for a [`Client`]: endpoints, credentials, TLS and timeouts.
 #[derive(Clone, Debug)]
 pub struct Builder {
     config: Config,
@@ -42,7 +42,7 @@ pub(crate) struct Config {
     pub(crate) random: Random,
 }
 
-/// The largest answer that is accepted. The broker keeps its answers far below.
+/// Maximum response size in bytes. The broker's responses stay far below it.
 pub(crate) const ANSWER_BYTES_MAX: usize = 512 << 20;
 
 /// The broker's limit, checked here because an oversized header would end the connection.
@@ -76,7 +76,7 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// No endpoints yet, and the defaults.
+    /// Creates a builder with no endpoints and default options.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -84,10 +84,11 @@ impl Builder {
         }
     }
 
-    /// Adds a node, as `host:port` or `http://host:port`. `https://host:port` turns on [TLS](Self::tls) for all nodes,
-    /// by default with the roots of the operating system. One that answers is
-    /// enough: the others are learned from it. Several make the first contact
-    /// independent of any one of them.
+    /// Adds a node, as `host:port` or `http://host:port`. `https://host:port` enables [TLS](Self::tls) for
+    /// all nodes, by default with the operating system's root certificates.
+    ///
+    /// One reachable endpoint is enough, because the client discovers the other nodes from it. Give several
+    /// so that the first connection does not depend on one node.
     #[must_use]
     pub fn endpoint(mut self, endpoint: impl Into<String>) -> Self {
         let endpoint = endpoint.into();
@@ -108,23 +109,24 @@ impl Builder {
         endpoints.into_iter().fold(self, Self::endpoint)
     }
 
-    /// The vhost of all queues and exchanges that this client names or lists: default `/`.
+    /// Sets the vhost of all queues and exchanges that this client uses or lists. Default: `/`.
     ///
-    /// Calls are refused with `VHOST_NOT_FOUND` if it does not exist, and by a node of a release without vhosts.
+    /// Calls are refused with `VHOST_NOT_FOUND` if the vhost does not exist, or if the node runs a release
+    /// without vhosts.
     #[must_use]
     pub fn vhost(mut self, vhost: impl Into<String>) -> Self {
         self.config.vhost = vhost.into();
         self
     }
 
-    /// Speaks TLS to every node.
+    /// Uses TLS for every connection.
     #[must_use]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.config.tls = Some(tls);
         self
     }
 
-    /// Logs in with a password. Without [TLS](Self::tls) it crosses the network as it is.
+    /// Logs in with a password. Without [TLS](Self::tls), the password is sent unencrypted.
     #[must_use]
     pub fn password(self, user: &str, password: impl AsRef<[u8]>) -> Self {
         let pair = [user.as_bytes(), b":", password.as_ref()].concat();
@@ -134,7 +136,8 @@ impl Builder {
     /// Logs in with an API token, instead of a password.
     #[must_use]
     pub fn api_token(self, token: &str) -> Self {
-        // No token has a character that this changes, so the broker refuses it then.
+        // Encoding never changes a valid token. It only makes an invalid one safe to send, and the broker
+        // refuses it.
         self.authorization(&format!("Bearer {}", utf8_percent_encode(token.trim(), CONTROLS)))
     }
 
@@ -145,42 +148,41 @@ impl Builder {
         self
     }
 
-    /// The whole of a call with all its attempts: default 30 s. What has no
-    /// answer by then is [`Unknown`](Error::Unknown) if it was sent, and
-    /// [`Unreachable`](Error::Unreachable) if not.
+    /// Sets the timeout of a call, including all retries. Default: 30 s. A call with no response by then
+    /// fails with [`Unknown`](Error::Unknown) if it was sent, and with [`Unreachable`](Error::Unreachable) if
+    /// not.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;
         self
     }
 
-    /// One attempt: default 1 s. When it passes, all known nodes are asked who
-    /// leads, and the call is repeated there with the same request id. It
-    /// doubles as long as the answer is the same node.
+    /// Sets the timeout of one attempt. Default: 1 s. When it expires, the client asks all known nodes for
+    /// the leader and retries there with the same request id. The timeout doubles while the leader stays the
+    /// same.
     #[must_use]
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
         self.config.attempt_timeout = timeout;
         self
     }
 
-    /// Opening a connection: default 500 ms.
+    /// Sets the timeout for opening a connection. Default: 500 ms.
     #[must_use]
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.config.connect_timeout = timeout;
         self
     }
 
-    /// Waiting for a node to say whether it leads: default 500 ms.
+    /// Sets the timeout of the status request that asks a node whether it is the leader. Default: 500 ms.
     #[must_use]
     pub fn probe_timeout(mut self, timeout: Duration) -> Self {
         self.config.probe_timeout = timeout;
         self
     }
 
-    /// A connection with calls under way on which nothing was heard for
-    /// `interval` (default 400 ms) is pinged, and given up if the answer takes
-    /// longer than `timeout` (default 800 ms). This is what notices a frozen
-    /// node under a long call or a stream.
+    /// Configures keepalive pings. A connection with calls in flight is pinged after `interval` of silence
+    /// (default 400 ms), and closed if the ping is not answered within `timeout` (default 800 ms). This
+    /// detects a frozen node during a long call or a stream.
     #[must_use]
     pub fn keepalive(mut self, interval: Duration, timeout: Duration) -> Self {
         self.config.keepalive_interval = interval;
@@ -188,8 +190,8 @@ impl Builder {
         self
     }
 
-    /// The pause between attempts: about `initial` (default 20 ms), doubling up
-    /// to `max` (default 500 ms), each drawn at random between half and all.
+    /// Sets the delay between attempts. It starts at `initial` (default 20 ms) and doubles up to `max`
+    /// (default 500 ms). Jitter scales each delay to between 50% and 100%.
     #[must_use]
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.config.backoff_initial = initial;
@@ -197,9 +199,9 @@ impl Builder {
         self
     }
 
-    /// Makes connections another way than by TCP: through a proxy, over a Unix
-    /// socket, or within a process. `connect` is given the `host:port` of a node,
-    /// as an endpoint or the cluster names it, each time that one is dialled.
+    /// Replaces TCP with a custom transport, such as a proxy, a Unix socket or an in-process pipe. `connect`
+    /// is called for each new connection with the node's `host:port`, as configured or as advertised by the
+    /// cluster.
     ///
     /// ```no_run
     /// # async fn example() -> quorate_client::Result<()> {
@@ -223,17 +225,18 @@ impl Builder {
         self
     }
 
-    /// Draws ids and the jitter of pauses from a generator that begins at `seed`,
-    /// instead of from the operating system: for a simulation that is to go the
-    /// same way again. No two clients of a cluster, ever, may have the same seed:
-    /// the broker would take one's request for a repetition of the other's.
+    /// Seeds the generator of ids and backoff jitter, for deterministic simulations. By default, randomness
+    /// comes from the operating system.
+    ///
+    /// Never use the same seed for two clients of a cluster, even at different times: the broker would treat
+    /// one client's requests as retries of the other's.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.config.random = Random::seeded(seed);
         self
     }
 
-    /// Finds the leader, within [`timeout`](Self::timeout).
+    /// Creates the client and finds the leader within [`timeout`](Self::timeout).
     ///
     /// # Errors
     ///
@@ -245,8 +248,7 @@ impl Builder {
         Ok(client)
     }
 
-    /// A client that looks for the leader at its first call. Must be called
-    /// within a Tokio runtime.
+    /// Creates a client that finds the leader on its first call. Must be called within a Tokio runtime.
     ///
     /// # Errors
     ///
@@ -267,7 +269,7 @@ impl Builder {
     }
 }
 
-/// An endpoint without its scheme.
+/// Strips the scheme from an endpoint.
 pub(crate) fn bare(endpoint: &str) -> &str {
     let endpoint = endpoint.trim();
     endpoint

@@ -1,4 +1,4 @@
-//! Who is connected to the cluster, and who consumes a queue.
+//! Listing client connections and queue consumers.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,11 @@ use crate::message::{given, nonzero};
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Connections {
-    /// By node, and of each node the oldest first.
+    /// The connections, sorted by node and then oldest first.
     pub connections: Vec<ConnectionInfo>,
-    /// How many more the nodes have than fit their answers, which are at most 4 MiB each.
+    /// The number of connections left out because each node's response is limited to 4 MiB.
     pub omitted: u64,
-    /// The members that did not answer, by their address.
+    /// The address and error of each member that did not respond.
     pub failed: Vec<(String, Error)>,
 }
 
@@ -27,27 +27,27 @@ pub struct Connections {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConnectionInfo {
-    /// The node.
+    /// The node id.
     pub node_id: u64,
     /// The configured name of the node.
     pub node_name: String,
-    /// Such as `amqp`.
+    /// The protocol, such as `amqp`.
     pub protocol: String,
-    /// Who logged in.
+    /// The authenticated user.
     pub user: String,
-    /// Where its queues and exchanges are.
+    /// The connection's vhost.
     pub vhost: String,
     /// `host:port` of the client.
     pub address: String,
-    /// What the client calls itself. It may contain control characters.
+    /// The name that the client supplied. It may contain control characters.
     pub name: Option<String>,
     /// Open channels.
     pub channels: u64,
-    /// By the node's clock, milliseconds since the Unix epoch.
+    /// When the client connected, by the node's clock, in milliseconds since the Unix epoch.
     pub connected_at_ms: u64,
-    /// Set while it may not publish: why.
+    /// Set to the reason while the connection is blocked from publishing.
     pub blocked: Option<String>,
-    /// The [session](ConsumerInfo::session) of its consumers.
+    /// The [session](ConsumerInfo::session) of the connection's consumers.
     pub session: Option<u64>,
 }
 
@@ -55,11 +55,11 @@ pub struct ConnectionInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Consumers {
-    /// By session and number.
+    /// The consumers, sorted by session and number.
     pub consumers: Vec<ConsumerInfo>,
-    /// How many more there are than fit an answer of 4 MiB.
+    /// The number of consumers left out because the response is limited to 4 MiB.
     pub omitted: u64,
-    /// The answer contains everything up to this log index.
+    /// The response reflects all log entries up to this index.
     pub read_index: u64,
 }
 
@@ -67,26 +67,27 @@ pub struct Consumers {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerInfo {
-    /// Its session.
+    /// The consumer's session.
     pub session: u64,
-    /// Its number within the session.
+    /// The consumer's number within its session.
     pub consumer: u32,
-    /// Its name or AMQP consumer tag. It may contain control characters.
+    /// The consumer's name or AMQP consumer tag. It may contain control characters.
     pub name: Option<String>,
-    /// The node that holds its connection, or held it last.
+    /// The node that the consumer is connected to, or was last connected to.
     pub node_id: u64,
-    /// Most unsettled deliveries.
+    /// The maximum number of unsettled deliveries.
     pub credit: u32,
-    /// Unsettled deliveries.
+    /// The current number of unsettled deliveries.
     pub in_flight: u32,
 }
 
 impl Client {
-    /// Asks every node for its connections, in all vhosts. Works without a leader. Clients of the native API are not listed.
+    /// Lists the connections of every node, in all vhosts. Works without a leader. Clients of the native API
+    /// are not listed.
     ///
     /// # Errors
     ///
-    /// If no node answered.
+    /// Fails if no node returns its connections.
     pub async fn list_connections(&self) -> Result<Connections> {
         let mut nodes = BTreeMap::new();
         let mut members: Vec<Member> = Vec::new();
@@ -108,7 +109,7 @@ impl Client {
                 request_id: None,
             });
         }
-        // An endpoint that is no member's address hides no connections.
+        // Report only members as failed: an endpoint that is not a member has no connections to miss.
         let silent = || {
             members
                 .iter()
@@ -143,11 +144,12 @@ impl Client {
         Ok(all)
     }
 
-    /// The consumers of a queue, of every protocol and on every node. Linearizable.
+    /// Lists a queue's consumers, across all protocols and nodes. The read is linearizable.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn list_consumers(&self, queue: impl Into<String>) -> Result<Consumers> {
         let answer = self
             .call(v1::ListConsumersRequest { queue: queue.into() })

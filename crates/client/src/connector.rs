@@ -1,7 +1,7 @@
-//! How a connection to a node is made.
+//! Opens connections to nodes.
 //!
-//! Over TCP, unless the builder is given another way ([`Builder::connector`]). HTTP/2 runs over whatever
-//! comes, as long as it carries bytes in both directions, in order.
+//! The transport is TCP unless [`Builder::connector`] supplies another. HTTP/2 runs over any ordered,
+//! bidirectional byte stream.
 //!
 //! [`Builder::connector`]: crate::Builder::connector
 
@@ -22,13 +22,13 @@ use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::tls::Tls;
 
-/// Bytes to a node and back.
+/// A bidirectional byte stream to a node.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Duplex>>> + Send>>;
 
-/// Makes connections.
+/// Opens connections over TCP or a custom transport.
 #[derive(Clone, Default)]
 pub(crate) struct Connector(Option<Arc<dyn Fn(String) -> Connecting + Send + Sync>>);
 
@@ -45,7 +45,7 @@ impl Connector {
         })))
     }
 
-    /// A connection to a node, `host:port`.
+    /// Connects to the node at `address` (`host:port`).
     pub(crate) async fn connect(
         &self,
         address: &str,
@@ -83,7 +83,7 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// Connects to one node; the URI names the same.
+/// Connects to one fixed node. The URI names the same node and is ignored.
 struct Dial(Box<dyn Fn() -> Connecting + Send>);
 
 impl Service<Uri> for Dial {

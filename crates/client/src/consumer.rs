@@ -1,11 +1,10 @@
-//! Messages pushed over one stream, and settled over it.
+//! Push consumers: one stream carries both deliveries and settlements.
 //!
-//! A consumer is a *session*, a random number under which the broker keeps its
-//! credit and its leases. When the stream breaks, the session is resumed over a
-//! new one, on whichever node leads then: the broker sends all its leases
-//! again, and those that were already passed on are left out here. Settlements
-//! that were not answered are sent again under the same request ids. If the
-//! session is lost, its leases are gone, and a new one takes its place.
+//! Each consumer has a *session*, a random id under which the broker keeps its credit and leases. If the
+//! stream breaks, the client resumes the session on a new stream to the current leader. The broker resends
+//! all the session's deliveries, and the client skips those it has already received. Unanswered settlements
+//! are resent with the same request ids. If the session is lost, its leases are lost too, and the client
+//! opens a new session.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,10 +24,10 @@ use crate::error::{Error, Result};
 use crate::message::millis;
 use crate::session::{Command, Session};
 
-/// The largest credit of a consumer.
+/// The maximum credit (prefetch) of a consumer.
 pub const CREDIT_MAX: u32 = 65_535;
 
-/// A consumer in the making; see [`Client::consume`].
+/// Builder for a [`Consumer`]; see [`Client::consume`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `open` is called"]
 pub struct Consume {
@@ -39,37 +38,35 @@ pub struct Consume {
 
 /// A stream of deliveries from one queue.
 ///
-/// It ends after an error: the queue was deleted (`CONSUMER_CANCELLED`), or no
-/// leader was found within the client's timeout. Everything else (a failover, a
-/// lost connection, a lost session) it lives through.
+/// The consumer survives failovers, lost connections and lost sessions. The stream ends after an error: the
+/// queue was deleted (`CONSUMER_CANCELLED`), or no leader was found within the client's timeout.
 ///
-/// A delivery whose lease has run out while it waited here is not handed out. It
-/// is released, in case the broker still counts the lease as current, and comes
-/// again. The lease is timed on the local monotonic clock from the delivery's
-/// arrival, so time spent in the network or an unread socket is not seen. A lease
-/// that did run out has used an attempt; [`Consume::auto_extend`] prevents that.
+/// A delivery whose lease expires in the prefetch buffer is skipped. The consumer releases it, in case the
+/// broker still considers the lease valid, and the message is redelivered. Leases are timed on the local
+/// monotonic clock from the delivery's arrival, so time spent in the network or an unread socket is not
+/// counted. An expired lease counts as a failed attempt; [`Consume::auto_extend`] prevents that.
 ///
-/// Dropped, it ends like with [`close`](Self::close), in the background. Call
-/// `close` before the process exits, or the broker sees a broken connection.
+/// Dropping the consumer [closes](Self::close) it in the background. Call `close` before the process exits,
+/// or the broker sees a broken connection.
 #[derive(Debug)]
 pub struct Consumer {
-    /// Unbounded, and bounded by the credit.
+    /// An unbounded channel, limited in practice by the credit.
     deliveries: mpsc::UnboundedReceiver<Result<Passed>>,
     commands: mpsc::Sender<Command>,
     epoch: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
-/// A delivery on its way to the consumer's user.
+/// A delivery in the prefetch buffer.
 #[derive(Debug)]
 pub(crate) struct Passed {
-    /// Of the session that holds the lease.
+    /// The epoch of the session that holds the lease.
     pub(crate) epoch: u64,
     pub(crate) delivery: Delivery,
 }
 
 impl Client {
-    /// Consumes a queue.
+    /// Creates a push consumer for a queue.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -98,32 +95,29 @@ impl Client {
 }
 
 impl Consume {
-    /// The most deliveries without a settlement: 1 to 65,535; default 64.
+    /// Sets the maximum number of unsettled deliveries: 1 to 65,535; default 64.
     pub fn prefetch(mut self, deliveries: u32) -> Self {
         self.open.credit = deliveries.into();
         self
     }
 
-    /// How long each is leased: 100 ms to 12 h; default is the queue's. It
-    /// begins when the broker assigns the message, so it covers the time that
-    /// the message waits here for its turn.
+    /// Sets the lease duration: 100 ms to 12 h; the default is the queue's. A lease starts when the broker
+    /// assigns the message, so it includes the time spent in the prefetch buffer.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.open.lease_ms = millis(lease);
         self
     }
 
-    /// Extends the leases that the consumer holds: those that wait for their turn,
-    /// and those that were handed out and are neither settled nor dropped. Off by
-    /// default.
+    /// Automatically extends the leases of buffered deliveries, and of returned deliveries that are neither
+    /// settled nor dropped. Off by default.
     ///
-    /// A lease is extended by its [length](Self::lease) when about a third of it
-    /// has passed, in one request with others that are due. `hold_max` after a
-    /// delivery arrived it is extended no more and runs out, so that a handler that
-    /// hangs does not keep its message. [`Duration::MAX`] sets no bound.
+    /// A lease is extended by its [duration](Self::lease) when about a third of it has passed. Extensions
+    /// that are due together share one request. Extension stops `hold_max` after the delivery arrived, so
+    /// that a hung handler does not keep its message forever. [`Duration::MAX`] sets no limit.
     ///
-    /// An extension that fails is repeated until the broker says that the lease has
-    /// ended. While a delivery that was handed out is being extended, the consumer
-    /// looks for a leader beyond the client's timeout.
+    /// A failed extension is retried until the broker reports that the lease has ended. While the application
+    /// holds a delivery that is being extended, the consumer keeps looking for a leader beyond the client's
+    /// timeout.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -136,25 +130,26 @@ impl Consume {
         self
     }
 
-    /// Shown by listings of the cluster; up to 255 bytes.
+    /// Sets the name shown in consumer listings, up to 255 bytes.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.open.name = name.into();
         self
     }
 
-    /// While a consumer of a higher priority has credit, those of a lower one are
-    /// given nothing: default 0; a lease call counts as 0.
+    /// Sets the consumer's priority; default 0. A consumer receives nothing while one with a higher priority
+    /// has credit. A lease call has priority 0.
     pub fn priority(mut self, priority: i32) -> Self {
         self.open.priority = priority;
         self
     }
 
-    /// Opens it.
+    /// Opens the consumer.
     ///
     /// # Errors
     ///
-    /// Invalid if the prefetch is out of bounds; refused with
-    /// `QUEUE_NOT_FOUND`, `LIMIT_EXCEEDED` or `INVALID_ARGUMENT`; unreachable.
+    /// [`Invalid`](crate::Error::Invalid) if the prefetch is out of range. [`Refused`](crate::Error::Refused)
+    /// with `QUEUE_NOT_FOUND`, `LIMIT_EXCEEDED` or `INVALID_ARGUMENT`.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn open(mut self) -> Result<Consumer> {
         check_credit(self.open.credit, 1)?;
         self.open.session = self.client.random().id();
@@ -187,33 +182,31 @@ impl Consume {
 }
 
 impl Consumer {
-    /// The next delivery; None after the consumer has ended.
+    /// Waits for the next delivery. Returns `None` after the consumer has ended.
     ///
     /// # Errors
     ///
-    /// Refused with `CONSUMER_CANCELLED` or another reason that ends a
-    /// consumer; unreachable. Nothing comes after an error.
+    /// [`Refused`](crate::Error::Refused) with `CONSUMER_CANCELLED` or another reason that ends a consumer.
+    /// [`Unreachable`](crate::Error::Unreachable) if no leader is found. An error ends the stream.
     pub async fn next(&mut self) -> Option<Result<Delivery>> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Sets the most deliveries without a settlement: 0 (pause) to 65,535.
-    /// What is already on its way still comes.
+    /// Sets the maximum number of unsettled deliveries: 0 (pause) to 65,535. Deliveries in flight still arrive.
     ///
     /// # Errors
     ///
-    /// Invalid if it is out of bounds.
+    /// [`Invalid`](crate::Error::Invalid) if `credit` is out of range.
     pub async fn set_credit(&self, credit: u32) -> Result<()> {
         check_credit(credit.into(), 0)?;
-        // An error means that the consumer has ended, which the stream tells.
+        // A send error means that the consumer has ended; `next` reports that.
         let _ = self.commands.send(Command::Credit(credit.into())).await;
         Ok(())
     }
 
-    /// Waits until the settlements under way are answered, ends the request
-    /// stream, and waits up to 5 s for the broker to end the session's stream in
-    /// turn. Deliveries that are still held go back to the queue without counting
-    /// an attempt; settling them later is refused with `STALE_LEASE`.
+    /// Closes the consumer. Waits for the responses to in-flight settlements, ends the request stream, and
+    /// waits up to 5 s for the broker to end its side. Unsettled deliveries return to the queue without
+    /// counting an attempt; settling them later is refused with `STALE_LEASE`.
     pub async fn close(self) {
         let Self {
             deliveries,
@@ -223,7 +216,7 @@ impl Consumer {
         } = self;
         drop(deliveries);
         drop(commands);
-        // An error means that the runtime is going down.
+        // An error means that the runtime is shutting down.
         let _ = task.await;
     }
 }
@@ -238,10 +231,10 @@ impl Stream for Consumer {
                     if passed.delivery.hand_out() {
                         return Poll::Ready(Some(Ok(passed.delivery)));
                     }
-                    // An outage may have made the lease longer. If not, this is refused.
+                    // An outage may have extended the lease. If not, the broker refuses the release.
                     drop(passed.delivery.release());
                 }
-                // Its lease went with the session, and it comes again.
+                // The lease was lost with its session, so the message will be redelivered.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => return Poll::Ready(None),

@@ -1,4 +1,4 @@
-//! A message on its way out, with the lease that its holder has on it.
+//! A delivered message and its lease.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,34 +20,32 @@ use crate::settle::{Order, Settled, Verdict, unknown, wire};
 
 /// A leased message.
 ///
-/// Settle it with [`ack`](Self::ack), [`nack`](Self::nack),
-/// [`release`](Self::release) or [`dead_letter`](Self::dead_letter). Dropped
-/// without that, its lease runs out, and the message comes again with one
-/// attempt more.
+/// Settle it with [`ack`](Self::ack), [`nack`](Self::nack), [`release`](Self::release) or
+/// [`dead_letter`](Self::dead_letter). If it is dropped unsettled, its lease expires, which counts as a
+/// failed attempt, and the message is redelivered.
 pub struct Delivery {
     wire: v1::Delivery,
     origin: Origin,
-    /// Of a consumer's delivery.
+    /// Set only for a push consumer's deliveries.
     timer: Option<Arc<LeaseTimer>>,
-    /// There is nothing to report when it is dropped.
+    /// If true, dropping the delivery does not notify the consumer.
     settled: bool,
 }
 
-/// Where a delivery was dead-lettered, and why.
+/// The origin of a dead-lettered message, and why it was dead-lettered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetterInfo {
-    /// The queue it came from.
+    /// The queue that the message came from.
     pub origin_queue: String,
     /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
     pub reason: String,
-    /// Attempts made there.
+    /// The number of delivery attempts in the origin queue.
     pub attempts: u32,
-    /// Why the first of them failed, if its holder said.
+    /// The error that the consumer reported for the first failed attempt, if any.
     pub first_error: Option<String>,
-    /// Why the last of them failed, if its holder said.
+    /// The error that the consumer reported for the last failed attempt, if any.
     pub last_error: Option<String>,
-    /// When it left that queue, in cluster time, milliseconds since the Unix
-    /// epoch.
+    /// When the message left the origin queue, in cluster time (milliseconds since the Unix epoch).
     pub at_ms: u64,
 }
 
@@ -64,38 +62,37 @@ impl From<v1::DeadLetterInfo> for DeadLetterInfo {
     }
 }
 
-/// Who settles a delivery.
+/// The path that a delivery's settlement takes.
 #[derive(Clone)]
 pub(crate) enum Origin {
-    /// The client, by unary calls.
+    /// Unary calls through the client.
     Leased(Client),
-    /// A consumer, over its stream; its client once it is closed.
+    /// The consumer's stream, or its client once the consumer is closed.
     Consumed(Arc<ConsumerOrigin>),
 }
 
 pub(crate) struct ConsumerOrigin {
     pub(crate) client: Client,
-    /// Unbounded, and bounded by the consumer's credit: each delivery has one
-    /// settlement, and an extend waits for its answer.
+    /// An unbounded channel, limited in practice by the consumer's credit: each delivery has one settlement,
+    /// and an extend waits for its response.
     pub(crate) notices: mpsc::UnboundedSender<Notice>,
 }
 
-/// What a consumer hears of its deliveries.
+/// A notification from a delivery to its consumer's task.
 pub(crate) enum Notice {
     Settle(Order),
-    /// Settled by a transaction: the fence.
+    /// The lease with this fence was settled by a transaction.
     Settled(u64),
-    /// Dropped unsettled: the fence.
+    /// The delivery with this fence was dropped unsettled.
     Dropped(u64),
-    /// Extended by its holder: the fence.
+    /// The lease with this fence was extended by the application.
     Extended(u64),
 }
 
-/// What will come of a settlement.
+/// A future for the result of a settlement.
 ///
-/// The settlement is already on its way, together with others that were asked
-/// for at about the same time: await this to learn how it ended, or drop it to
-/// go on without.
+/// The settlement is sent whether or not this future is polled, batched with others made at about the same
+/// time. Await it for the result, or drop it to ignore the result.
 #[derive(Debug)]
 pub struct Settling {
     reply: oneshot::Receiver<Result<Settled>>,
@@ -120,7 +117,7 @@ impl Delivery {
         }
     }
 
-    /// Id of the message. The same at each of its deliveries.
+    /// The message id, which is the same for every delivery of the message.
     #[must_use]
     pub fn message_id(&self) -> &str {
         &self.wire.message_id
@@ -132,20 +129,20 @@ impl Delivery {
         &self.wire.queue
     }
 
-    /// Names this lease. With it, any client can settle it, in any process.
+    /// The lease token. Any client, in any process, can use it to settle the lease.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.wire.token
     }
 
-    /// Grows with every lease of every message. A store that remembers the
-    /// highest fence it has seen can refuse a worker whose lease has passed on.
+    /// A fencing token that increases with every lease of any message. An external store that records the
+    /// highest fence it has seen can reject writes from a worker whose lease has passed to another.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.wire.fence
     }
 
-    /// 1 for the first lease, and one more after each that ended in failure.
+    /// The attempt number: 1 for the first lease, plus one for each failed lease.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.wire.attempt
@@ -157,16 +154,15 @@ impl Delivery {
         self.wire.redelivered
     }
 
-    /// Where in the log the lease was granted; if its session was resumed since,
-    /// or its lease call repeated, where that stands.
+    /// The log entry that granted the lease. If the session was resumed or the lease call retried since then,
+    /// the entry of that resume or retry.
     #[must_use]
     pub fn commit(&self) -> Commit {
         commit(self.wire.commit)
     }
 
-    /// When the lease ends, in cluster time, milliseconds since the Unix epoch.
-    /// It moves with every extension, [automatic](crate::Consume::auto_extend) ones
-    /// included.
+    /// When the lease ends, in cluster time (milliseconds since the Unix epoch). Updated by every extension,
+    /// including [automatic](crate::Consume::auto_extend) ones.
     #[must_use]
     pub fn leased_until_ms(&self) -> u64 {
         self.timer
@@ -174,8 +170,7 @@ impl Delivery {
             .map_or(self.wire.leased_until_ms, |timer| timer.until_ms())
     }
 
-    /// When the message was published, in cluster time, milliseconds since the
-    /// Unix epoch.
+    /// The publish time, in cluster time (milliseconds since the Unix epoch).
     #[must_use]
     pub fn published_at_ms(&self) -> u64 {
         self.wire.published_at_ms
@@ -193,55 +188,55 @@ impl Delivery {
         &self.wire.headers
     }
 
-    /// Why the previous attempt failed, if its holder said.
+    /// The error that the consumer reported for the previous attempt, if any.
     #[must_use]
     pub fn last_error(&self) -> Option<&str> {
         given(self.wire.last_error.as_str())
     }
 
-    /// Where the message comes from, if it was dead-lettered into this queue.
+    /// The message's origin, if it was dead-lettered into this queue.
     #[must_use]
     pub fn dead_letter_info(&self) -> Option<DeadLetterInfo> {
         self.wire.dead_letter.clone().map(DeadLetterInfo::from)
     }
 
-    /// The exchange it was published to, if it was one.
+    /// The exchange that the message was published to, if any.
     #[must_use]
     pub fn exchange(&self) -> Option<&str> {
         given(self.wire.exchange.as_str())
     }
 
-    /// The routing key it was published with, if it has one.
+    /// The routing key that the message was published with, if any.
     #[must_use]
     pub fn routing_key(&self) -> Option<&str> {
         given(self.wire.routing_key.as_str())
     }
 
-    /// Its priority: 0 to 9.
+    /// The priority, 0 to 9.
     #[must_use]
     pub fn priority(&self) -> u32 {
         self.wire.priority
     }
 
-    /// The group it belongs to, if any.
+    /// The message group, if any.
     #[must_use]
     pub fn group(&self) -> Option<&str> {
         given(self.wire.group.as_str())
     }
 
-    /// The dedup id it was published with, if any.
+    /// The dedup id that the message was published with, if any.
     #[must_use]
     pub fn dedup_id(&self) -> Option<&str> {
         given(self.wire.dedup_id.as_str())
     }
 
-    /// Done: the message leaves the queue.
+    /// Acknowledges the message, which removes it from the queue.
     pub fn ack(self) -> Settling {
         self.settle(Verdict::Ack)
     }
 
-    /// Failed: the message comes again, by its queue's backoff policy. The
-    /// reason, up to 1,024 bytes, is shown to its next holder.
+    /// Reports a failed attempt. The message is redelivered according to the queue's backoff policy. The next
+    /// consumer sees `reason` (up to 1,024 bytes) as the [last error](Self::last_error).
     pub fn nack(self, reason: impl Into<String>) -> Settling {
         self.settle(Verdict::Nack {
             delay: None,
@@ -249,7 +244,7 @@ impl Delivery {
         })
     }
 
-    /// Failed: the message comes again after `delay`.
+    /// Reports a failed attempt. The message is redelivered after `delay`.
     pub fn nack_after(self, delay: Duration, reason: impl Into<String>) -> Settling {
         self.settle(Verdict::Nack {
             delay: Some(delay),
@@ -257,24 +252,25 @@ impl Delivery {
         })
     }
 
-    /// Given back untouched: this does not count as an attempt.
+    /// Returns the message to the queue without counting an attempt.
     pub fn release(self) -> Settling {
         self.settle(Verdict::Release)
     }
 
-    /// Never again: to the dead-letter queue, or the queue's dead set.
+    /// Moves the message to the queue's dead-letter target or dead set, with no further retries.
     pub fn dead_letter(self, reason: impl Into<String>) -> Settling {
         self.settle(Verdict::DeadLetter {
             reason: reason.into(),
         })
     }
 
-    /// Lets the lease end `lease` from now instead.
+    /// Sets the lease to end `lease` from now.
     ///
     /// # Errors
     ///
-    /// Refused with `STALE_LEASE` if the lease had already ended: someone else
-    /// may work on the message by now. Unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `STALE_LEASE` if the lease has already ended; another consumer
+    /// may have the message. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn extend(&mut self, lease: Duration) -> Result<()> {
         let (order, settling) = self.order(Verdict::Extend { lease: Some(lease) });
         self.origin.place(order);
@@ -282,7 +278,7 @@ impl Delivery {
         Ok(())
     }
 
-    /// The lease was extended.
+    /// Records a successful extension.
     pub(crate) fn extended(&mut self, settled: Option<&Settled>) {
         if let Some(until) = settled.and_then(|settled| settled.leased_until_ms) {
             self.wire.leased_until_ms = until;
@@ -293,14 +289,14 @@ impl Delivery {
         }
     }
 
-    /// It leaves its consumer's buffer. False: its lease has run out.
+    /// Marks the delivery as returned to the application. Returns false if its lease has expired.
     pub(crate) fn hand_out(&self) -> bool {
         self.timer
             .as_ref()
             .is_none_or(|timer| timer.hand_out(Instant::now()))
     }
 
-    /// It was settled by a transaction, past its consumer.
+    /// Records a settlement by a transaction, which bypasses the consumer's stream.
     pub(crate) fn settled(&mut self) {
         if let Some(timer) = &self.timer {
             timer.stop_extending();

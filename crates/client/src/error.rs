@@ -1,4 +1,4 @@
-//! What can come of a call, other than that it was done.
+//! Error types.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,87 +9,82 @@ use quorate_proto::v1;
 use crate::failure::reason;
 use crate::request_id::RequestId;
 
-/// A call was not done, or it is not known whether it was.
+/// A call failed, or its outcome is unknown.
 ///
-/// The two questions that matter to a caller have an answer each:
-/// [`is_retryable`](Error::is_retryable) and
-/// [`may_have_applied`](Error::may_have_applied).
+/// Use [`is_retryable`](Error::is_retryable) and [`may_have_applied`](Error::may_have_applied) to decide how
+/// to handle it.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The broker said no. The call certainly changed nothing.
+    /// The broker refused the call. Nothing was changed.
     #[error("refused: {0}")]
     Refused(Box<Refusal>),
-    /// The call was sent, and no answer came in time. It may have been applied,
-    /// once; or it never will be.
+    /// The call was sent, but no response arrived in time. It is applied at most once, and may have been
+    /// already.
     #[error("the outcome of {action} is unknown: {cause}")]
     Unknown {
-        /// What was asked for, such as `publish`.
+        /// The operation, such as `publish`.
         action: &'static str,
-        /// What happened to the last attempt.
+        /// Why the last attempt failed.
         cause: String,
-        /// Under which every attempt was made; None if no request was made yet, or
-        /// of a call that has none.
+        /// The request id of all attempts. `None` if none was assigned yet, or the call does not use one.
         request_id: Option<RequestId>,
     },
-    /// Nobody who could do it was reached in time. The call certainly changed
-    /// nothing.
+    /// No node that could serve the call was reached in time. Nothing was changed.
     #[error("could not reach {who}: {cause}")]
     Unreachable {
-        /// Who was sought.
+        /// The node that the call was meant for.
         who: Sought,
-        /// What happened to the last attempt.
+        /// Why the last attempt failed.
         cause: String,
-        /// Under which every attempt was made; None if no request was made yet, or
-        /// of a call that has none.
+        /// The request id of all attempts. `None` if none was assigned yet, or the call does not use one.
         request_id: Option<RequestId>,
     },
-    /// The call breaks a rule that this library checks before it sends anything.
+    /// Client-side validation failed. Nothing was sent.
     #[error("invalid: {0}")]
     Invalid(String),
 }
 
-/// Whom a call was for, when nobody could be [reached](Error::Unreachable).
+/// The target of a call that failed with [`Error::Unreachable`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Sought {
-    /// The node that leads.
+    /// The leader.
     Leader,
     /// Any node.
     Any,
-    /// The node at this address (`host:port`), and no other.
+    /// The node at this address (`host:port`).
     Node(String),
 }
 
-/// The broker's no.
+/// The details of a call that the broker refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Refusal {
-    /// Why, for a program.
+    /// The machine-readable reason.
     pub reason: Reason,
-    /// Why and what to do, for a person.
+    /// A human-readable description of the problem and what to do about it.
     pub message: String,
-    /// The same call can succeed later.
+    /// Whether the same call can succeed later.
     pub retryable: bool,
-    /// Advice to wait at least this long before the call is repeated.
+    /// The recommended minimum delay before a retry.
     pub retry_after: Option<Duration>,
-    /// Names and values that the message speaks of: field, limit, queue,
-    /// differing settings.
+    /// The message's details as key-value pairs, such as the field, limit, queue or differing settings.
     pub context: BTreeMap<String, String>,
-    /// Of the refused request; None if the call has none.
+    /// The id of the refused request. `None` if the call does not use one.
     pub request_id: Option<RequestId>,
 }
 
-/// The part for which a transaction was refused as a whole.
+/// The part that caused a transaction to be refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RefusedPart {
-    /// Which.
+    /// The refused settlement or publish.
     pub part: TransactionPart,
-    /// What the broker would have said to it alone.
+    /// The reason that the broker would have given for this part alone.
     pub reason: Reason,
 }
 
-/// A part of a transaction, by its place among those of its kind, from 0.
+/// A part of a transaction, by its zero-based index among the settlements or among the publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TransactionPart {
     /// An ack, nack, release, dead-letter or extend.
@@ -108,9 +103,9 @@ pub enum Reason {
     QueueNotFound,
     /// The queue exists with other settings; `context` lists the differing ones.
     QueueConflict,
-    /// The queue holds messages, and the call asked for an empty one.
+    /// The queue has messages, and the call required it to be empty.
     QueueNotEmpty,
-    /// The queue has consumers, and the call asked for one without.
+    /// The queue has consumers, and the call required it to be unused.
     QueueInUse,
     /// The queue is at a limit, and its overflow policy is to reject.
     QueueFull,
@@ -118,56 +113,53 @@ pub enum Reason {
     MessageTooLarge,
     /// Header names and values are together larger than 64 KiB.
     HeadersTooLarge,
-    /// The token is not the current lease of its message: it expired, was
-    /// settled, or the message is gone.
+    /// The token does not identify the message's current lease: the lease expired or was settled, or the
+    /// message is gone.
     StaleLease,
-    /// The request id is older than what the broker remembers.
+    /// The request id is too old: the broker has discarded its outcome.
     RequestForgotten,
     /// The session has ended, or was taken over by another stream.
     SessionLost,
     /// A limit of the cluster is reached.
     LimitExceeded,
-    /// The queue of the consumer was deleted.
+    /// The consumer's queue was deleted.
     ConsumerCancelled,
     /// There is no exchange of that name.
     ExchangeNotFound,
     /// The exchange exists with another kind or other settings; `context` lists
     /// the differing ones.
     ExchangeConflict,
-    /// A binding leads from or to the exchange, and the call asked for one
-    /// without.
+    /// The exchange is the source or destination of a binding, and the call required it to be unused.
     ExchangeInUse,
     /// A message has no route, and the publish is mandatory.
     Unroutable,
     /// The queue holds no such message.
     MessageNotFound,
-    /// This cannot be done in the message's state; `context` names it.
+    /// The operation is not allowed in the message's current state; `context` names the state.
     WrongState,
     /// The queue has a single active consumer, and cannot be leased from.
     SingleActiveConsumer,
-    /// A part of the transaction cannot be done, so nothing of it was: see
-    /// [`Refusal::refused_part`].
+    /// One part of the transaction was refused, so none of it was applied; see [`Refusal::refused_part`].
     TransactionRefused,
-    /// The node does not lead.
+    /// The node is not the leader.
     NotLeader,
     /// The cluster has no leader at the moment.
     NoLeader,
-    /// The node has more work than it accepts.
+    /// The node is overloaded and rejects new work.
     Overloaded,
-    /// The node is going down.
+    /// The node is shutting down.
     ShuttingDown,
     /// The node belongs to another cluster.
     WrongCluster,
-    /// The broker does not know what came of the call.
+    /// The broker does not know whether the call was applied.
     UnknownOutcome,
-    /// The node failed; its log says how.
+    /// The node had an internal error; see its log.
     Internal,
-    /// None of the above: an older or newer broker, or something between it
-    /// and this client.
+    /// An unrecognized reason, from an older or newer broker or from an intermediary such as a proxy.
     Other,
     /// The call needs a newer machine version than the cluster has: some node runs an older release.
     UpgradePending,
-    /// A node is short of disk space or memory: publishes are refused until consumers have made room.
+    /// A node is low on disk space or memory. Publishes are refused until consumers have freed enough.
     ResourcesLow,
     /// There is no vhost of that name.
     VhostNotFound,
@@ -179,24 +171,23 @@ pub enum Reason {
     QueueLocked,
     /// The queue has an exclusive consumer.
     ExclusiveConsumer,
-    /// The credentials are missing or wrong, or do not hold any more.
+    /// The credentials are missing, wrong, expired or revoked.
     LoginRefused,
     /// The user lacks a permission or a role.
     AccessRefused,
-    /// Authentication would be enabled without an administrator.
+    /// The change would leave authentication enabled with no administrator.
     AdminRequired,
 }
 
-/// What every call returns.
+/// The result type of all calls.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Whether asking again, later, can succeed.
+    /// Returns whether a later retry can succeed.
     ///
-    /// A new call is a new request: after [`Error::Unknown`] it may do the work
-    /// a second time, which is fine for whatever is idempotent (declare, ack)
-    /// and a possible duplicate for a publish. The library itself has by then
-    /// repeated the *same* request until its deadline, which is always safe.
+    /// A new call uses a new request id, so after [`Error::Unknown`] it may apply the operation a second
+    /// time. That is harmless for idempotent operations (declare, ack), but can duplicate a publish. The
+    /// library has by then retried the *same* request, which is always safe, until its deadline.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -206,14 +197,14 @@ impl Error {
         }
     }
 
-    /// Whether the call may have been applied. False = it certainly was not.
+    /// Returns whether the call may have been applied. If false, it definitely was not.
     #[must_use]
     pub fn may_have_applied(&self) -> bool {
         matches!(self, Error::Unknown { .. })
     }
 
-    /// The id of the request, under which it stands in the broker's log if it is
-    /// there. None if no request was made, or of a call that changes nothing.
+    /// Returns the request id, which identifies the request in the broker's log. `None` if no request was
+    /// made or the call is read-only.
     #[must_use]
     pub fn request_id(&self) -> Option<RequestId> {
         match self {
@@ -223,7 +214,7 @@ impl Error {
         }
     }
 
-    /// This error, of the request of that id.
+    /// Attaches a request id to this error.
     pub(crate) fn of(mut self, id: RequestId) -> Self {
         match &mut self {
             Error::Refused(refusal) => refusal.request_id = Some(id),
@@ -244,7 +235,7 @@ impl Error {
         }
     }
 
-    /// The broker's no, if it is one.
+    /// Returns the details if the broker refused the call.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
         match self {
@@ -253,7 +244,7 @@ impl Error {
         }
     }
 
-    /// The reason of the broker's no, if it is one.
+    /// Returns the reason if the broker refused the call.
     #[must_use]
     pub fn reason(&self) -> Option<Reason> {
         self.refusal().map(|refusal| refusal.reason)
@@ -285,8 +276,7 @@ impl fmt::Display for Refusal {
 impl std::error::Error for Refusal {}
 
 impl Refusal {
-    /// Of a [transaction](crate::Transaction) that was refused because of one of
-    /// its parts: which, and why.
+    /// Returns the part that caused a [transaction](crate::Transaction) to be refused, and its reason.
     #[must_use]
     pub fn refused_part(&self) -> Option<RefusedPart> {
         if self.reason != Reason::TransactionRefused {
@@ -308,7 +298,7 @@ impl Refusal {
 }
 
 impl Reason {
-    /// The reason as the protocol spells it, such as `QUEUE_NOT_FOUND`.
+    /// Returns the protocol's name for the reason, such as `QUEUE_NOT_FOUND`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -356,7 +346,7 @@ impl Reason {
 }
 
 impl Reason {
-    /// The reason that the protocol spells so.
+    /// Parses the protocol's name for a reason.
     fn from_name(name: &str) -> Self {
         let wire = v1::Reason::from_str_name(&format!("REASON_{name}"));
         wire.map_or(Reason::Other, reason)

@@ -1,4 +1,4 @@
-//! Exchanges: what routes messages to queues.
+//! Exchanges, which route messages to queues.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,58 +14,55 @@ use crate::message::{Commit, commit, given, millis};
 use crate::pages::pages;
 use crate::queue::Declared;
 
-/// How an exchange chooses among its bindings.
+/// How an exchange matches messages to bindings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ExchangeKind {
-    /// Those whose key is the routing key.
+    /// Routes to the bindings whose key equals the routing key.
     Direct,
-    /// All of them.
+    /// Routes to all bindings.
     Fanout,
-    /// Those whose pattern fits the routing key word for word: `*` is one word,
-    /// `#` any number.
+    /// Routes to the bindings whose pattern matches the routing key: `*` matches one word, `#` any number of
+    /// words.
     Topic,
-    /// Those whose [`HeaderMatch`](crate::HeaderMatch) fits the headers.
+    /// Routes to the bindings whose [`HeaderMatch`](crate::HeaderMatch) matches the message's headers.
     Headers,
 }
 
 /// Settings of an exchange.
 ///
-/// In a declare, an unset field means the default for a new exchange and
-/// "whatever it is" for an existing one. In an update, an unset field is left as
-/// it is.
+/// In a declare, an unset field takes the default for a new exchange and matches any value of an existing
+/// one. In an update, an unset field is unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExchangeSettings {
-    /// The exchange that takes what this one has no route for. Empty (default) =
-    /// none.
+    /// The exchange that receives the messages this one cannot route. Empty (default) means none.
     pub alternate_exchange: Option<String>,
-    /// A dedup id is remembered for this long; zero (default) = not at all.
+    /// How long dedup ids are remembered. Zero (default) disables deduplication.
     pub dedup_window: Option<Duration>,
-    /// At most so many dedup ids are remembered: 1 to 1,000,000; default
-    /// 100,000.
+    /// The maximum number of remembered dedup ids: 1 to 1,000,000; default 100,000.
     pub dedup_max_ids: Option<u32>,
 }
 
 /// Settings, counts and bindings of an exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExchangeInfo {
-    /// Its name.
+    /// The exchange name.
     pub name: String,
-    /// None: one that this version of the library does not know.
+    /// The exchange kind. `None` if this version of the library does not recognize it.
     pub kind: Option<ExchangeKind>,
-    /// All set.
+    /// The effective settings, with every field set.
     pub settings: ExchangeSettings,
-    /// Messages published to it or routed through it.
+    /// Messages published to or routed through the exchange.
     pub received: u64,
-    /// Messages that it had no route for.
+    /// Messages that the exchange could not route.
     pub unroutable: u64,
-    /// Messages that were not taken because their dedup id was known.
+    /// Messages discarded as duplicates by their dedup id.
     pub duplicates: u64,
-    /// What leads from it.
+    /// The bindings whose source is this exchange.
     pub bindings: Vec<Binding>,
 }
 
-/// A declare in the making; see [`Client::declare_exchange`].
+/// Builder for a request that declares an exchange; see [`Client::declare_exchange`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct DeclareExchange {
@@ -75,7 +72,7 @@ pub struct DeclareExchange {
     settings: ExchangeSettings,
 }
 
-/// An update in the making; see [`Client::update_exchange`].
+/// Builder for a request that updates an exchange; see [`Client::update_exchange`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct UpdateExchange {
@@ -84,7 +81,7 @@ pub struct UpdateExchange {
     settings: ExchangeSettings,
 }
 
-/// A delete in the making; see [`Client::delete_exchange`].
+/// Builder for a request that deletes an exchange; see [`Client::delete_exchange`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct DeleteExchange {
@@ -137,16 +134,16 @@ impl Client {
         }
     }
 
-    /// Settings, counts and bindings of an exchange. Linearizable.
+    /// Returns the settings, counts and bindings of an exchange. The read is linearizable.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_NOT_FOUND`; invalid if the name is empty;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND`. [`Invalid`](crate::Error::Invalid) if
+    /// the name is empty. [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn describe_exchange(&self, name: impl Into<String>) -> Result<ExchangeInfo> {
         let name = name.into();
         if name.is_empty() {
-            // On the wire, this asks for all of them.
+            // On the wire, an empty name lists all exchanges.
             return Err(Error::Invalid("the name of an exchange is not empty".to_owned()));
         }
         let request = v1::ListExchangesRequest {
@@ -157,8 +154,8 @@ impl Client {
         Ok(exchange.unwrap_or_default().into())
     }
 
-    /// All exchanges by name, fetched in pages as they are read. Linearizable per
-    /// page. Ends after the first error.
+    /// Streams all exchanges in name order, fetching pages on demand. Each page is a linearizable read. The
+    /// stream ends after the first error.
     pub fn list_exchanges(&self) -> impl Stream<Item = Result<ExchangeInfo>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
@@ -186,20 +183,19 @@ macro_rules! settings_setters {
                 self
             }
 
-            /// The exchange that takes what this one has no route for; empty =
-            /// none.
+            /// Sets the exchange that receives the messages this one cannot route. Empty means none.
             pub fn alternate_exchange(mut self, name: impl Into<String>) -> Self {
                 self.settings.alternate_exchange = Some(name.into());
                 self
             }
 
-            /// A dedup id is remembered for this long; zero = not at all.
+            /// Sets how long dedup ids are remembered. Zero disables deduplication.
             pub fn dedup_window(mut self, window: Duration) -> Self {
                 self.settings.dedup_window = Some(window);
                 self
             }
 
-            /// At most so many dedup ids are remembered: 1 to 1,000,000.
+            /// Sets the maximum number of remembered dedup ids: 1 to 1,000,000.
             pub fn dedup_max_ids(mut self, ids: u32) -> Self {
                 self.settings.dedup_max_ids = Some(ids);
                 self
@@ -212,13 +208,14 @@ settings_setters!(DeclareExchange);
 settings_setters!(UpdateExchange);
 
 impl DeclareExchange {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_CONFLICT` if the exchange exists with another kind
-    /// or other settings (the context lists them), `INVALID_ARGUMENT` or
-    /// `LIMIT_EXCEEDED`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_CONFLICT` if the exchange exists with another kind
+    /// or other settings (the context lists them), `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Declared> {
         let request = v1::DeclareExchangeRequest {
             request_id: None,
@@ -235,12 +232,13 @@ impl DeclareExchange {
 }
 
 impl UpdateExchange {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_NOT_FOUND` or `INVALID_ARGUMENT`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Commit> {
         let request = v1::UpdateExchangeRequest {
             request_id: None,
@@ -252,18 +250,19 @@ impl UpdateExchange {
 }
 
 impl DeleteExchange {
-    /// Refuse if a binding leads from or to it.
+    /// Refuses the delete if the exchange is the source or destination of a binding.
     pub fn if_unused(mut self) -> Self {
         self.request.if_unused = true;
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `EXCHANGE_NOT_FOUND` or `EXCHANGE_IN_USE`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND` or `EXCHANGE_IN_USE`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Commit> {
         Ok(commit(self.client.call(self.request).await?.commit))
     }
@@ -272,8 +271,7 @@ impl DeleteExchange {
 impl ExchangeKind {
     const ALL: [Self; 4] = [Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
 
-    /// The kind as the command line spells it: `direct`, `fanout`, `topic` or
-    /// `headers`.
+    /// Returns the name used on the command line: `direct`, `fanout`, `topic` or `headers`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! Why a queue delivers nothing.
+//! Diagnoses why a queue is not delivering messages.
 
 use std::time::Duration;
 
@@ -9,38 +9,38 @@ use crate::error::{Error, Result};
 use crate::message::nonzero;
 use crate::queue::QueueInfo;
 
-/// How long a leader is looked for.
+/// How long to look for a leader before asking any node.
 const LEADER_PATIENCE: Duration = Duration::from_secs(3);
 
-/// What keeps messages of a queue from being delivered.
+/// The reasons why a queue's messages are not being delivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Explanation {
-    /// The queue, as of the same moment.
+    /// The queue's settings and counts at the same log index.
     pub queue: QueueInfo,
-    /// In the order in which to look at them. Empty = nothing is in the way.
+    /// The obstacles, in the order to investigate them. Empty if nothing blocks delivery.
     pub obstacles: Vec<Obstacle>,
-    /// The answer contains everything up to this log index.
+    /// The response reflects all log entries up to this index.
     pub read_index: u64,
 }
 
-/// One thing that is in the way.
+/// A condition that blocks delivery from a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacle {
     /// `paused`, `empty`, `no-consumer`, `no-credit`, `groups-busy`, `delayed`,
     /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full` or
     /// `no-leader`.
     pub kind: String,
-    /// For a person: with numbers, and what to do.
+    /// A human-readable description, with figures and a suggested action.
     pub message: String,
-    /// Messages that it concerns; 0 = it is not a matter of messages.
+    /// The number of affected messages, or 0 if not applicable.
     pub messages: u64,
-    /// When it ends by itself, in cluster time, milliseconds since the Unix
-    /// epoch. None = it does not.
+    /// When the condition clears without intervention, in cluster time (milliseconds since the Unix epoch).
+    /// `None` if it does not.
     pub until_ms: Option<u64>,
 }
 
 impl Client {
-    /// Says what keeps the messages of a queue from being delivered.
+    /// Explains why a queue's messages are not being delivered.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -50,12 +50,13 @@ impl Client {
     /// # Ok(()) }
     /// ```
     ///
-    /// Linearizable. If no leader is found within 3 s, that is what is in the way
-    /// in the first place, and any node tells what it knows.
+    /// The read is linearizable. If no leader is found within 3 s, any node answers from its local state and
+    /// reports the missing leader as the first obstacle.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn explain_queue(&self, name: impl Into<String>) -> Result<Explanation> {
         let request = v1::ExplainQueueRequest { name: name.into() };
         let brief = self.with_timeout(self.timeout().min(LEADER_PATIENCE));

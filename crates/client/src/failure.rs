@@ -1,5 +1,4 @@
-//! Reads an error of the wire: is it final, or worth another attempt, and
-//! could the attempt have been applied?
+//! Classifies gRPC errors: whether to retry, and whether the attempt may have been applied.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -10,12 +9,12 @@ use tonic::{Code, Status};
 
 use crate::error::{Reason, Refusal};
 
-/// What an attempt came to, other than done.
+/// The classification of a failed attempt.
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
-    /// The broker's no; asking again at once would get the same answer.
+    /// The broker refused the call, and an immediate retry would be refused too.
     Final(Refusal),
-    /// The broker does not remember what it did with requests that old.
+    /// The broker has discarded the outcomes of requests this old.
     Forgotten(Refusal),
     /// The session of a consumer is gone.
     SessionLost(Refusal),
@@ -23,20 +22,20 @@ pub(crate) enum Failure {
     Again(Again),
 }
 
-/// Why and how to try again.
+/// Retry hint for a failed attempt.
 #[derive(Clone, Debug)]
 pub(crate) struct Again {
     /// The failed attempt may have been applied.
     pub(crate) maybe: bool,
     /// Look for the leader before the next attempt.
     pub(crate) moved: bool,
-    /// The node that leads, if the answer named one.
+    /// The leader's address, if the response named one.
     pub(crate) leader: Option<String>,
     /// Wait at least this long.
     pub(crate) after: Duration,
     /// For the error that is reported if no attempt succeeds.
     pub(crate) cause: String,
-    /// Set if the node could serve the call but has no room for it.
+    /// Set if the node refused the call only because it is overloaded.
     pub(crate) overload: Option<Refusal>,
 }
 
@@ -52,7 +51,7 @@ struct RpcStatus {
 }
 
 impl Failure {
-    /// Reads a detail, from a status or from inside a stream.
+    /// Classifies an error detail from a status or a stream message.
     pub(crate) fn from_detail(detail: v1::ErrorDetail) -> Self {
         let reason = reason(detail.reason());
         let moved = matches!(
@@ -90,7 +89,7 @@ impl Failure {
         }
     }
 
-    /// Reads the status of a call or of the end of a stream.
+    /// Classifies the status that ended a call or a stream.
     pub(crate) fn from_status(status: &Status) -> Self {
         if let Some(detail) = detail_of(status) {
             return Self::from_detail(detail);
@@ -104,8 +103,8 @@ impl Failure {
             | Code::Aborted
             | Code::DataLoss
             | Code::Ok => Self::lost(describe(status), !is_connect_error(status)),
-            // Answered by something that stands before the broker's own checks:
-            // the frame size limit, an unknown method, a proxy.
+            // The request was rejected before the broker's own checks: by the frame size limit, as an unknown
+            // method, or by a proxy.
             code => Failure::Final(Refusal {
                 reason: match code {
                     Code::InvalidArgument | Code::OutOfRange => Reason::InvalidArgument,
@@ -120,7 +119,7 @@ impl Failure {
         }
     }
 
-    /// A refusal of the caller says nothing of what an earlier attempt of the request has done.
+    /// Accounts for earlier attempts: a login or access refusal does not show whether one of them was applied.
     pub(crate) fn after_attempt(self, may_have_applied: bool) -> Self {
         match self {
             Self::Final(refusal)
@@ -133,7 +132,7 @@ impl Failure {
         }
     }
 
-    /// The connection is gone, or silent for too long.
+    /// A failure for a connection that broke or timed out.
     pub(crate) fn lost(cause: impl Into<String>, maybe: bool) -> Self {
         Failure::Again(Again {
             maybe,
@@ -146,7 +145,7 @@ impl Failure {
     }
 }
 
-/// A status as a node would send it.
+/// Builds a status in the format that nodes send.
 pub(crate) fn status_with(code: Code, detail: &v1::ErrorDetail) -> Status {
     let status = RpcStatus {
         code: code.into(),
@@ -168,8 +167,8 @@ fn detail_of(status: &Status) -> Option<v1::ErrorDetail> {
     v1::ErrorDetail::decode(any.value.as_slice()).ok()
 }
 
-/// The status in words, with what lies under it: tonic says `transport error`
-/// and keeps `connection refused` for those who ask.
+/// Formats a status with its source chain. tonic's message is only `transport error`; the cause, such as
+/// `connection refused`, is in the sources.
 pub(crate) fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = status.source();

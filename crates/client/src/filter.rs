@@ -1,12 +1,11 @@
-//! Which messages of a queue.
+//! Message filters for browse and redrive.
 
 use quorate_proto::v1;
 
 use crate::state::MessageState;
 
-/// Chooses messages of a queue, to [browse](crate::Client::browse) or
-/// [redrive](crate::Client::redrive) them. All that is set must hold; without
-/// anything set, every message fits.
+/// Selects the messages of a queue to [browse](crate::Client::browse) or [redrive](crate::Client::redrive). A
+/// message must match every condition that is set. An empty filter matches all messages.
 ///
 /// ```
 /// use quorate_client::{MessageFilter, MessageState};
@@ -22,19 +21,19 @@ pub struct MessageFilter {
 }
 
 impl MessageFilter {
-    /// Every message.
+    /// Creates a filter that matches all messages.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a state: in one of those that are added.
+    /// Adds a state. A message must be in one of the added states.
     #[must_use]
     pub fn state(self, state: MessageState) -> Self {
         self.states([state])
     }
 
-    /// Adds states: in one of those that are added.
+    /// Adds several states. A message must be in one of the added states.
     #[must_use]
     pub fn states(mut self, states: impl IntoIterator<Item = MessageState>) -> Self {
         let states = states.into_iter().map(MessageState::to_wire);
@@ -42,58 +41,56 @@ impl MessageFilter {
         self
     }
 
-    /// Published before this cluster time, in milliseconds since the Unix epoch.
+    /// Matches messages published before this cluster time (milliseconds since the Unix epoch).
     #[must_use]
     pub fn published_before_ms(mut self, at_ms: u64) -> Self {
         self.wire.published_before_ms = at_ms;
         self
     }
 
-    /// Published at this cluster time or later, in milliseconds since the Unix
-    /// epoch.
+    /// Matches messages published at or after this cluster time (milliseconds since the Unix epoch).
     #[must_use]
     pub fn published_from_ms(mut self, at_ms: u64) -> Self {
         self.wire.published_from_ms = at_ms;
         self
     }
 
-    /// Adds a header: with all of those that are added. The node reads contents
-    /// to see them.
+    /// Adds a header. A message must have all the added headers. The node has to read message contents to
+    /// check this.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.wire.headers.insert(name.into(), value.into());
         self
     }
 
-    /// Of this group.
+    /// Matches messages in this group.
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.wire.group = group.into();
         self
     }
 
-    /// Published with this dedup id.
+    /// Matches messages published with this dedup id.
     #[must_use]
     pub fn dedup_id(mut self, id: impl Into<String>) -> Self {
         self.wire.dedup_id = id.into();
         self
     }
 
-    /// Dead letters with this reason: `rejected`, `max-deliveries`, `expired` or
-    /// `dropped-by-limit`.
+    /// Matches dead letters with this reason: `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
     #[must_use]
     pub fn reason(mut self, reason: impl Into<String>) -> Self {
         self.wire.reason = reason.into();
         self
     }
 
-    /// Adds an id: one of those that are added.
+    /// Adds a message id. A message must have one of the added ids.
     #[must_use]
     pub fn message_id(self, id: impl Into<String>) -> Self {
         self.message_ids([id])
     }
 
-    /// Adds ids: one of those that are added.
+    /// Adds several message ids. A message must have one of the added ids.
     #[must_use]
     pub fn message_ids<I>(mut self, ids: I) -> Self
     where
@@ -104,7 +101,7 @@ impl MessageFilter {
         self
     }
 
-    /// Set free by this [redrive](crate::Redriven::redrive).
+    /// Matches messages requeued by this [redrive](crate::Redriven::redrive).
     #[must_use]
     pub fn redrive(mut self, redrive: u64) -> Self {
         self.wire.redrive = redrive;

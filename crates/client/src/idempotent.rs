@@ -1,57 +1,47 @@
-//! A consumer whose work takes effect once, outside of the broker too.
+//! Idempotent consumers: exactly-once effects in an external database.
 //!
-//! The broker delivers *at least once*: a worker that dies after its work and
-//! before its ack, or whose lease runs out meanwhile, leaves a message that comes
-//! again. What happens inside of the broker a
-//! [`Transaction`](crate::Transaction) makes exact. What happens in a database of
-//! your own, this module does: the work and the id of its message are committed
-//! in *one* transaction of that database, so that a message whose id is there has
-//! been worked on, and one whose id is not has not.
+//! The broker delivers *at least once*. If a worker crashes between its work and its ack, or its lease
+//! expires meanwhile, the message is redelivered. A [`Transaction`](crate::Transaction) gives exactly-once
+//! effects within the broker. This module gives them in your own database, by committing the work and the
+//! message id in *one* database transaction. A message has been processed if and only if its id is in the
+//! database.
 //!
-//! # The recipe for exactly once
+//! # How it works
 //!
-//! 1. **Id.** A message keeps its id through every delivery, lease, failover and
-//!    redrive. A publisher that may publish the same thing twice (a crash of its
-//!    own between two runs) gives it a [dedup id](crate::Message::dedup_id); within
-//!    one run the client's request ids see to it.
-//! 2. **At least once.** A publish counts when it is confirmed, and a message
-//!    leaves its queue when it is acked: neither can get lost in between.
-//! 3. **Idempotence.** Before the work, the worker's store is asked for the id. A
-//!    message that is there is acked without any work.
-//! 4. **Atomic commit.** The id is written with the work, in one transaction of
-//!    the store; the ack comes after it. Never the other way round: a message that
-//!    is acked first and worked on later is lost by a crash in between.
-//! 5. **Recovery.** There is nothing to recover. Whatever was under way when a
-//!    worker, node or store died is rolled back and comes again, or is committed
-//!    and is skipped when it does.
+//! 1. **Stable id.** A message keeps its id across deliveries, leases, failovers and redrives. Request ids
+//!    prevent duplicate publishes within one run of a publisher. A publisher that may publish a message again
+//!    after a crash should set a [dedup id](crate::Message::dedup_id).
+//! 2. **At-least-once delivery.** A confirmed message stays in its queue until it is acked.
+//! 3. **Idempotence.** The worker first looks up the id in its store. If the id is there, it acks the message
+//!    without doing the work.
+//! 4. **Atomic commit.** The worker commits the id and the work in one transaction, and then acks. The
+//!    reverse order would lose the message in a crash between the ack and the commit.
+//! 5. **No recovery step.** Work in progress when a worker, node or store crashes is either rolled back and
+//!    redone on redelivery, or committed and skipped on redelivery.
 //!
-//! Two workers may hold the same message for a while: the lease of one ran out and
-//! it does not know. Both write the same id, and the store lets one of them commit.
-//! A store also keeps the [fence](crate::Delivery::fence) of the delivery that was
-//! committed, which tells which lease it was.
+//! Two workers can briefly hold the same message, if one has not noticed that its lease expired. Both write
+//! the same id, and the store lets only one commit. The store also records the
+//! [fence](crate::Delivery::fence) of the committed delivery, which identifies its lease.
 //!
-//! The effects must be *in* the store. A mail that a handler sends, or a request
-//! to someone else's service, is not rolled back: write it down in the store, and
-//! let it be sent from there, under the message's id if the other side can tell
-//! repetitions apart.
+//! Only effects *in* the store are covered. An email or a request to another service is not rolled back.
+//! Record it in the store and send it from there (the outbox pattern), with the message id as the idempotency
+//! key if the receiver supports one.
 //!
-//! # Which id
+//! # Several handlers
 //!
-//! The id of a message is one for all queues that an exchange puts it into, so a
-//! store keeps ids by the *name of the handler* as well: billing and shipping can
-//! share a database, and each does its own work on the same message.
+//! A message has the same id in every queue that an exchange routes it to, so a store also keys ids by
+//! *handler name*. Billing and shipping can then share a database and each process the same message.
 //!
-//! # Forgetting
+//! # Retention
 //!
-//! Ids cost space and can be forgotten when their message cannot come again. After
-//! an ack that is at once; but an ack can get lost, and then the message comes back
-//! when its lease ends, or stays in a dead set for as long as somebody may redrive
-//! it. Keep ids for longer than that: for days, rather than for hours.
+//! An id can be deleted once its message cannot be redelivered. That is true after an ack, but an ack can be
+//! lost. The message is then redelivered when its lease expires, or stays in a dead set from which it can be
+//! redriven later. Keep ids for longer than that: days rather than hours.
 //!
 //! # With SQLite
 //!
-//! `SqliteStore` (feature `sqlite`) is such a store. The example
-//! `idempotent_consumer` is a worker that may be killed at any moment:
+//! `SqliteStore` (feature `sqlite`) implements [`Store`]. The `idempotent_consumer` example is a worker that
+//! can be killed at any moment:
 //!
 //! ```no_run
 //! # #[cfg(feature = "sqlite")]
@@ -84,31 +74,30 @@ use crate::error::Error;
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;
 
-/// Why a handler failed. The text is shown to the message's next holder.
+/// A handler's error. Its text becomes the nack reason, which the next consumer sees.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A store whose transaction can hold the id of a message and the work on it.
+/// A store that can commit a message id and the handler's work in one transaction.
 ///
-/// `H` is the kind of handler that it runs: most often a function that is given
-/// the store's own transaction, such as
+/// `H` is the handler type, usually a function that takes the store's transaction, such as
 /// `FnMut(&rusqlite::Transaction<'_>, &Delivery) -> Result<(), HandlerError>`.
 pub trait Store<H>: Send {
-    /// Why the store failed.
+    /// The store's error type.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// Works on a delivery, unless that was done before. In one transaction that
-    /// is durable once it is committed:
+    /// Processes a delivery unless its message was already processed. An implementation must do the following
+    /// in one durable transaction:
     ///
-    /// 1. Write down the [message id](Delivery::message_id) under the name of the
-    ///    handler. If it is there already, roll back: [`Applied::Before`]. If
-    ///    another transaction is writing it at this moment, wait for its end.
-    /// 2. Run the handler. If it fails, roll back: [`Applied::Failed`].
-    /// 3. Commit: [`Applied::Now`].
+    /// 1. Insert the [message id](Delivery::message_id) under the handler's name. If it already exists, roll
+    ///    back and return [`Applied::Before`]. If another transaction is inserting it, wait for that one to
+    ///    end.
+    /// 2. Run the handler. If it fails, roll back and return [`Applied::Failed`].
+    /// 3. Commit and return [`Applied::Now`].
     ///
     /// # Errors
     ///
-    /// The store failed, and the transaction was rolled back; or it is not known
-    /// whether it was committed, which the id tells at the next delivery.
+    /// Fails if the store fails. The transaction was then rolled back, or its outcome is unknown and the id
+    /// check at the next delivery resolves it.
     fn apply(
         &mut self,
         delivery: &Delivery,
@@ -116,42 +105,41 @@ pub trait Store<H>: Send {
     ) -> impl Future<Output = Result<Applied, Self::Error>> + Send;
 }
 
-/// What a store did about a delivery.
+/// The outcome of [`Store::apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The work is done and committed.
+    /// The handler ran, and its work was committed.
     Now,
-    /// The work had been committed before; nothing was done.
+    /// The message had already been processed; nothing was changed.
     Before,
-    /// The handler failed, and says why; nothing was done.
+    /// The handler failed with this error; nothing was changed.
     Failed(String),
 }
 
-/// Why [`run`] has ended.
+/// The error that ended [`run`].
 #[derive(Debug, thiserror::Error)]
 pub enum RunError<S> {
-    /// The consumer has.
+    /// The consumer ended with an error.
     #[error("the consumer ended: {0}")]
     Consumer(Error),
-    /// The store failed. The message was given back.
+    /// The store failed. The delivery was released.
     #[error("the store failed: {0}")]
     Store(S),
 }
 
-/// Bytes of a nack's reason.
+/// Maximum length of a nack reason in bytes.
 const REASON_BYTES_MAX: usize = 1_024;
 
-/// Works on a delivery once, and settles it: an ack after
-/// [`Applied::Now`] and [`Applied::Before`], a nack after [`Applied::Failed`].
+/// Processes a delivery at most once and settles it: acks after [`Applied::Now`] or [`Applied::Before`], and
+/// nacks after [`Applied::Failed`].
 ///
-/// A settlement that fails is not an error: the message then comes again, and is
-/// acked when it does. A future that is dropped leaves the delivery to the end of
-/// its lease.
+/// A failed settlement is not an error: the message is redelivered and acked then. If this future is dropped,
+/// the message stays leased until its lease expires.
 ///
 /// # Errors
 ///
-/// The store failed. The delivery is given back without counting an attempt, as
-/// the message is not at fault.
+/// Fails if the store fails. The delivery is released without counting an attempt, because the message is not
+/// at fault.
 pub async fn process<S, H>(store: &mut S, handler: &mut H, delivery: Delivery) -> Result<Applied, S::Error>
 where
     S: Store<H>,
@@ -169,13 +157,12 @@ where
     applied
 }
 
-/// Works on each delivery of a consumer once, one after the other, until the
-/// consumer ends. A future that is dropped leaves the delivery that is under way
-/// to the end of its lease.
+/// Calls [`process`] on each delivery in turn until the consumer ends. If this future is dropped, the current
+/// message stays leased until its lease expires.
 ///
 /// # Errors
 ///
-/// The consumer ended with an error, or the store failed.
+/// Fails if the consumer ends with an error or the store fails.
 pub async fn run<S, H>(
     consumer: &mut Consumer,
     store: &mut S,
@@ -191,7 +178,7 @@ where
     Ok(())
 }
 
-/// As much of a reason as a nack may have.
+/// Truncates a nack reason to the size limit, at a character boundary.
 fn shortened(reason: &str) -> &str {
     let mut end = reason.len().min(REASON_BYTES_MAX);
     while !reason.is_char_boundary(end) {

@@ -1,4 +1,4 @@
-//! Fetching messages one batch at a time.
+//! Pull consumption: leasing one batch of messages per call.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::delivery::{Delivery, Origin};
 use crate::error::Result;
 use crate::message::millis;
 
-/// A lease call in the making; see [`Client::lease`].
+/// Builder for a lease request; see [`Client::lease`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct Lease {
@@ -18,8 +18,7 @@ pub struct Lease {
 }
 
 impl Client {
-    /// Leases messages of a queue: one, and only if it is there already, unless
-    /// asked otherwise.
+    /// Leases messages from a queue. By default, leases at most one message and does not wait.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -45,34 +44,34 @@ impl Client {
 }
 
 impl Lease {
-    /// The most messages: 1 to 1,000; default 1.
+    /// Sets the maximum number of messages: 1 to 1,000; default 1.
     pub fn max(mut self, messages: u32) -> Self {
         self.request.max_messages = messages;
         self
     }
 
-    /// How long they are leased: 100 ms to 12 h; default is the queue's.
+    /// Sets the lease duration: 100 ms to 12 h; the default is the queue's.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.request.lease_ms = millis(lease);
         self
     }
 
-    /// How long to wait for a first message: up to 60 s; default not at all.
-    /// The client's time limits are extended by it.
+    /// Sets how long to wait for the first message: up to 60 s; default zero. This time is added to the
+    /// client's timeouts.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.request.wait_ms = millis(wait);
         self
     }
 
-    /// Sends it. The answer is empty if no message came in time.
+    /// Sends the request. Returns an empty list if no message became available in time.
     ///
-    /// A future that is dropped on the way may leave messages leased that
-    /// nobody holds; they come again when the lease has run out.
+    /// Dropping this future may leave messages leased. They are redelivered when their leases expire.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Vec<Delivery>> {
         let wait = Duration::from_millis(self.request.wait_ms);
         let answer = self.client.call_waiting(self.request, wait).await?;

@@ -1,7 +1,8 @@
-//! When a consumer's lease ends by the local monotonic clock, and when it is to be extended.
+//! Tracks a lease's expiry and next extension on the local monotonic clock.
 //!
-//! The broker states the end of a lease and the time of the log entry that says so, both in cluster time. Their
-//! difference is the time that remains, and it is counted on Tokio's clock. The local wall clock is never used.
+//! The broker reports the end of a lease and the timestamp of the log entry that set it, both in cluster
+//! time. Their difference is the remaining time, which is measured on Tokio's clock. The local wall clock is
+//! never used.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::error::{Reason, Result};
 use crate::message::commit;
 use crate::settle::Settled;
 
-/// The pause before a failed extension is asked for again.
+/// The delay before a failed extension is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Shared by a delivery and its session.
@@ -25,13 +26,13 @@ struct State {
     arrived: Instant,
     /// The end in cluster time, as the broker last stated it.
     until_ms: u64,
-    /// None: the broker did not say.
+    /// The end by the local clock. `None` if the broker did not report one.
     ends: Option<Instant>,
-    /// The longest span that the consumer was granted. An extension by the holder does not count.
+    /// The longest duration granted to the consumer, excluding extensions by the application.
     length: Duration,
     /// When the next extension is due.
     due: Option<Instant>,
-    /// How much earlier it may be sent, to share a request with others.
+    /// How much earlier the extension may be sent, to share a request with others.
     slack: Duration,
     extension: Extension,
     handed_out: bool,
@@ -40,7 +41,7 @@ struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Extension {
     Idle,
-    /// One is under way since then.
+    /// An extension has been in flight since this instant.
     Asked(Instant),
     /// The lease is not extended any more.
     Stopped,
@@ -66,7 +67,7 @@ impl LeaseTimer {
         Self(Mutex::new(state))
     }
 
-    /// The delivery came again on a resumed session, with the time that remains now.
+    /// Updates the remaining time from a delivery that was resent on a resumed session.
     pub(crate) fn resumed(&self, delivery: &v1::Delivery, now: Instant) {
         self.state().granted(
             delivery.leased_until_ms,
@@ -75,7 +76,7 @@ impl LeaseTimer {
         );
     }
 
-    /// The holder has extended the lease itself.
+    /// Records an extension by the application.
     pub(crate) fn extended_by_holder(&self, settled: &Settled, now: Instant) {
         let until_ms = settled.leased_until_ms.unwrap_or(0);
         self.state()
@@ -86,7 +87,7 @@ impl LeaseTimer {
         self.state().until_ms
     }
 
-    /// Marks the delivery as handed out. False: its lease has run out.
+    /// Marks the delivery as returned to the application. Returns false if its lease has expired.
     pub(crate) fn hand_out(&self, now: Instant) -> bool {
         let mut state = self.state();
         state.handed_out = state.ends.is_none_or(|ends| now < ends);
@@ -99,14 +100,14 @@ impl LeaseTimer {
         state.handed_out && state.extension != Extension::Stopped && now - state.arrived < hold_max
     }
 
-    /// When the next extension is due; None while one is under way, or if there will be none.
+    /// When the next extension is due. `None` while one is in flight, or if extension has stopped.
     pub(crate) fn due(&self) -> Option<Instant> {
         let state = self.state();
         state.due.filter(|_| state.extension == Extension::Idle)
     }
 
-    /// Whether an extension is to be sent now. It is, even after the lease has run out by the local clock: only the
-    /// broker knows how much time an outage has added.
+    /// Returns whether to send an extension now. One is sent even if the lease has expired by the local
+    /// clock, because only the broker knows how much time an outage has added.
     pub(crate) fn begin_extension(&self, now: Instant, hold_max: Duration) -> bool {
         let mut state = self.state();
         if state.extension != Extension::Idle || state.due.is_none_or(|due| due > now + state.slack) {
@@ -127,7 +128,7 @@ impl LeaseTimer {
         };
         state.extension = Extension::Idle;
         match result {
-            // Counted from the request: the answer may repeat one from before a failover.
+            // Measure from the request: the response may be a replay of one from before a failover.
             Ok(settled) => {
                 let until_ms = settled.leased_until_ms.unwrap_or(0);
                 state.granted(until_ms, settled.commit.cluster_time_ms, asked);
@@ -160,7 +161,7 @@ impl State {
         self.set_end(until_ms, stated_ms, at);
     }
 
-    /// At cluster time `stated_ms`, which is taken to be `at`, the lease lasted until `until_ms`.
+    /// Records that the lease ends at `until_ms`, as of cluster time `stated_ms`, which corresponds to `at`.
     fn set_end(&mut self, until_ms: u64, stated_ms: u64, at: Instant) {
         let moved_back = until_ms < self.until_ms;
         if until_ms != 0 {

@@ -1,7 +1,7 @@
-//! Rust client of a Quorate cluster.
+//! Rust client for the Quorate message broker.
 //!
-//! A [`Client`] is made from the addresses of some nodes. It finds the one that
-//! leads, follows it when leadership moves, and may be cloned freely.
+//! A [`Client`] connects through the addresses of one or more nodes. It finds the leader, follows leader
+//! changes, and is cheap to clone.
 //!
 //! ```no_run
 //! use quorate_client::Client;
@@ -21,59 +21,52 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Done, refused, unknown
+//! # Outcomes and retries
 //!
-//! Every call ends in one of three ways.
+//! Every call has one of three outcomes:
 //!
 //! * **Done** (`Ok`): the change is on disk on a majority of the nodes.
-//! * **Refused** ([`Error::Refused`], and likewise [`Error::Unreachable`] and
-//!   [`Error::Invalid`]): it certainly changed nothing.
-//! * **Unknown** ([`Error::Unknown`]): it was sent, and no answer came before
-//!   the deadline. It may have been applied.
+//! * **Refused** ([`Error::Refused`], and likewise [`Error::Unreachable`] and [`Error::Invalid`]): nothing
+//!   was changed.
+//! * **Unknown** ([`Error::Unknown`]): the request was sent, but no response arrived before the deadline. It
+//!   may have been applied.
 //!
-//! A timeout is never taken for a failure. Before the library reports an
-//! unknown outcome it has repeated the request, under the same request id, on
-//! whichever node led, until its deadline (30 s unless
-//! [chosen otherwise](Builder::timeout)). The broker applies a request id once
-//! and answers a repeat with the first answer, so a failover in the middle of a
-//! publish costs time and makes no duplicate.
-//! [`Error::is_retryable`] and [`Error::may_have_applied`] tell what a caller
-//! can do.
+//! A timeout is never treated as a refusal. Before the library reports an unknown outcome, it retries the
+//! request on the current leader, with the same request id, until the deadline (30 s [by
+//! default](Builder::timeout)). The broker applies each request id once and answers a retry with the original
+//! response, so a failover during a publish adds latency but no duplicate. Use [`Error::is_retryable`] and
+//! [`Error::may_have_applied`] to decide how to handle an error.
 //!
 //! # Publishing and consuming
 //!
-//! [`Client::publish`] is one message and its confirm. [`Client::publish_all`]
-//! is several as one. A [`Publisher`] keeps up to 1,000 publishes under way.
-//! All of a client goes over one connection to the leader, which makes many small
-//! messages cheap.
+//! [`Client::publish`] publishes one message and waits for its confirm. [`Client::publish_all`] publishes
+//! several atomically. A [`Publisher`] keeps up to 1,000 publishes in flight. A client multiplexes its
+//! traffic over one connection to the leader, which makes small messages cheap.
 //!
-//! [`Client::lease`] fetches messages; a [`Consumer`] has them pushed. Either
-//! way a [`Delivery`] is a lease: it is settled by its holder, or runs out and
-//! the message comes again. A delivery's [token](Delivery::token) is enough to
-//! settle it from anywhere ([`Client::ack`] and its siblings), and its
-//! [fence](Delivery::fence) lets a store of your own turn away a worker whose
-//! lease has passed to another. A consumer skips deliveries whose lease ran out
-//! while they waited, and can [extend](Consume::auto_extend) the leases it holds.
+//! [`Client::lease`] pulls messages, and a [`Consumer`] has them pushed. Either way, each [`Delivery`] is a
+//! lease: unless it is settled before it expires, the message is redelivered. Any client can settle a
+//! delivery by its [token](Delivery::token), with [`Client::ack`] and related methods. Its
+//! [fence](Delivery::fence) lets an external store reject a worker whose lease has passed to another. A
+//! consumer skips buffered deliveries whose leases have expired, and can [extend](Consume::auto_extend) its
+//! leases automatically.
 //!
-//! Wherever a publish goes to, text names a queue; [`Target::exchange`] an
-//! exchange, which puts a message into all queues that its [bindings](Binding)
-//! lead to, or into none. What a [`Message`] says of its priority, group, schedule
-//! and dedup id decides when it is delivered, and whether at all.
+//! As a publish target, a string names a queue and [`Target::exchange`] names an exchange. An exchange routes
+//! a message atomically to all queues with a matching [binding](Binding). The priority, group and schedule of
+//! a [`Message`] control when it is delivered, and its dedup id suppresses duplicates.
 //!
-//! # Once
+//! # Exactly-once processing
 //!
-//! A [`Transaction`] settles leases and publishes messages as one:
-//! [`Delivery::ack_and`] hands a message's result on and acks it, or neither. For
-//! work that takes effect in a database of your own, [`idempotent`] does the same.
+//! A [`Transaction`] settles leases and publishes messages atomically. For example, [`Delivery::ack_and`]
+//! acks a message and publishes its result, or does neither. [`idempotent`] gives the same guarantee for
+//! effects in your own database.
 //!
-//! # Looking and operating
+//! # Inspecting and managing messages
 //!
-//! [`Client::browse`] and [`Client::get_message`] look without touching;
-//! [`Client::trace`] tells what happened to a message, also after it left.
-//! [`Client::explain_queue`] says why nothing is delivered. Messages are deleted,
-//! moved and rescheduled one by one ([`Client::delete_messages`] and its siblings),
-//! and dead letters get another chance with [`Client::redrive`], which
-//! [`Client::undo_redrive`] takes back.
+//! [`Client::browse`] and [`Client::get_message`] read messages without leasing them. [`Client::trace`]
+//! returns a message's history, even after it has left its queue. [`Client::explain_queue`] reports why a
+//! queue is not delivering. [`Client::delete_messages`] and related methods delete, move and reschedule
+//! individual messages. [`Client::redrive`] requeues dead letters, and [`Client::undo_redrive`] reverses
+//! that.
 //!
 //! # Vhosts and users
 //!
@@ -83,13 +76,12 @@
 //! [`Client::add_user`] create vhosts and users; [`Client::list_connections`] and
 //! [`Client::list_consumers`] show who is connected.
 //!
-//! # When a node dies or freezes
+//! # Failover
 //!
-//! A connection that breaks is noticed at once; one that goes silent, after
-//! about a second, by [attempt timeout](Builder::attempt_timeout) or
-//! [keepalive](Builder::keepalive). Then all known nodes are asked at the same
-//! time who leads. Publishers send what is not confirmed again, in order;
-//! consumers resume their session with its leases.
+//! The client detects a broken connection immediately, and a silent one after about a second, through the
+//! [attempt timeout](Builder::attempt_timeout) or [keepalive](Builder::keepalive). It then asks all known
+//! nodes in parallel for the leader. Publishers resend unconfirmed messages in order, and consumers resume
+//! their sessions with their leases.
 
 mod access;
 mod backoff;
@@ -169,7 +161,7 @@ pub use trace::{JournalGap, Trace, TraceEvent, Traced, TracedNode};
 pub use transaction::{Held, Transacted, Transaction};
 pub use vhosts::DeleteVhost;
 
-/// The README's example compiles as it stands there.
+/// Compiles the README's example as a doctest.
 #[cfg(doctest)]
 #[doc = include_str!(concat!("../", env!("CARGO_PKG_README")))]
 struct Readme;

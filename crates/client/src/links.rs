@@ -1,9 +1,8 @@
-//! Connections to nodes, and which of them leads.
+//! The connection pool and leader discovery.
 //!
-//! The leader is found by redirect (a node that does not lead names the one
-//! that does) or by asking all known nodes at once; of those that claim to
-//! lead, the one with the highest term is believed. Members that a node tells
-//! of are remembered, so that one live endpoint is enough.
+//! The client finds the leader by following a redirect or by probing all known nodes in parallel. If several
+//! nodes claim to be the leader, the one with the highest term wins. The pool remembers the members that
+//! nodes report, so one live endpoint is enough.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,21 +25,22 @@ use crate::vhost::Vhost;
 /// How long to wait for a leader of a higher term after a first one was found.
 const GRACE: Duration = Duration::from_millis(30);
 
-/// What a node says as it closes a connection in plain text. HTTP/2 wraps it in several errors.
+/// The error with which a TLS port closes a plaintext connection. HTTP/2 wraps it in several other errors.
 const NEEDS_TLS: &str = "this port needs TLS";
 
-/// The most members that are remembered beside the given endpoints.
+/// Maximum number of discovered members, in addition to the configured endpoints.
 const LEARNED_MAX: usize = 64;
 
-/// Streams that are opened on one connection, before another takes its place. A node allows 1,000 at a time, calls included.
+/// Streams opened on one connection before the pool replaces it. A node allows 1,000 concurrent streams per
+/// connection, including unary calls.
 const STREAMS_MAX: usize = 500;
 
 #[derive(Debug)]
 pub(crate) struct Links {
     config: Config,
     state: Mutex<State>,
-    /// Held while one caller asks around; the others wait for what it finds. Has when the last [`rediscover`](Self::rediscover)
-    /// began to ask, and what came of it.
+    /// Held during discovery, so that concurrent callers share the result. Stores the start time and result
+    /// of the last [`rediscover`](Self::rediscover).
     discovery: tokio::sync::Mutex<Option<(Instant, Result<String, String>)>>,
 }
 
@@ -57,7 +57,7 @@ struct State {
 struct Connection {
     channel: Channel,
     vhost: Option<Arc<Vhost>>,
-    /// How many were ever opened on it.
+    /// The total number of streams opened on this connection.
     streams: usize,
 }
 
@@ -79,16 +79,16 @@ impl Links {
         }
     }
 
-    /// The shared connection to the leader. The error says in words why there
-    /// is none just now; the caller pauses and asks again.
+    /// Returns the shared connection to the leader. The error describes why there is none; the caller backs
+    /// off and retries.
     pub(crate) async fn leader(&self) -> Result<Link, String> {
         let address = self.leader_address().await?;
         let link = self.link(&address).await;
         link.map_err(|cause| format!("{address}: {cause}"))
     }
 
-    /// The same, for one more stream that is to last. Streams share it, because what is sent on several at a time then
-    /// wakes either end once.
+    /// Like `leader`, for a long-lived stream. Streams share the connection, so that data sent on several at
+    /// once wakes each end only once.
     pub(crate) async fn leader_for_stream(&self) -> Result<Link, String> {
         let link = self.leader().await?;
         let mut state = self.lock();
@@ -107,13 +107,12 @@ impl Links {
         self.connected(address).await.inspect_err(|_| self.lost(address))
     }
 
-    /// A node named this one as the leader.
+    /// Records `address` as the leader.
     pub(crate) fn follow(&self, address: &str) {
         self.lock().leader = Some(bare(address).to_owned());
     }
 
-    /// A node does not lead, or does not answer: forget its connection, and
-    /// that it leads.
+    /// Drops the connection to a node that is not the leader or does not respond, and clears it as the leader.
     pub(crate) fn lost(&self, address: &str) {
         if mutant!("redirect-loop") {
             return;
@@ -125,7 +124,7 @@ impl Links {
         }
     }
 
-    /// All known nodes: the given ones first, then the learned ones.
+    /// Returns all known nodes: the configured endpoints, then the discovered members.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let state = self.lock();
         let learned = state
@@ -135,7 +134,7 @@ impl Links {
         self.config.endpoints.iter().chain(learned).cloned().collect()
     }
 
-    /// What a node says of itself and its cluster.
+    /// Requests a node's status.
     pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, Error> {
         let unreachable = |cause| Error::Unreachable {
             who: Sought::Node(address.to_owned()),
@@ -168,7 +167,7 @@ impl Links {
         answer
     }
 
-    /// Why no node admitted this client when they were last asked who leads.
+    /// Returns the login refusal from the last discovery, if no node accepted the client's credentials.
     pub(crate) fn refusal(&self) -> Option<Refusal> {
         self.lock().refusal.clone()
     }
@@ -186,8 +185,9 @@ impl Links {
         Ok(address)
     }
 
-    /// Asks around although a leader is known, and returns the one that leads
-    /// now. Those that wait together ask once: all streams of a busy leader fall silent at one time, and read nothing while they are here.
+    /// Runs discovery even though a leader is known, and returns the current leader. Concurrent callers share
+    /// one discovery, because all streams to a busy leader stall together and read nothing while they wait
+    /// here.
     pub(crate) async fn rediscover(&self) -> Result<String, String> {
         let called = Instant::now();
         let mut last = self.discovery.lock().await;
@@ -202,7 +202,7 @@ impl Links {
         found
     }
 
-    /// Asks all known nodes, and those they tell of, who leads.
+    /// Finds the leader by probing all known nodes and the members that they report.
     async fn discover(&self) -> Result<String, String> {
         let mut asked = BTreeSet::new();
         let mut probes = FuturesUnordered::new();
@@ -250,7 +250,7 @@ impl Links {
                 decide_at.get_or_insert_with(|| Instant::now() + GRACE);
             }
         }
-        // A node that refuses the login stands in for the leader: the call that goes there is refused too, with the reason.
+        // Treat a node that refuses the login as the leader, so that the call sent there fails with the reason.
         let (refusing, refusal) = refused.filter(|_| !is_admitted).unzip();
         self.lock().refusal = refusal;
         best.map(|(_, address)| address)
@@ -321,7 +321,7 @@ impl Links {
     }
 }
 
-/// The innermost error, which is the one that says what happened.
+/// Returns the text of the innermost error, which is the root cause.
 fn in_words(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

@@ -1,4 +1,4 @@
-//! A message on its way in, and what confirms it.
+//! Outgoing messages and publish results.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,54 +25,50 @@ pub struct Message {
     wire: v1::OutgoingMessage,
 }
 
-/// Where in the replicated log a change stands: also if its request had to be
-/// repeated, the entry in which it was executed.
+/// The log entry in which a request was applied. For a retried request, this is the entry that first applied
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// Index of its log entry.
+    /// The index of the log entry.
     pub log_index: u64,
-    /// Term of the leader that answered. It is that of the entry unless the
-    /// request was repeated.
+    /// The term of the leader that responded. It equals the entry's term unless the request was retried.
     pub term: u64,
-    /// The cluster's time at that entry, milliseconds since the Unix epoch.
+    /// The cluster time of the entry, in milliseconds since the Unix epoch.
     pub cluster_time_ms: u64,
 }
 
-/// A publish is on disk on a majority of the nodes.
+/// The confirm of a publish: the messages are on disk on a majority of the nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Published {
-    /// Where.
+    /// The log entry that applied the request.
     pub commit: Commit,
-    /// One for each message, in the order of the call. Of a duplicate it is the
-    /// id of the first.
+    /// The id of each message, in request order. A duplicate gets the id of the original message.
     pub message_ids: Vec<String>,
-    /// Places in the call, from 0, of messages for which the exchange had no
-    /// route. They were dropped.
+    /// The zero-based indexes of the messages that the exchange could not route. They were dropped.
     pub unroutable: Vec<usize>,
-    /// Messages that were not taken because their dedup id was known.
+    /// Messages discarded as duplicates by their dedup id.
     pub duplicates: Vec<Duplicate>,
-    /// The id of the request; of a publish in a transaction, that of the
-    /// transaction.
+    /// The request id. For a publish in a transaction, the transaction's request id.
     pub request_id: Option<RequestId>,
 }
 
-/// A message that was not taken again.
+/// A message that was discarded as a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Duplicate {
-    /// Its place in the call, from 0.
+    /// The message's zero-based index in the request.
     pub place: usize,
-    /// What has become of the first with that dedup id.
+    /// The current state of the original message.
     pub state: MessageState,
 }
 
-/// The most messages of one atomic publish.
+/// The maximum number of messages in one atomic publish.
 pub const PUBLISH_MESSAGES_MAX: usize = 4_096;
 
-/// The most bytes of bodies in one publish.
+/// The maximum total size of the bodies in one publish, in bytes.
 pub const PUBLISH_BYTES_MAX: usize = 16 << 20;
 
 impl Message {
-    /// A message with a body of up to 16 MiB.
+    /// Creates a message with a body of up to 16 MiB.
     pub fn new(body: impl Into<Bytes>) -> Self {
         Self {
             wire: v1::OutgoingMessage {
@@ -82,7 +78,7 @@ impl Message {
         }
     }
 
-    /// Adds a header. Names and values together may have up to 64 KiB.
+    /// Adds a header. Names and values are limited to 64 KiB in total.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.wire.headers.insert(name.into(), value.into());
@@ -96,55 +92,54 @@ impl Message {
         self
     }
 
-    /// Not delivered before this much cluster time has passed: up to 10 years,
-    /// in whole milliseconds.
+    /// Delays delivery by this much cluster time: up to 10 years, in whole milliseconds.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {
         self.wire.delay_ms = millis(delay);
         self
     }
 
-    /// Expires if it was not leased by then; in whole milliseconds, at least
-    /// one. Counts only if it is shorter than the queue's own TTL.
+    /// Sets the message's TTL, in whole milliseconds and at least 1 ms. It starts after any delay, and the
+    /// message does not expire while it is leased. If the queue also has a TTL, the shorter one applies.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.wire.ttl_ms = millis(ttl).max(1);
         self
     }
 
-    /// Not delivered before this cluster time, in milliseconds since the Unix
-    /// epoch. Of this and a [`delay`](Self::delay) the later counts.
+    /// Delays delivery until this cluster time (milliseconds since the Unix epoch). If a
+    /// [`delay`](Self::delay) is also set, the later time applies.
     #[must_use]
     pub fn deliver_at_ms(mut self, at_ms: u64) -> Self {
         self.wire.deliver_at_ms = at_ms;
         self
     }
 
-    /// 0 (default) to 9. Messages of a higher priority are leased first.
+    /// Sets the priority: 0 (default) to 9. Messages with a higher priority are leased first.
     #[must_use]
     pub fn priority(mut self, priority: u32) -> Self {
         self.wire.priority = priority;
         self
     }
 
-    /// Messages of one group are delivered in their order, and one at a time
-    /// unless the queue's settings allow more: up to 255 bytes; empty = none.
+    /// Sets the message group: up to 255 bytes; empty means none. Messages in a group are delivered in order,
+    /// one at a time unless the queue's group concurrency allows more.
     #[must_use]
     pub fn group(mut self, group: impl Into<String>) -> Self {
         self.wire.group = group.into();
         self
     }
 
-    /// A second message with this id is not taken for as long as the queue or
-    /// exchange remembers it: up to 255 bytes; empty = none. The answer then
-    /// has the id of the first, and [its state](Published::duplicates).
+    /// Sets the dedup id: up to 255 bytes; empty means none. While the queue or exchange remembers the id, it
+    /// discards later messages with the same id. Their confirms carry the original message's id and
+    /// [state](Published::duplicates).
     #[must_use]
     pub fn dedup_id(mut self, id: impl Into<String>) -> Self {
         self.wire.dedup_id = id.into();
         self
     }
 
-    /// What direct and topic exchanges route by: up to 255 bytes.
+    /// Sets the key that direct and topic exchanges route by: up to 255 bytes.
     #[must_use]
     pub fn routing_key(mut self, key: impl Into<String>) -> Self {
         self.wire.routing_key = key.into();
@@ -160,7 +155,7 @@ impl Message {
         self.wire.body.len() + headers.sum::<usize>()
     }
 
-    /// The messages as they go out, if one publish may hold them.
+    /// Checks the limits of one publish and converts the messages to their wire format.
     pub(crate) fn into_wire(messages: Vec<Self>) -> Result<Vec<v1::OutgoingMessage>> {
         let bytes = body_bytes(&messages);
         if messages.is_empty() || messages.len() > PUBLISH_MESSAGES_MAX {
@@ -178,7 +173,7 @@ impl Message {
     }
 }
 
-/// Bytes of the bodies, which are what a limit counts.
+/// Returns the total size of the bodies, which the publish limit applies to.
 pub(crate) fn body_bytes(messages: &[Message]) -> usize {
     messages.iter().map(|message| message.wire.body.len()).sum()
 }
@@ -190,14 +185,13 @@ impl<B: Into<Bytes>> From<B> for Message {
 }
 
 impl Published {
-    /// The id of the first message; of a publish of one, its id.
+    /// Returns the id of the first (or only) message.
     #[must_use]
     pub fn message_id(&self) -> &str {
         self.message_ids.first().map_or("", String::as_str)
     }
 
-    /// If the first message was not taken because its dedup id was known: what
-    /// has become of the one with that id.
+    /// If the first message was discarded as a duplicate, returns the current state of the original.
     #[must_use]
     pub fn duplicate(&self) -> Option<MessageState> {
         let mut duplicates = self.duplicates.iter();
@@ -232,17 +226,17 @@ pub(crate) fn commit(wire: Option<v1::Commit>) -> Commit {
     }
 }
 
-/// A span as the wire has it. More than 500 million years become that.
+/// Converts a duration to milliseconds, saturating at `u64::MAX`.
 pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A text of the wire, where an empty one stands for none.
+/// Maps an empty wire string to `None`.
 pub(crate) fn given<T: AsRef<str>>(text: T) -> Option<T> {
     Some(text).filter(|text| !text.as_ref().is_empty())
 }
 
-/// A number of the wire, where zero stands for none.
+/// Maps a zero wire number to `None`.
 pub(crate) fn nonzero<N: Default + PartialEq>(number: N) -> Option<N> {
     Some(number).filter(|number| *number != N::default())
 }

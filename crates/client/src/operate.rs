@@ -1,4 +1,4 @@
-//! Deleting, moving, rescheduling and redriving messages that are named.
+//! Deleting, moving, rescheduling and redriving individual messages.
 
 use std::time::Duration;
 
@@ -11,33 +11,32 @@ use crate::error::{Error, Result};
 use crate::message::{Commit, commit, millis};
 use crate::settle::error_of;
 
-/// The most messages of one operation.
+/// The maximum number of messages in one operation.
 pub const OPERATE_MAX: usize = 4_096;
 
-/// What came of an operation on messages, each by itself.
+/// The results of an operation on messages. Each message succeeds or fails independently.
 #[derive(Clone, Debug, Default)]
 pub struct Operated {
-    /// Where in the log.
+    /// The log entry that applied the request.
     pub commit: Commit,
-    /// One for each message, in the order of the call.
+    /// One result per message, in request order.
     pub results: Vec<OperateResult>,
 }
 
-/// What came of an operation on one message.
+/// The result of an operation on one message.
 #[derive(Clone, Debug)]
 pub struct OperateResult {
-    /// The message; empty if there is none with that dedup id.
+    /// The message id. Empty if no message has the requested dedup id.
     pub message_id: String,
-    /// Refused with `MESSAGE_NOT_FOUND`; with `WRONG_STATE`, most often because
-    /// someone holds it; with `QUEUE_FULL` or `QUEUE_NOT_FOUND`, of the queue
-    /// where it should go.
+    /// `Ok`, or a refusal: `MESSAGE_NOT_FOUND`; `WRONG_STATE`, usually because the message is leased; or
+    /// `QUEUE_FULL` or `QUEUE_NOT_FOUND` for the destination queue.
     pub result: Result<()>,
 }
 
-/// When a message is to be ready.
+/// When a rescheduled message becomes ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Schedule {
-    /// At once.
+    /// Immediately.
     Now,
     /// After this much cluster time: up to 10 years, in whole milliseconds.
     After(Duration),
@@ -46,8 +45,8 @@ pub enum Schedule {
 }
 
 impl Client {
-    /// Deletes messages of a queue, in any state but leased: 1 to 4,096. Of a
-    /// delayed message this cancels its schedule.
+    /// Deletes 1 to 4,096 messages from a queue. Leased messages cannot be deleted. Deleting a delayed
+    /// message cancels its scheduled delivery.
     ///
     /// ```no_run
     /// use quorate_client::Selector;
@@ -62,9 +61,10 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The call as a whole: refused with `QUEUE_NOT_FOUND`; invalid if the number
-    /// of messages is out of bounds; unknown; unreachable. What the broker says to
-    /// each message is in the results.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Invalid`](crate::Error::Invalid) if the
+    /// number of messages is out of range. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. Per-message errors are in the
+    /// results.
     pub async fn delete_messages<I>(&self, queue: impl Into<String>, messages: I) -> Result<Operated>
     where
         I: IntoIterator,
@@ -74,12 +74,12 @@ impl Client {
             .await
     }
 
-    /// Moves messages, in any state but leased, to the end of another queue: 1 to
-    /// 4,096. There they are ready, with no attempts made.
+    /// Moves 1 to 4,096 messages to the tail of another queue, where they are ready with their attempts
+    /// reset. Leased messages cannot be moved.
     ///
     /// # Errors
     ///
-    /// Those of [`delete_messages`](Self::delete_messages).
+    /// Same as [`delete_messages`](Self::delete_messages).
     pub async fn move_messages<I>(
         &self,
         queue: impl Into<String>,
@@ -98,12 +98,12 @@ impl Client {
         .await
     }
 
-    /// Lets ready or delayed messages of a queue be ready at another time: 1 to
-    /// 4,096. [`Schedule::Now`] runs a scheduled message at once.
+    /// Changes when 1 to 4,096 ready or delayed messages become ready. [`Schedule::Now`] makes a scheduled
+    /// message ready immediately.
     ///
     /// # Errors
     ///
-    /// Those of [`delete_messages`](Self::delete_messages).
+    /// Same as [`delete_messages`](Self::delete_messages).
     pub async fn reschedule_messages<I>(
         &self,
         queue: impl Into<String>,
@@ -124,14 +124,13 @@ impl Client {
             .await
     }
 
-    /// Redrives dead letters that are named: 1 to 4,096, to the queue `to` or,
-    /// without one, back to where each came from. [`redrive`](Self::redrive)
-    /// chooses them by a filter. The log index of the answer names this redrive, for
+    /// Redrives 1 to 4,096 dead letters to the queue `to`, or to their origin queues if `None`. To select
+    /// them by filter, use [`redrive`](Self::redrive). The log index of the response is the redrive id for
     /// [`undo_redrive`](Self::undo_redrive).
     ///
     /// # Errors
     ///
-    /// Those of [`delete_messages`](Self::delete_messages).
+    /// Same as [`delete_messages`](Self::delete_messages).
     pub async fn redrive_messages<I>(
         &self,
         queue: impl Into<String>,

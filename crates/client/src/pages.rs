@@ -1,13 +1,12 @@
-//! Listings that come in pages.
+//! Paginated listings as streams.
 
 use futures_util::stream;
 use futures_util::{Stream, StreamExt as _};
 
 use crate::error::Result;
 
-/// The items of all pages, each page fetched when the one before is read.
-/// `fetch` gets the place where a page begins, and returns the place where the
-/// next does; None = there is none. Ends after the first error.
+/// Streams the items of all pages, fetching each page on demand. `fetch` takes a page's cursor and returns
+/// its items and the next cursor, or `None` after the last page. The stream ends after the first error.
 pub(crate) fn pages<P, T, F, A>(first: P, fetch: F) -> impl Stream<Item = Result<T>> + Send + Unpin + 'static
 where
     P: Send + 'static,

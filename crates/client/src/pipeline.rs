@@ -1,5 +1,5 @@
-//! Requests under one client id that go over a stream in order, are answered
-//! in any order, and are sent again in order over the next stream.
+//! Pipelined requests under one client id. They are sent in order on a stream, may be answered in any order,
+//! and are resent in order on the next stream.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use crate::failure::{Again, Failure};
 use crate::random::Random;
 use crate::request_id::{RequestId, SPREAD_MAX};
 
-/// Requests that wait for their answers.
+/// The requests that await a response.
 #[derive(Debug)]
 pub(crate) struct Pipeline<T> {
     action: &'static str,
@@ -19,15 +19,15 @@ pub(crate) struct Pipeline<T> {
     random: Random,
     /// Sequence of the first slot.
     first: u64,
-    /// By sequence, without gaps. None = answered. The first is never None.
+    /// Indexed by sequence, without gaps. An answered request is `None`; the first slot never is.
     slots: VecDeque<Option<Waiting<T>>>,
-    /// The slots before this one were sent on the present stream.
+    /// The slots before this index were sent on the current stream.
     sent: usize,
-    /// Waiting requests.
+    /// The number of pending requests.
     count: usize,
-    /// Those of them whose client id the broker has forgotten.
+    /// The number of pending requests refused with `REQUEST_FORGOTTEN`.
     forgotten: usize,
-    /// So many slots may be under way. Cut when the broker is overloaded; grows with every answer.
+    /// The maximum number of slots in flight. Reduced when the broker is overloaded; grows by one per response.
     window: u64,
 }
 
@@ -35,23 +35,23 @@ pub(crate) struct Pipeline<T> {
 struct Waiting<T> {
     item: T,
     deadline: Instant,
-    /// On the present stream.
+    /// Sent on the current stream.
     sent: bool,
-    /// An earlier stream may have carried it to where it was applied.
+    /// May have been applied through an earlier stream.
     maybe: bool,
-    /// The broker has forgotten the client id, and did not apply it.
+    /// The broker has forgotten the client id and did not apply the request.
     forgotten: bool,
 }
 
-/// What to do about a failed request.
+/// The retry decision for a failed request.
 pub(crate) enum Fate<T> {
-    /// It is over.
+    /// Report this error to the caller.
     Tell(T, Error),
-    /// It goes out again on this stream, under a new client id.
+    /// Resend on this stream under a new client id.
     Keep,
-    /// It goes out again on another stream.
+    /// Resend on a new stream.
     Reopen(Again),
-    /// The session is gone, and with it the stream; the request goes out again.
+    /// The session and its stream are lost; resend in a new session.
     SessionLost(Refusal),
 }
 
@@ -91,7 +91,7 @@ impl<T> Pipeline<T> {
         self.count += 1;
     }
 
-    /// The id of a request that waits, as of now.
+    /// Returns the current id of a pending request.
     pub(crate) fn id(&self, sequence: u64) -> RequestId {
         RequestId {
             client: self.client,
@@ -99,12 +99,12 @@ impl<T> Pipeline<T> {
         }
     }
 
-    /// Whether a request should go out now.
+    /// Whether a request is ready to be sent.
     pub(crate) fn has_unsent(&self) -> bool {
         self.unsent_slot().is_some()
     }
 
-    /// The next request to go out, counted as sent.
+    /// Returns the next request to send, and marks it as sent.
     pub(crate) fn next_unsent(&mut self) -> Option<(v1::RequestId, &T)> {
         let slot = self.unsent_slot()?;
         self.sent = slot + 1;
@@ -125,13 +125,13 @@ impl<T> Pipeline<T> {
             Some((offset, waiting))
         })?;
         let slot = self.sent + offset;
-        // Nothing new goes out under a client id that the broker has forgotten,
-        // nor so far ahead of the oldest that it would forget.
+        // Send no new request under a client id that the broker has forgotten, or so far ahead of the oldest
+        // pending request that the broker would discard that one's outcome.
         let may_go = waiting.maybe || (self.forgotten == 0 && (slot as u64) < self.window);
         may_go.then_some(slot)
     }
 
-    /// A new stream begins: everything goes out again, in order.
+    /// Marks all pending requests for resending, in order, on a new stream.
     pub(crate) fn rewind(&mut self) {
         for waiting in self.slots.iter_mut().flatten() {
             waiting.maybe |= waiting.sent && !waiting.forgotten;
@@ -141,7 +141,7 @@ impl<T> Pipeline<T> {
         self.renumber_if_forgotten();
     }
 
-    /// The request was answered.
+    /// Removes and returns a request that was answered.
     pub(crate) fn answer(&mut self, sequence: u64) -> Option<T> {
         let taken = self.take(self.slot(sequence)?);
         self.window = SPREAD_MAX.min(self.window + 1);
@@ -149,7 +149,7 @@ impl<T> Pipeline<T> {
         taken
     }
 
-    /// The request failed. None if it does not wait any more.
+    /// Decides how to handle a failed request. Returns `None` if the request is not pending.
     pub(crate) fn fail(&mut self, sequence: u64, failure: Failure) -> Option<Fate<T>> {
         let id = self.id(sequence);
         let slot = self.slot(sequence)?;
@@ -184,19 +184,19 @@ impl<T> Pipeline<T> {
         })
     }
 
-    /// Takes out the requests whose time has passed, each with its error.
+    /// Removes the requests whose deadline has passed, and returns each with its error.
     pub(crate) fn expire(&mut self, now: Instant, cause: &str) -> Vec<(T, Error)> {
         self.take_out(cause, |waiting| waiting.deadline <= now)
     }
 
-    /// The stream has ended, and the broker had no room for anything that it left unanswered. No more than `window`
-    /// go out at first.
+    /// Handles a stream that ended with `OVERLOADED`, so none of its unanswered requests were applied. The
+    /// next stream starts with at most `window` requests in flight.
     pub(crate) fn overloaded(&mut self, window: u64) {
         self.window = window;
         self.unsend();
     }
 
-    /// The stream has ended, and nothing that it left unanswered was applied through it.
+    /// Handles a stream that ended without applying any of its unanswered requests.
     pub(crate) fn unsend(&mut self) {
         for waiting in self.slots.iter_mut().flatten() {
             waiting.sent = false;
@@ -204,8 +204,8 @@ impl<T> Pipeline<T> {
         self.rewind();
     }
 
-    /// Takes out the requests that are next to go and whose time passes by `soon`, as refused. One that an earlier
-    /// stream may have carried keeps all its time to find out.
+    /// Sheds load: fails the next unsent requests with `refusal` if their deadline is at or before `soon`. A
+    /// request that an earlier stream may have applied keeps its full timeout to learn its outcome.
     pub(crate) fn shed(&mut self, refusal: &Refusal, soon: Instant) -> Vec<(T, Error)> {
         let mut taken = Vec::new();
         while let Some(slot) = self.unsent_slot()
@@ -220,14 +220,14 @@ impl<T> Pipeline<T> {
         taken
     }
 
-    /// Takes out all requests, each with its error.
+    /// Removes all requests, and returns each with its error.
     pub(crate) fn give_up(&mut self, cause: &str) -> Vec<(T, Error)> {
         self.take_out(cause, |_| true)
     }
 
     fn take_out(&mut self, cause: &str, which: impl Fn(&Waiting<T>) -> bool) -> Vec<(T, Error)> {
         let mut taken = Vec::new();
-        // Requests come with growing deadlines: the first that stays is the end.
+        // Deadlines increase along the queue, so stop at the first request that stays.
         while let Some(Some(waiting)) = self.slots.front()
             && which(waiting)
         {
@@ -263,8 +263,8 @@ impl<T> Pipeline<T> {
         Some(waiting.item)
     }
 
-    /// Goes on under another client id once no request under the forgotten one
-    /// can be answered any more: answers name the sequence alone.
+    /// Switches to a new client id once no response under the forgotten one can still arrive. Responses carry
+    /// only the sequence, so the two ids must not overlap.
     fn renumber_if_forgotten(&mut self) {
         let mut waiting = self.slots.iter().flatten();
         if self.forgotten == 0 || waiting.any(|w| (w.sent || w.maybe) && !w.forgotten) {

@@ -1,13 +1,11 @@
-//! Many publishes under way at a time, over one stream.
+//! Pipelined publishing over one stream.
 //!
-//! [`Publisher::send`] hands a message to one task, which owns the stream.
-//! What comes in while a frame is on its way goes out together in the next
-//! one. When the stream breaks, the task finds the leader and sends all that
-//! is not confirmed again: in order, under the same request ids, so that
-//! nothing is published twice.
+//! [`Publisher::send`] passes a message to the task that owns the stream. Messages that arrive while a frame
+//! is being sent are batched into the next frame. If the stream breaks, the task finds the leader and resends
+//! all unconfirmed messages in order, with the same request ids, so nothing is published twice.
 //!
-//! A broker that is overloaded ends the stream. Then little is sent at first, and nothing that has used up half its time: that is
-//! refused while it is certain not to be published.
+//! An overloaded broker ends the stream. The publisher then restarts with a small window, and refuses unsent
+//! messages that have used half their timeout, while it is still certain that they were not published.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -34,14 +32,14 @@ use crate::target::Target;
 
 /// A frame is closed when it holds this many bytes of messages.
 const FRAME_BYTES: usize = 256 << 10;
-/// The most publishes that are taken up at a time. A frame goes into one log entry, and acks wait for the entries before theirs.
+/// Maximum publishes per frame. A frame goes into one log entry, and acks wait behind earlier entries.
 const FRAME_PUBLISHES: usize = 80;
-/// Frames that wait for the connection. More would only age there.
+/// Maximum frames queued for the connection. More would only add latency.
 const FRAMES_WAITING: usize = 2;
-/// How often deadlines and silence are looked at.
+/// The interval between checks for expired deadlines and a stalled stream.
 const TICK: Duration = Duration::from_millis(100);
 
-/// A publisher in the making; see [`Client::publisher`].
+/// Builder for a [`Publisher`]; see [`Client::publisher`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `start` is called"]
 pub struct PublisherBuilder {
@@ -51,11 +49,10 @@ pub struct PublisherBuilder {
     window_bytes: usize,
 }
 
-/// Publishes to one queue or exchange with many messages under way at a time.
+/// Publishes to one queue or exchange with many messages in flight.
 ///
-/// Messages are committed in the order of [`send`](Self::send), also across a
-/// failover. Dropped without [`close`](Self::close), it still sends what it
-/// was given.
+/// Messages are committed in the order of the [`send`](Self::send) calls, even across a failover. If the
+/// publisher is dropped without [`close`](Self::close), it still sends the messages that it has accepted.
 #[derive(Debug)]
 pub struct Publisher {
     requests: mpsc::Sender<Outgoing>,
@@ -64,10 +61,9 @@ pub struct Publisher {
     task: JoinHandle<()>,
 }
 
-/// What will come of a publish.
+/// A future for the result of a publish.
 ///
-/// The message is already on its way: await this to learn whether it arrived.
-/// Dropping it does not call the message back.
+/// The message is sent whether or not this future is polled. Dropping it does not cancel the publish.
 #[derive(Debug)]
 #[must_use = "a message counts as published only when its confirm says so"]
 pub struct Confirm {
@@ -80,7 +76,7 @@ enum ConfirmState {
     Invalid(Option<Error>),
 }
 
-/// Room for messages that are not confirmed.
+/// Limits the number and size of unconfirmed publishes.
 #[derive(Debug)]
 struct Window {
     count: Semaphore,
@@ -98,7 +94,7 @@ struct Outgoing {
 }
 
 impl Client {
-    /// A publisher for one queue or exchange.
+    /// Creates a pipelined publisher for one queue or exchange.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -124,22 +120,21 @@ impl Client {
 }
 
 impl PublisherBuilder {
-    /// The most publishes that are not confirmed: 1 to 1,000; default 1,000.
-    /// Beyond that, [`Publisher::send`] waits.
+    /// Sets the maximum number of unconfirmed publishes: 1 to 1,000; default 1,000. At the limit,
+    /// [`Publisher::send`] waits.
     pub fn window(mut self, publishes: usize) -> Self {
         self.window = publishes.clamp(1, UNANSWERED_MAX);
         self
     }
 
-    /// The most bytes that are not confirmed: default 32 MiB, up to 1 GiB. A
-    /// message that is larger waits until it is alone.
+    /// Sets the maximum bytes of unconfirmed messages: up to 1 GiB; default 32 MiB. A larger message waits
+    /// until nothing else is in flight.
     pub fn window_bytes(mut self, bytes: usize) -> Self {
         self.window_bytes = bytes.clamp(1, 1 << 30);
         self
     }
 
-    /// Starts it. The connection is made when there is something to send. Must
-    /// be called within a Tokio runtime.
+    /// Starts the publisher, which connects on the first send. Must be called within a Tokio runtime.
     pub fn start(self) -> Publisher {
         let window = Arc::new(Window {
             count: Semaphore::new(self.window),
@@ -171,22 +166,21 @@ impl PublisherBuilder {
 }
 
 impl Publisher {
-    /// Hands over a message; waits while the window is full. What comes of it
-    /// is told by the [`Confirm`], within the client's timeout.
+    /// Queues a message for publishing, waiting while the window is full. The returned [`Confirm`] resolves
+    /// within the client's timeout.
     ///
     /// # Errors of the confirm
     ///
-    /// Those of [`Client::publish`].
+    /// Same as [`Client::publish`].
     pub async fn send(&self, message: impl Into<Message>) -> Confirm {
         self.send_all([message.into()]).await
     }
 
-    /// Hands over 1 to 4,096 messages, together up to 16 MiB, that are accepted
-    /// as one: all of them or none.
+    /// Queues 1 to 4,096 messages, up to 16 MiB in total, as one atomic publish.
     ///
     /// # Errors of the confirm
     ///
-    /// Those of [`Client::publish_all`].
+    /// Same as [`Client::publish_all`].
     pub async fn send_all<I>(&self, messages: I) -> Confirm
     where
         I: IntoIterator<Item = Message>,
@@ -204,7 +198,7 @@ impl Publisher {
         let (reply, receiver) = oneshot::channel();
         let deadline = Instant::now() + self.timeout;
         if self.window.enter(bytes).await {
-            // An error means that the task is gone, which the confirm tells.
+            // A send error means that the task has ended; the confirm reports that.
             let _ = self
                 .requests
                 .send(Outgoing {
@@ -220,16 +214,16 @@ impl Publisher {
         }
     }
 
-    /// Waits until everything sent so far has its confirm.
+    /// Waits until every publish sent so far is confirmed or has failed.
     pub async fn flush(&self) {
-        // An error means that the task is gone, and everything has its confirm.
+        // An error means that the task has ended, so every confirm has resolved.
         let _ = self.window.count.acquire_many(self.window.count_max).await;
     }
 
-    /// Waits until everything has its confirm, then ends the stream.
+    /// Waits until every publish is confirmed or has failed, then ends the stream.
     pub async fn close(self) {
         drop(self.requests);
-        // An error means that the runtime is going down.
+        // An error means that the runtime is shutting down.
         let _ = self.task.await;
     }
 }
@@ -258,7 +252,7 @@ impl Future for Confirm {
 }
 
 impl Window {
-    /// Waits for room. False: the task is gone.
+    /// Waits for capacity in the window. Returns false if the task has ended.
     async fn enter(&self, bytes: usize) -> bool {
         let Ok(count) = self.count.acquire().await else {
             return false;
@@ -266,7 +260,7 @@ impl Window {
         let Ok(bytes) = self.bytes.acquire_many(self.charge(bytes)).await else {
             return false;
         };
-        // Given back by the task, for many messages at a time.
+        // The task returns the permits in batches.
         count.forget();
         bytes.forget();
         true
@@ -282,7 +276,7 @@ impl Window {
     }
 }
 
-/// Room to be given back.
+/// Window permits that are waiting to be returned.
 #[derive(Debug, Default)]
 struct Freed {
     count: usize,
@@ -297,7 +291,7 @@ struct Task {
     window: Arc<Window>,
     freed: Freed,
     steering: Steering,
-    /// What the last stream ended with, if that was an overload.
+    /// The refusal that ended the last stream, if the broker was overloaded.
     overload: Option<Refusal>,
 }
 
@@ -307,9 +301,9 @@ struct Stream {
     confirms: Streaming<v1::PublishStreamResponse>,
 }
 
-/// Why a stream is over.
+/// Why a stream ended.
 enum End {
-    /// Nothing is left to do, ever.
+    /// The publisher is closed and has no pending publishes.
     Done,
     Failed(String, Failure),
 }
@@ -343,7 +337,7 @@ impl Task {
         }
     }
 
-    /// A stream on which the first frame is under way.
+    /// Opens a stream to the leader and sends the first frame.
     async fn open(&mut self) -> Result<Stream, (String, Failure)> {
         let links = &self.client.caller.links;
         let link = links
@@ -352,7 +346,7 @@ impl Task {
             .map_err(|cause| (String::new(), Failure::lost(cause, false)))?;
         self.pipeline.rewind();
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
-        // A broker may look at the first frame before it answers.
+        // The broker may wait for the first frame before it responds.
         let _ = frames.try_send(self.frame());
         let call = async {
             link.check_vhost().await?;
@@ -381,7 +375,7 @@ impl Task {
         }
     }
 
-    /// The next frame: what is to be sent, up to a bound.
+    /// Builds the next frame from unsent publishes, up to the frame limits.
     fn frame(&mut self) -> v1::PublishStreamRequest {
         self.shed();
         let mut publishes = Vec::new();
@@ -399,7 +393,7 @@ impl Task {
         v1::PublishStreamRequest { publishes }
     }
 
-    /// Sends and confirms until the stream is over.
+    /// Sends frames and handles confirms until the stream ends.
     async fn pump(&mut self, mut stream: Stream) -> End {
         let mut taken = Vec::new();
         let mut stall = Stall::new(&self.client.caller.config);
@@ -428,7 +422,7 @@ impl Task {
                     }
                     self.steering.reset();
                 }
-                // An error means that the stream is over, which its answers tell.
+                // An error means that the stream has ended; the response branch reports why.
                 Ok(permit) = stream.frames.reserve(), if self.pipeline.has_unsent() => permit.send(self.frame()),
                 count = self.requests.recv_many(&mut taken, FRAME_PUBLISHES),
                     if open && !self.pipeline.has_unsent() =>
@@ -447,7 +441,7 @@ impl Task {
         }
     }
 
-    /// The broker has ended the stream, and all its confirms were read.
+    /// Classifies the status with which the broker ended the stream, after all its confirms were read.
     fn ended(&mut self, status: &Status) -> Failure {
         let failure = Failure::from_status(status);
         if matches!(&failure, Failure::Again(again) if again.overload.is_some() && !again.maybe) {
@@ -456,7 +450,7 @@ impl Task {
         failure
     }
 
-    /// Passes confirms on. Some = the stream is over.
+    /// Resolves the confirms in a response. Returns a failure if the stream must be reopened.
     fn confirm(&mut self, answer: v1::PublishStreamResponse) -> Option<Failure> {
         let mut failed = None;
         for confirm in answer.confirms {
@@ -485,13 +479,12 @@ impl Task {
         failed
     }
 
-    /// Between two streams: finds out where to turn, and gives up on what has
-    /// waited for too long.
+    /// Prepares for the next stream: follows a redirect or backs off, and fails the publishes that timed out.
     async fn recover(&mut self, address: &str, failure: Failure) {
         let again = match failure {
             Failure::Again(again) => again,
-            // No publish was at fault but the stream as such: a broker that has
-            // no such method, or something in between that refuses it.
+            // The stream itself was refused, not one publish: the broker lacks the method, or an intermediary
+            // rejects it.
             Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                 for (outgoing, error) in self.pipeline.give_up(&refusal.to_string()) {
                     let error = if error.may_have_applied() {
@@ -538,11 +531,11 @@ impl Task {
     fn tell(&mut self, outgoing: Outgoing, result: Result<Published>) {
         self.freed.count += 1;
         self.freed.bytes += self.window.charge(outgoing.bytes) as usize;
-        // Nobody has to listen.
+        // The receiver may have been dropped.
         let _ = outgoing.reply.send(result);
     }
 
-    /// Lets senders in again, for many messages at a time.
+    /// Returns the freed permits to the window in one batch.
     fn give_back(&mut self) {
         let freed = std::mem::take(&mut self.freed);
         if freed.count > 0 {

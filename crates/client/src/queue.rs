@@ -1,4 +1,4 @@
-//! Queues: counts, and the calls that make and change them.
+//! Queue management and queue statistics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,39 +16,38 @@ use crate::state::MessageState;
 /// Settings and counts of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueInfo {
-    /// Its name.
+    /// The queue name.
     pub name: String,
-    /// Differs between two queues that had the same name one after the other.
+    /// The queue id. A queue that is deleted and declared again gets a new id.
     pub id: u64,
-    /// All set.
+    /// The effective settings, with every field set.
     pub settings: QueueSettings,
-    /// As of one moment.
+    /// Message and consumer counts, all from the same log index.
     pub counts: QueueCounts,
-    /// It gives out no messages until it is resumed.
+    /// Whether the queue is paused. A paused queue delivers no messages.
     pub paused: bool,
-    /// When the message that is leased next was published, in cluster time,
-    /// milliseconds since the Unix epoch. None = no message is ready.
+    /// The publish time of the next message to be leased, in cluster time (milliseconds since the Unix
+    /// epoch). `None` if no message is ready.
     pub oldest_ready_published_at_ms: Option<u64>,
-    /// When the message was published that has been leased for longest. None =
-    /// no message is leased.
+    /// The publish time of the message that has been leased the longest. `None` if no message is leased.
     pub oldest_leased_published_at_ms: Option<u64>,
-    /// Of a queue with a single active consumer: the name of that one.
+    /// The name of the active consumer, if the queue has a single active consumer.
     pub active_consumer: Option<String>,
-    /// All this is as of this log index.
+    /// The log index at which the queue was read.
     pub read_index: u64,
 }
 
-/// A [`QueueInfo`], and what an AMQP client declared the queue with.
+/// A [`QueueInfo`] plus the options of an AMQP declare.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueDetails {
     /// Settings and counts.
     pub info: QueueInfo,
-    /// It is deleted when the connection that declared it ends.
+    /// The queue is deleted when the connection that declared it closes.
     pub exclusive: bool,
-    /// It is deleted when its last consumer leaves.
+    /// The queue is deleted when its last consumer leaves.
     pub auto_delete: bool,
-    /// It was declared as not durable. It is replicated all the same.
+    /// The queue was declared as non-durable. It is still replicated.
     pub transient: bool,
     /// The `x-` arguments that the broker honours, with their values as text.
     pub arguments: BTreeMap<String, String>,
@@ -60,25 +59,25 @@ pub struct QueueDetails {
 pub struct QueueCounts {
     /// Messages that can be leased now.
     pub ready: u64,
-    /// Messages that wait for their time.
+    /// Messages waiting for a scheduled time or a retry backoff.
     pub delayed: u64,
-    /// Messages that someone holds.
+    /// Messages that are currently leased.
     pub leased: u64,
     /// Messages in the queue's dead set.
     pub dead: u64,
-    /// Bytes of the messages in those four states.
+    /// Total bytes of the ready, delayed, leased and dead messages.
     pub bytes: u64,
-    /// Consumers.
+    /// The number of consumers.
     pub consumers: u64,
-    /// Messages that ever came in.
+    /// Messages enqueued since the queue was declared.
     pub published: u64,
-    /// Messages that were done.
+    /// Messages that were acked.
     pub acked: u64,
-    /// Messages whose TTL ran out.
+    /// Messages whose TTL expired.
     pub expired: u64,
     /// Messages that went to another queue as dead letters.
     pub dead_lettered: u64,
-    /// Messages that made room for others.
+    /// Messages discarded by the overflow policy, or as dead letters in a queue that discards them.
     pub dropped: u64,
     /// Messages that a purge or an operator removed.
     pub deleted: u64,
@@ -86,33 +85,33 @@ pub struct QueueCounts {
     pub redelivered: u64,
     /// Messages that an operator moved or redrove to another queue.
     pub moved: u64,
-    /// Publishes that were not taken because their dedup id was known.
+    /// Publishes discarded as duplicates by their dedup id.
     pub duplicates: u64,
-    /// Of the dead: those that wait for room in their dead-letter target.
+    /// Dead messages waiting for capacity in the dead-letter target.
     pub dead_letter_backlog: u64,
     /// Groups that have messages.
     pub groups: u64,
 }
 
-/// The answer to a declare.
+/// The result of a declare or bind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Declared {
-    /// Where in the log.
+    /// The log entry that applied the request.
     pub commit: Commit,
-    /// False: it existed, and its settings agree.
+    /// False if it already existed with matching settings.
     pub created: bool,
 }
 
-/// The answer to a purge or delete.
+/// The result of a purge or delete.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Removed {
-    /// Where in the log.
+    /// The log entry that applied the request.
     pub commit: Commit,
     /// Messages removed.
     pub count: u64,
 }
 
-/// A declare in the making; see [`Client::declare_queue`].
+/// Builder for a request that declares a queue; see [`Client::declare_queue`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct DeclareQueue {
@@ -121,7 +120,7 @@ pub struct DeclareQueue {
     settings: QueueSettings,
 }
 
-/// An update in the making; see [`Client::update_queue`].
+/// Builder for a request that updates a queue; see [`Client::update_queue`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct UpdateQueue {
@@ -130,7 +129,7 @@ pub struct UpdateQueue {
     settings: QueueSettings,
 }
 
-/// A purge in the making; see [`Client::purge_queue`].
+/// Builder for a request that purges a queue; see [`Client::purge_queue`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct PurgeQueue {
@@ -138,7 +137,7 @@ pub struct PurgeQueue {
     request: v1::PurgeQueueRequest,
 }
 
-/// A delete in the making; see [`Client::delete_queue`].
+/// Builder for a request that deletes a queue; see [`Client::delete_queue`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct DeleteQueue {
@@ -172,7 +171,8 @@ impl Client {
         }
     }
 
-    /// Changes settings of a queue, for the messages in it too.
+    /// Changes a queue's settings. The changes also apply to messages already in the queue, except that a new
+    /// TTL applies only to later messages.
     pub fn update_queue(&self, name: impl Into<String>) -> UpdateQueue {
         UpdateQueue {
             client: self.clone(),
@@ -181,21 +181,23 @@ impl Client {
         }
     }
 
-    /// Settings and counts of a queue. Linearizable: it contains everything
-    /// that was confirmed before the call.
+    /// Returns a queue's settings and counts. The read is linearizable: it reflects everything confirmed
+    /// before the call.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn describe_queue(&self, name: impl Into<String>) -> Result<QueueInfo> {
         Ok(self.queue_details(name).await?.info)
     }
 
-    /// As [`describe_queue`](Self::describe_queue), with the details.
+    /// Like [`describe_queue`](Self::describe_queue), but also returns the AMQP options.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unreachable`](crate::Error::Unreachable)
+    /// if no response arrives.
     pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
         Ok(QueueDetails {
@@ -210,8 +212,8 @@ impl Client {
         })
     }
 
-    /// All queues by name, fetched in pages as they are read. Linearizable per
-    /// page. Ends after the first error.
+    /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
+    /// stream ends after the first error.
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
@@ -232,8 +234,7 @@ impl Client {
         })
     }
 
-    /// Removes the ready and delayed messages of a queue, unless other states are
-    /// asked for. Leased ones stay with their holders.
+    /// Removes a queue's messages: by default, the ready and delayed ones. Leased messages are never removed.
     pub fn purge_queue(&self, name: impl Into<String>) -> PurgeQueue {
         let request = v1::PurgeQueueRequest {
             name: name.into(),
@@ -245,22 +246,23 @@ impl Client {
         }
     }
 
-    /// Lets a queue give out no messages until it is
-    /// [resumed](Self::resume_queue). Consumers stay, and so do leases; publishes
-    /// go on.
+    /// Stops deliveries from a queue until it is [resumed](Self::resume_queue). Consumers, existing leases
+    /// and publishes are not affected.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn pause_queue(&self, name: impl Into<String>) -> Result<Commit> {
         self.set_paused(name.into(), true).await
     }
 
-    /// Lets a paused queue go on.
+    /// Resumes deliveries from a paused queue.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn resume_queue(&self, name: impl Into<String>) -> Result<Commit> {
         self.set_paused(name.into(), false).await
     }
@@ -291,13 +293,13 @@ settings_setters!(DeclareQueue);
 settings_setters!(UpdateQueue);
 
 impl DeclareQueue {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_CONFLICT` if the queue exists with other settings
-    /// (the context lists them), `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`;
-    /// unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_CONFLICT` if the queue exists with other settings (the
+    /// context lists them), `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn send(self) -> Result<Declared> {
         let settings = Some(self.settings.into());
         let request = v1::DeclareQueueRequest {
@@ -314,12 +316,13 @@ impl DeclareQueue {
 }
 
 impl UpdateQueue {
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Commit> {
         let settings = Some(self.settings.into());
         let request = v1::UpdateQueueRequest {
@@ -333,18 +336,19 @@ impl UpdateQueue {
 }
 
 impl PurgeQueue {
-    /// Remove the messages in these states instead: ready, delayed or dead.
+    /// Sets the states to purge: any of ready, delayed and dead.
     pub fn states(mut self, states: impl IntoIterator<Item = MessageState>) -> Self {
         self.request.states = states.into_iter().map(MessageState::to_wire).collect();
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`; unknown;
-    /// unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Removed> {
         let answer = self.client.call(self.request).await?;
         Ok(Removed {
@@ -355,24 +359,25 @@ impl PurgeQueue {
 }
 
 impl DeleteQueue {
-    /// Refuse if the queue holds messages in any state.
+    /// Refuses the delete if the queue has messages in any state.
     pub fn if_empty(mut self) -> Self {
         self.request.if_empty = true;
         self
     }
 
-    /// Refuse if the queue has consumers.
+    /// Refuses the delete if the queue has consumers.
     pub fn if_unused(mut self) -> Self {
         self.request.if_unused = true;
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`, `QUEUE_NOT_EMPTY` or `QUEUE_IN_USE`;
-    /// unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, `QUEUE_NOT_EMPTY` or `QUEUE_IN_USE`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn send(self) -> Result<Removed> {
         let answer = self.client.call(self.request).await?;
         Ok(Removed {

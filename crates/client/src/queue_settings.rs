@@ -1,4 +1,4 @@
-//! What can be set about a queue.
+//! Queue settings and their builder methods.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,65 +9,61 @@ use crate::message::millis;
 
 /// Settings of a queue.
 ///
-/// In a declare, an unset field means the default for a new queue and "whatever
-/// it is" for an existing one. In an update, an unset field is left as it is.
-/// What [`Client::describe_queue`](crate::Client::describe_queue) returns has all of them set.
+/// In a declare, an unset field takes the default for a new queue and matches any value of an existing one.
+/// In an update, an unset field is unchanged. [`Client::describe_queue`](crate::Client::describe_queue)
+/// returns every field set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QueueSettings {
-    /// Lease of a delivery whose consumer asks for none: 100 ms to 12 h;
-    /// default 30 s.
+    /// The lease duration for consumers that do not request one: 100 ms to 12 h; default 30 s.
     pub lease: Option<Duration>,
-    /// Failed leases before a message is dead-lettered: 1 to 1,000; 0 =
-    /// unlimited; default 5.
+    /// The number of failed attempts after which a message is dead-lettered: 1 to 1,000, or 0 for unlimited;
+    /// default 5.
     pub max_deliveries: Option<u32>,
-    /// The queue that receives dead letters. Empty (default) = the queue's own
-    /// dead set.
+    /// The queue that receives dead letters. If empty (default), they go to this queue's dead set.
     pub dead_letter_queue: Option<String>,
-    /// Most messages ready, delayed or leased; 0 = unlimited (default).
+    /// The maximum number of ready, delayed and leased messages; 0 (default) for unlimited.
     pub max_length: Option<u64>,
-    /// Most bytes of those messages; 0 = unlimited (default).
+    /// The maximum bytes of ready, delayed and leased messages; 0 (default) for unlimited.
     pub max_bytes: Option<u64>,
-    /// What happens to a publish beyond a limit: default reject.
+    /// The policy for a publish that exceeds a limit. The default is to reject it.
     pub overflow: Option<Overflow>,
-    /// Life of a message that is not leased: up to 10 years; zero = for ever
-    /// (default).
+    /// The message TTL: up to 10 years; zero (default) for none. A message does not expire while it is leased.
     pub message_ttl: Option<Duration>,
-    /// Pause before the first retry after a nack without a delay, or after an
-    /// expired lease: default zero = at once.
+    /// The delay before the first retry after an expired lease or a nack without a delay. Zero (default)
+    /// retries immediately.
     pub backoff_initial: Option<Duration>,
-    /// The pause doubles per attempt up to this: default 60 s.
+    /// The maximum retry delay; default 60 s. The delay doubles with each attempt.
     pub backoff_max: Option<Duration>,
-    /// The exchange that routes dead letters. Empty (default) = none. Not
-    /// together with a dead-letter queue.
+    /// The exchange that routes dead letters. Empty (default) means none. Cannot be combined with a
+    /// dead-letter queue.
     pub dead_letter_exchange: Option<String>,
-    /// Routing key of dead letters. Empty (default) = the message's own, or else
-    /// the name of this queue.
+    /// The routing key for dead letters. If empty (default), the message's own key is used, or this queue's
+    /// name if it has none.
     pub dead_letter_routing_key: Option<String>,
-    /// A waiting message rises by one priority for each time this has passed;
-    /// zero (default) = priorities are strict.
+    /// A waiting message gains one priority level per interval of this length. Zero (default) keeps
+    /// priorities strict.
     pub priority_ageing: Option<Duration>,
-    /// Most messages of one group that are leased, or wait for a retry, at one
-    /// time: 1 (default, keeps each group in order) to 1,000.
+    /// The maximum number of messages per group that are leased or awaiting a retry: 1 to 1,000. The default,
+    /// 1, keeps each group in order.
     pub group_concurrency: Option<u32>,
-    /// Shares of groups in deliveries, 1 to 1,000; a group that is not named has
-    /// 1 (default).
+    /// Each group's relative share of deliveries: 1 to 1,000. Unlisted groups have weight 1.
     pub group_weights: Option<BTreeMap<String, u32>>,
-    /// One consumer at a time gets messages; default false.
+    /// Whether only one consumer at a time receives messages; default false.
     pub single_active_consumer: Option<bool>,
-    /// A dedup id is remembered for this long: default 5 min; zero = not at all.
+    /// How long dedup ids are remembered; default 5 min. Zero disables deduplication.
     pub dedup_window: Option<Duration>,
-    /// At most so many dedup ids are remembered, the oldest go: 1 to 1,000,000;
-    /// default 100,000.
+    /// The maximum number of remembered dedup ids: 1 to 1,000,000; default 100,000. The oldest are evicted
+    /// first.
     pub dedup_max_ids: Option<u32>,
 }
 
-/// What happens to a publish beyond a queue's limit.
+/// The policy for a publish that exceeds a queue's length or byte limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Overflow {
-    /// It is refused with [`Reason::QueueFull`](crate::Reason::QueueFull).
+    /// Refuses the publish with [`Reason::QueueFull`](crate::Reason::QueueFull).
     Reject,
-    /// Ready messages at the head make room, and are dead-lettered if the queue
-    /// has a dead-letter queue.
+    /// Drops ready messages from the head of the queue. They are dead-lettered if the queue has a dead-letter
+    /// queue.
     DropHead,
 }
 
@@ -80,87 +76,85 @@ macro_rules! settings_setters {
                 self
             }
 
-            /// Lease of a delivery whose consumer asks for none: 100 ms to 12 h.
+            /// Sets the lease duration for consumers that do not request one: 100 ms to 12 h.
             pub fn lease(mut self, lease: Duration) -> Self {
                 self.settings.lease = Some(lease);
                 self
             }
 
-            /// Failed leases before a message is dead-lettered: 1 to 1,000; 0 =
-            /// unlimited.
+            /// Sets the number of failed attempts after which a message is dead-lettered: 1 to 1,000, or 0
+            /// for unlimited.
             pub fn max_deliveries(mut self, count: u32) -> Self {
                 self.settings.max_deliveries = Some(count);
                 self
             }
 
-            /// The queue that receives dead letters; empty = the queue's own
-            /// dead set.
+            /// Sets the queue that receives dead letters. If empty, they go to this queue's dead set.
             pub fn dead_letter_queue(mut self, name: impl Into<String>) -> Self {
                 self.settings.dead_letter_queue = Some(name.into());
                 self
             }
 
-            /// Most messages ready, delayed or leased; 0 = unlimited.
+            /// Sets the maximum number of ready, delayed and leased messages; 0 for unlimited.
             pub fn max_length(mut self, messages: u64) -> Self {
                 self.settings.max_length = Some(messages);
                 self
             }
 
-            /// Most bytes of those messages; 0 = unlimited.
+            /// Sets the maximum bytes of ready, delayed and leased messages; 0 for unlimited.
             pub fn max_bytes(mut self, bytes: u64) -> Self {
                 self.settings.max_bytes = Some(bytes);
                 self
             }
 
-            /// What happens to a publish beyond a limit.
+            /// Sets the policy for a publish that exceeds a limit.
             pub fn overflow(mut self, overflow: Overflow) -> Self {
                 self.settings.overflow = Some(overflow);
                 self
             }
 
-            /// Life of a message that is not leased; zero = for ever.
+            /// Sets the message TTL; zero for none. A message does not expire while it is leased.
             pub fn message_ttl(mut self, ttl: Duration) -> Self {
                 self.settings.message_ttl = Some(ttl);
                 self
             }
 
-            /// Pause before a failed message is ready again: `initial` after
-            /// the first failure, doubling up to `max`.
+            /// Sets the retry delay: `initial` after the first failed attempt, doubling up to `max`.
             pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
                 self.settings.backoff_initial = Some(initial);
                 self.settings.backoff_max = Some(max);
                 self
             }
 
-            /// The exchange that routes dead letters; empty = none. Not together
-            /// with a dead-letter queue.
+            /// Sets the exchange that routes dead letters. Empty means none. Cannot be combined with a
+            /// dead-letter queue.
             pub fn dead_letter_exchange(mut self, name: impl Into<String>) -> Self {
                 self.settings.dead_letter_exchange = Some(name.into());
                 self
             }
 
-            /// Routing key of dead letters; empty = the message's own, or else the
-            /// name of this queue.
+            /// Sets the routing key for dead letters. If empty, the message's own key is used, or this
+            /// queue's name if it has none.
             pub fn dead_letter_routing_key(mut self, key: impl Into<String>) -> Self {
                 self.settings.dead_letter_routing_key = Some(key.into());
                 self
             }
 
-            /// A waiting message rises by one priority for each time this has
-            /// passed; zero = priorities are strict.
+            /// Sets the interval after which a waiting message gains one priority level. Zero keeps
+            /// priorities strict.
             pub fn priority_ageing(mut self, ageing: Duration) -> Self {
                 self.settings.priority_ageing = Some(ageing);
                 self
             }
 
-            /// Most messages of one group that are leased, or wait for a retry,
-            /// at one time: 1 to 1,000. With 1, each group keeps its order.
+            /// Sets the maximum number of messages per group that are leased or awaiting a retry: 1 to 1,000.
+            /// With 1, each group stays in order.
             pub fn group_concurrency(mut self, messages: u32) -> Self {
                 self.settings.group_concurrency = Some(messages);
                 self
             }
 
-            /// Shares of groups in deliveries, 1 to 1,000: replaces all of them.
+            /// Replaces all group weights. A weight, 1 to 1,000, is a group's relative share of deliveries.
             pub fn group_weights<I, G>(mut self, weights: I) -> Self
             where
                 I: IntoIterator<Item = (G, u32)>,
@@ -173,19 +167,19 @@ macro_rules! settings_setters {
                 self
             }
 
-            /// Whether one consumer at a time gets messages.
+            /// Sets whether only one consumer at a time receives messages.
             pub fn single_active_consumer(mut self, single: bool) -> Self {
                 self.settings.single_active_consumer = Some(single);
                 self
             }
 
-            /// A dedup id is remembered for this long; zero = not at all.
+            /// Sets how long dedup ids are remembered. Zero disables deduplication.
             pub fn dedup_window(mut self, window: Duration) -> Self {
                 self.settings.dedup_window = Some(window);
                 self
             }
 
-            /// At most so many dedup ids are remembered: 1 to 1,000,000.
+            /// Sets the maximum number of remembered dedup ids: 1 to 1,000,000.
             pub fn dedup_max_ids(mut self, ids: u32) -> Self {
                 self.settings.dedup_max_ids = Some(ids);
                 self
@@ -196,7 +190,7 @@ macro_rules! settings_setters {
 pub(crate) use settings_setters;
 
 impl Overflow {
-    /// The policy as the command line spells it: `reject` or `drop-head`.
+    /// Returns the name used on the command line: `reject` or `drop-head`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

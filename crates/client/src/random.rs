@@ -1,11 +1,11 @@
-//! Where ids and the jitter of pauses come from.
+//! The source of randomness for ids and backoff jitter.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// The operating system's randomness, or a sequence that can be had again. Clones of that share it.
+/// The operating system's randomness, or a seeded generator that all clones share.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Random(Option<Arc<Mutex<StdRng>>>);
 
@@ -14,7 +14,7 @@ impl Random {
         Self(Some(Arc::new(Mutex::new(StdRng::seed_from_u64(seed)))))
     }
 
-    /// A number that is not zero.
+    /// Returns a random nonzero id.
     pub(crate) fn id(&self) -> u64 {
         match &self.0 {
             None => rand::random_range(1..=u64::MAX),
@@ -22,7 +22,7 @@ impl Random {
         }
     }
 
-    /// Between half and all of one.
+    /// Returns a factor between 0.5 and 1.0.
     pub(crate) fn jitter(&self) -> f64 {
         match &self.0 {
             None => rand::random_range(0.5..=1.0),

@@ -1,4 +1,4 @@
-//! Dead letters get another chance: chosen by a filter, in batches, at a pace.
+//! Requeues dead letters by filter, in batches and with an optional rate limit.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use crate::filter::MessageFilter;
 use crate::message::{Commit, commit, nonzero};
 use crate::operate::OperateResult;
 
-/// The most messages of one command, so that it is short.
+/// Maximum messages per command, to keep each command short.
 const BATCH_MAX: u64 = 1_000;
-/// At a pace, how many batches a second has.
+/// Batches per second when a rate limit is set.
 const BATCHES_PER_SECOND: u64 = 10;
-/// The most refusals that [`Redriven`] keeps one by one.
+/// Maximum number of individual refusals kept in [`Redriven`].
 const REFUSALS_KEPT: usize = 1_000;
 
-/// A redrive in the making; see [`Client::redrive`].
+/// Builder for a redrive; see [`Client::redrive`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` or `batches` is called"]
 pub struct Redrive {
@@ -32,54 +32,51 @@ pub struct Redrive {
     rate: Option<u32>,
 }
 
-/// What a redrive did.
+/// The result of a redrive.
 #[derive(Clone, Debug, Default)]
 pub struct Redriven {
-    /// Messages that were set free.
+    /// The number of messages requeued.
     pub redriven: u64,
-    /// Messages that were chosen and refused: they are where they were.
+    /// The number of selected messages that were refused and left in place.
     pub refused: u64,
-    /// The first 1,000 of those, each with the reason: a target that is full or
-    /// gone.
+    /// The first 1,000 refusals, each with its reason: the destination queue is full or missing.
     pub refusals: Vec<OperateResult>,
-    /// Names it, for [`Client::undo_redrive`]. None if nothing was chosen.
+    /// The redrive id, for [`Client::undo_redrive`]. `None` if no message was selected.
     pub redrive: Option<u64>,
-    /// The queues where messages were set free, by name.
+    /// The queues that received the requeued messages.
     pub queues: BTreeSet<String>,
-    /// What ended it before its time. Everything counted above was done all the
-    /// same; after an [unknown](Error::Unknown) outcome, one batch more may have
-    /// been.
+    /// The error that stopped the redrive early, if any. Everything counted above was still applied. After an
+    /// [unknown](Error::Unknown) outcome, one more batch may have been applied.
     pub stopped: Option<Error>,
 }
 
 /// One batch of a redrive.
 #[derive(Clone, Debug, Default)]
 pub struct RedriveBatch {
-    /// Where in the log. None = nothing was chosen.
+    /// The log entry that applied the batch. `None` if no message was selected.
     pub commit: Option<Commit>,
-    /// Names the redrive, the same for all batches. None = nothing was chosen yet.
+    /// The redrive id, the same for all batches. `None` until a message has been selected.
     pub redrive: Option<u64>,
-    /// Messages that were set free.
+    /// The number of messages requeued.
     pub redriven: u64,
-    /// The queues where they were, each once.
+    /// The queues that received the requeued messages, without duplicates.
     pub queues: Vec<String>,
-    /// Messages that were chosen and refused, each with the reason.
+    /// The selected messages that were refused, each with its reason.
     pub refused: Vec<OperateResult>,
 }
 
-/// What became of an undo.
+/// The result of [`Client::undo_redrive`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Undone {
-    /// Where in the log; of many messages, the last entry of several.
+    /// The log entry that applied the undo, or the last one if it took several.
     pub commit: Commit,
-    /// Messages that are back where the redrive took them from.
+    /// The number of messages restored to where they were before the redrive.
     pub count: u64,
 }
 
 impl Client {
-    /// Gives dead letters another chance: those in the dead set of a queue become
-    /// ready in their old place, and those that a queue received as dead letters
-    /// go back to the queue they came from. Their attempts start anew.
+    /// Requeues dead letters and resets their attempts. Messages in the queue's dead set become ready at
+    /// their original position. Messages that were dead-lettered into the queue return to their origin queue.
     ///
     /// ```no_run
     /// use quorate_client::MessageFilter;
@@ -107,15 +104,14 @@ impl Client {
         }
     }
 
-    /// Takes a redrive back: its messages that still wait in `queue` become dead
-    /// letters again, as they were. Messages that went to
-    /// [several queues](Redriven::queues) are taken back from each by a call of its
-    /// own.
+    /// Reverses a redrive: the redriven messages still waiting in `queue` become dead letters again, as they
+    /// were before. If the messages went to [several queues](Redriven::queues), call this once per queue.
     ///
     /// # Errors
     ///
-    /// Refused with `QUEUE_NOT_FOUND`; unknown; unreachable. Of more than 4,096
-    /// messages some may have been taken back by then; a further call does the rest.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. With more than 4,096 messages, a
+    /// failed call may have restored some of them; call again to finish.
     pub async fn undo_redrive(&self, queue: impl Into<String>, redrive: u64) -> Result<Undone> {
         let queue = queue.into();
         let mut undone = Undone::default();
@@ -138,50 +134,50 @@ impl Client {
     }
 }
 
-/// Where a redrive stands between two batches.
+/// The state of a redrive between batches.
 struct Progress {
     redrive: Redrive,
-    /// None = there are no more.
+    /// The position of the next batch. `None` when the redrive is finished.
     from: Option<u64>,
-    /// The name it got by its first batch.
+    /// The redrive id, assigned by the first batch that selects a message.
     name: Option<u64>,
     handled: u64,
     start: Instant,
 }
 
 impl Redrive {
-    /// Only these; default is all dead letters.
+    /// Redrives only the dead letters that match `filter`. The default is all of them.
     pub fn filter(mut self, filter: MessageFilter) -> Self {
         self.filter = filter;
         self
     }
 
-    /// To this queue, instead of back to where each came from.
+    /// Sends the messages to this queue instead of their origin queues.
     pub fn to(mut self, queue: impl Into<String>) -> Self {
         self.to = queue.into();
         self
     }
 
-    /// At most so many messages, refused ones included; default is no limit.
+    /// Limits the number of messages, including refused ones. The default is no limit.
     pub fn max(mut self, messages: u64) -> Self {
         self.max = Some(messages);
         self
     }
 
-    /// Not faster than so many messages per second, at least 1; default is no
-    /// limit.
+    /// Limits the rate in messages per second, at least 1. The default is no limit.
     pub fn rate(mut self, messages_per_second: u32) -> Self {
         self.rate = Some(messages_per_second.max(1));
         self
     }
 
-    /// Carries it out to its end. A future that is dropped stops it after the
-    /// batch that is under way.
+    /// Runs the redrive to completion. Dropping this future stops it after the batch in flight.
     ///
     /// # Errors
     ///
-    /// Of the first batch: refused with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`;
-    /// unknown; unreachable. Later ones are told in [`Redriven::stopped`].
+    /// Fails only if the first batch fails: [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or
+    /// `INVALID_ARGUMENT`, or [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. A later batch's error is reported
+    /// in [`Redriven::stopped`].
     pub async fn send(self) -> Result<Redriven> {
         let mut batches = self.batches();
         let mut redriven = Redriven::default();
@@ -197,8 +193,8 @@ impl Redrive {
         Ok(redriven)
     }
 
-    /// Carries it out batch by batch, as the stream is read. Ends after the first
-    /// error, which is one of those of [`send`](Self::send).
+    /// Runs the redrive one batch at a time, as the stream is polled. The stream ends after the first error;
+    /// see [`send`](Self::send) for the errors.
     pub fn batches(self) -> impl Stream<Item = Result<RedriveBatch>> + Send + Unpin + 'static {
         let progress = Progress {
             redrive: self,
@@ -218,7 +214,7 @@ impl Redrive {
         paced.min(left)
     }
 
-    /// How long `handled` messages take at its pace.
+    /// Returns how long `handled` messages take at the configured rate.
     fn time_for(&self, handled: u64) -> Duration {
         self.rate.map_or(Duration::ZERO, |rate| {
             Duration::from_secs_f64(handled as f64 / f64::from(rate))

@@ -1,9 +1,8 @@
-//! Ids that make a call safe to repeat.
+//! Request ids, which make retries safe.
 //!
-//! The broker remembers what it answered to (client, sequence), and gives a
-//! repeated request that answer instead of doing the work again. It remembers
-//! a bounded number per client, so a client says with each request which of
-//! its older ones still wait, and keeps those few.
+//! The broker stores its response to each (client, sequence) pair and returns it to a retry instead of
+//! applying the request again. It stores a bounded number of responses per client, so each request reports
+//! the client's oldest unanswered sequence, and the client limits how many requests are pending.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,15 +13,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::random::Random;
 
-/// The most requests of one client id that wait for an answer at a time. The
-/// broker remembers 4,096 outcomes per client id.
+/// Maximum pending requests per client id. The broker remembers 4,096 outcomes per client id.
 pub(crate) const UNANSWERED_MAX: usize = 1_000;
 
-/// The most sequences from the oldest unanswered to the last: what the broker
-/// remembers, and some to spare.
+/// Maximum range of sequences from the oldest unanswered to the newest. It leaves a margin below the number
+/// of outcomes that the broker remembers.
 pub(crate) const SPREAD_MAX: u64 = 3_000;
 
-/// Hands out request ids for unary calls, which may be answered in any order.
+/// Allocates request ids for unary calls, which may be answered in any order.
 #[derive(Debug)]
 pub(crate) struct RequestIds {
     current: Mutex<Arc<Series>>,
@@ -43,13 +41,13 @@ struct Progress {
     unanswered: BTreeSet<u64>,
 }
 
-/// Names a request that changes something, for good: the same at each attempt,
-/// and in the broker's log. Its text is `client-sequence`.
+/// Identifies a mutating request, across all its attempts and in the broker's log. Displayed as
+/// `client-sequence`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
-    /// A random number that this client drew.
+    /// The random client id.
     pub client: u64,
-    /// Among the requests under that number, from 1.
+    /// The request's number under that client id, starting at 1.
     pub sequence: u64,
 }
 
@@ -68,7 +66,7 @@ impl From<v1::RequestId> for RequestId {
     }
 }
 
-/// A request that waits for its answer. Dropped when nobody waits any more.
+/// A pending request. Dropping it marks its sequence as answered.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     series: Arc<Series>,
@@ -85,7 +83,7 @@ impl RequestIds {
         }
     }
 
-    /// An id for a new request; waits while [`UNANSWERED_MAX`] are under way.
+    /// Allocates an id for a new request. Waits while [`UNANSWERED_MAX`] requests are in flight.
     pub(crate) async fn begin(&self) -> Ticket {
         let room = Arc::clone(&self.room)
             .acquire_owned()
@@ -94,8 +92,8 @@ impl RequestIds {
         self.dense().ticket(Some(room))
     }
 
-    /// Another id for a request that the broker certainly did not apply, and
-    /// whose client id it has forgotten.
+    /// Allocates a new id for a request that was definitely not applied and whose client id the broker has
+    /// forgotten.
     pub(crate) fn renew(&self, mut ticket: Ticket) -> Ticket {
         let series = {
             let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
@@ -108,9 +106,8 @@ impl RequestIds {
         series.ticket(ticket.room.take())
     }
 
-    /// The series for the next request. One request without an answer keeps all
-    /// later outcomes of its series remembered: when they get many, a new series
-    /// begins.
+    /// Returns the series for the next request. One unanswered request makes the broker retain all later
+    /// outcomes of its series, so a new series starts when the range reaches [`SPREAD_MAX`].
     fn dense(&self) -> Arc<Series> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.lock().spread() >= SPREAD_MAX {
@@ -121,7 +118,7 @@ impl RequestIds {
 }
 
 impl Progress {
-    /// Sequences from the oldest unanswered to the last.
+    /// The number of sequences from the oldest unanswered to the newest.
     fn spread(&self) -> u64 {
         self.unanswered.first().map_or(0, |oldest| self.last - oldest + 1)
     }
@@ -156,7 +153,8 @@ impl Series {
 }
 
 impl Ticket {
-    /// The id as of now: the same client and sequence at every attempt.
+    /// Returns the wire id: the same client and sequence on every attempt, with the current oldest unanswered
+    /// sequence.
     pub(crate) fn id(&self) -> v1::RequestId {
         let oldest = self.series.lock().unanswered.first().copied();
         v1::RequestId {

@@ -1,5 +1,5 @@
-//! The task behind a [`Consumer`](crate::Consumer): owns the stream, resumes the
-//! session, passes deliveries on and settlements back, and extends leases.
+//! The task behind a [`Consumer`](crate::Consumer). It owns the stream, resumes the session, forwards
+//! deliveries and settlements, and extends leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,25 +26,23 @@ use crate::pipeline::{Fate, Pipeline};
 use crate::settle::{Order, Verdict, results, wire};
 use crate::steering::{Stall, Steering};
 
-/// The most settlements of one frame.
+/// Maximum settlements per frame.
 const FRAME_SETTLEMENTS: usize = 1_024;
-/// The most settle requests under way. Fewer make larger ones under load.
+/// Maximum settle requests in flight. A low limit produces larger batches under load.
 const SETTLES_UNDER_WAY: usize = 16;
-/// Frames that wait for the connection. More would only age there.
+/// Maximum frames queued for the connection. More would only add latency.
 const FRAMES_WAITING: usize = 2;
-/// How often deadlines and silence are looked at.
+/// The interval between checks for expired deadlines and a stalled stream.
 const TICK: Duration = Duration::from_millis(100);
-/// How long a closing consumer waits for the broker to end the stream. Only then is
-/// it known that the broker has seen an orderly close. A node that is frozen is
-/// noticed sooner, by the keepalive.
+/// How long a closing consumer waits for the broker to end the stream, which confirms that it saw an orderly
+/// close. The keepalive detects a frozen node sooner.
 const GOODBYE: Duration = Duration::from_secs(5);
-/// The least time between two searches for leases to extend.
+/// The minimum interval between scans for leases to extend.
 const EXTENSION_GAP: Duration = Duration::from_millis(5);
-/// Settled leases that are remembered, so that a late copy of their delivery is
-/// not passed on.
+/// The number of settled leases to remember, so that a late duplicate delivery is skipped.
 const SETTLED_REMEMBERED: usize = 4_096;
 
-/// What the handle asks of the task. Hanging up asks it to close.
+/// A command from the consumer handle to the task. Dropping the sender closes the consumer.
 #[derive(Debug)]
 pub(crate) enum Command {
     Credit(u64),
@@ -52,16 +50,16 @@ pub(crate) enum Command {
 
 pub(crate) struct Session {
     client: Client,
-    /// How to open the stream; has the session number and the present credit.
+    /// The request that opens the stream, with the session id and the current credit.
     open: v1::ConsumeOpen,
     opened_before: bool,
     origin: Arc<ConsumerOrigin>,
-    /// Grows when leases are lost with their session.
+    /// Incremented when leases are lost with their session.
     epoch: Arc<AtomicU64>,
     passed: Leases,
-    /// For how long a delivery's lease is extended. None: not at all.
+    /// How long after arrival a delivery's lease keeps being extended. `None` disables extension.
     hold_max: Option<Duration>,
-    /// No extension is due before this. None: none is due.
+    /// The earliest time at which an extension is due, if any.
     extend_at: Option<Instant>,
     settles: Pipeline<Vec<Order>>,
     deliveries: mpsc::UnboundedSender<Result<Passed>>,
@@ -75,14 +73,14 @@ pub(crate) struct Link {
     answers: Streaming<v1::ConsumeResponse>,
 }
 
-/// Why a stream is over.
+/// Why a stream ended.
 enum End {
     /// Closed from this side.
     Closed,
     Failed(Failure),
 }
 
-/// Which leases were passed on, by their fence, which is theirs alone.
+/// The leases forwarded to the application, keyed by their unique fence.
 #[derive(Debug, Default)]
 struct Leases {
     held: BTreeMap<u64, HeldLease>,
@@ -108,7 +106,7 @@ impl Session {
         deliveries: mpsc::UnboundedSender<Result<Passed>>,
     ) -> Self {
         Self {
-            // The settlements have the session's number as their client id.
+            // Settle requests use the session id as their client id.
             settles: Pipeline::new("settle", open.session, client.random().clone()),
             steering: Steering::new(&client.caller.config),
             client,
@@ -155,7 +153,7 @@ impl Session {
         }
     }
 
-    /// Serves the session until it is closed or cannot go on.
+    /// Runs the session until it is closed or fails permanently.
     pub(crate) async fn run(
         mut self,
         first: Link,
@@ -185,14 +183,14 @@ impl Session {
                 Ok(next) => link = next,
                 Err(error) => {
                     let cause = error.to_string();
-                    // Nobody has to listen.
+                    // The receiver may have been dropped.
                     let _ = self.deliveries.send(Err(error));
                     self.give_up(&cause);
                     break;
                 }
             }
         }
-        // What is still to be settled goes another way.
+        // Send the remaining settlements as unary calls.
         notices.close();
         while let Some(notice) = notices.recv().await {
             if let Notice::Settle(order) = notice {
@@ -201,7 +199,7 @@ impl Session {
         }
     }
 
-    /// A stream on which the session is open.
+    /// Opens a stream on `link`, and opens or resumes the session on it.
     async fn open_on(&mut self, link: crate::links::Link) -> Result<Link, Failure> {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A session cannot be opened paused: `serve` pauses it right after.
@@ -232,7 +230,7 @@ impl Session {
         match first.and_then(|answer| answer.response) {
             Some(Response::Opened(opened)) => {
                 if self.opened_before && !opened.resumed {
-                    // A session of this number, but none of its leases.
+                    // The broker created a new session with this id, so the old leases are gone.
                     self.forget_leases();
                 }
                 self.opened_before = true;
@@ -287,7 +285,7 @@ impl Session {
                     }
                     self.steering.reset();
                 }
-                // An error means that the stream is over, which its answers tell.
+                // An error means that the stream has ended; the response branch reports why.
                 Ok(permit) = link.frames.reserve(), if to_send => {
                     if let Some(credit) = credit.take() {
                         permit.send(request(Request::Credit(v1::ConsumeCredit { credit })));
@@ -321,7 +319,7 @@ impl Session {
         }
     }
 
-    /// Turns to where the session can go on.
+    /// Reconnects after a stream failure, and resumes or replaces the session.
     async fn reconnect(
         &mut self,
         address: &str,
@@ -371,7 +369,7 @@ impl Session {
         timers.any(|timer| timer.is_in_use(now, hold_max))
     }
 
-    /// Without a stream, settlements still get an answer when their time has passed.
+    /// Fails the settlements whose deadline passes while there is no stream.
     fn fail_overdue(&mut self, notices: &mut mpsc::UnboundedReceiver<Notice>, cause: &str) {
         let mut taken = Vec::new();
         while let Ok(notice) = notices.try_recv() {
@@ -385,7 +383,7 @@ impl Session {
         self.tell_all(overdue);
     }
 
-    /// Handles an answer. Some = the stream is over.
+    /// Handles a response. Returns a failure if the stream has ended.
     fn take(&mut self, answer: v1::ConsumeResponse) -> Option<Failure> {
         match answer.response {
             Some(Response::Deliveries(deliveries)) => {
@@ -418,7 +416,7 @@ impl Session {
             self.passed.held.insert(fence, held);
             self.schedule_extension(&timer);
             let delivery = Delivery::consumed(wire, Arc::clone(&self.origin), timer);
-            // An error means that the consumer is closing: the lease goes back.
+            // A send error means that the consumer is closing, which releases the lease.
             let _ = self.deliveries.send(Ok(Passed { epoch, delivery }));
         }
     }
@@ -429,8 +427,8 @@ impl Session {
         }
     }
 
-    /// Asks for all extensions that are due. A lease has one under way at most, so
-    /// the credit bounds them.
+    /// Queues all extensions that are due. Each lease has at most one in flight, so the credit bounds their
+    /// number.
     fn extend_due(&mut self) {
         let Some(hold_max) = self.hold_max else { return };
         let now = Instant::now();
@@ -542,8 +540,8 @@ impl Session {
         self.tell_all(failed);
     }
 
-    /// The session is gone: goes on with a new one. Settlements under way keep
-    /// their ids, which do not depend on the session.
+    /// Replaces a lost session. In-flight settlements keep their request ids, which do not depend on the
+    /// session.
     fn start_over(&mut self) {
         tracing::debug!(session = self.open.session, "session lost; opening another");
         self.open.session = self.client.random().id();
@@ -567,7 +565,7 @@ async fn say_goodbye(link: Link) {
     let _ = timeout(GOODBYE, ended).await;
 }
 
-/// Ends at that instant; never if there is none.
+/// Sleeps until `instant`, or forever if it is `None`.
 async fn reached(instant: Option<Instant>) {
     match instant {
         Some(instant) => sleep_until(instant).await,
@@ -576,7 +574,7 @@ async fn reached(instant: Option<Instant>) {
 }
 
 impl Leases {
-    /// Whether the lease was not seen before; from now on it was.
+    /// Records the lease, and returns whether it was new.
     fn is_new(&mut self, fence: u64) -> bool {
         let is_new = !self.settled.contains(&fence) && !self.held.contains_key(&fence);
         if is_new {
@@ -590,12 +588,12 @@ impl Leases {
         self.held.get(&fence)?.timer.upgrade()
     }
 
-    /// The lease was dropped unsettled: if it comes again, someone may want it.
+    /// Forgets a lease that was dropped unsettled, so that a resent delivery reaches the application.
     fn drop_held(&mut self, fence: u64) {
         self.held.remove(&fence);
     }
 
-    /// The lease was settled; if that is not certain, it may come again.
+    /// Records a settlement. If its outcome is not `certain`, a resent delivery still reaches the application.
     fn end(&mut self, fence: u64, certain: bool) {
         self.held.remove(&fence);
         if !certain || !self.settled.insert(fence) {

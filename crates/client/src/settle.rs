@@ -1,4 +1,4 @@
-//! Ending or extending leases by their tokens.
+//! Ack, nack, release, dead-letter and extend, by lease token.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -12,60 +12,58 @@ use crate::failure::Failure;
 use crate::message::{Commit, commit, millis, nonzero};
 use crate::request_id::RequestId;
 
-/// The most settlements of one request.
+/// The maximum number of settlements in one request.
 pub const SETTLE_MAX: usize = 4_096;
 
-/// What to do with a lease.
+/// How to settle a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Done: the message leaves the queue.
+    /// Acknowledges the message, which removes it from the queue.
     Ack,
-    /// Failed: it counts as an attempt, and the message comes again.
+    /// Reports a failed attempt. The message is redelivered.
     Nack {
-        /// Ready again after this. None = the queue's backoff policy.
+        /// The delay before redelivery. `None` uses the queue's backoff policy.
         delay: Option<Duration>,
         /// Kept as the message's last error: up to 1,024 bytes.
         reason: String,
     },
-    /// Given back untouched: it does not count as an attempt.
+    /// Returns the message to the queue without counting an attempt.
     Release,
-    /// Never again: to the dead-letter queue, or the queue's dead set.
+    /// Moves the message to the queue's dead-letter target or dead set, with no further retries.
     DeadLetter {
         /// Kept as the message's last error.
         reason: String,
     },
-    /// The lease ends this much cluster time from now instead. None = the
-    /// queue's default.
+    /// Sets the lease to end `lease` from now, in cluster time.
     Extend {
-        /// 100 ms to 12 h.
+        /// The new duration: 100 ms to 12 h. `None` uses the queue's default.
         lease: Option<Duration>,
     },
 }
 
-/// One settlement was carried out.
+/// The result of a successful settlement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// After an extend: when the lease now ends, in cluster time, milliseconds
-    /// since the Unix epoch.
+    /// For an extend, the new end of the lease in cluster time (milliseconds since the Unix epoch).
     pub leased_until_ms: Option<u64>,
-    /// Where in the log it stands.
+    /// The log entry that applied the settlement.
     pub commit: Commit,
-    /// The id of the request, in which others may have been settled too.
+    /// The id of the request, which may have carried other settlements too.
     pub request_id: Option<RequestId>,
 }
 
-/// What came of each settlement of a request, in its order. A refusal, most
-/// often [`Reason::StaleLease`](crate::Reason::StaleLease), concerns that one
-/// alone.
+/// The result of each settlement, in request order. A refusal, usually
+/// [`Reason::StaleLease`](crate::Reason::StaleLease), affects only that settlement.
 pub type SettleResults = Vec<Result<Settled>>;
 
 impl Client {
-    /// Settles leases by their tokens: 1 to 4,096, each by itself.
+    /// Settles 1 to 4,096 leases by their tokens. Each succeeds or fails independently.
     ///
     /// # Errors
     ///
-    /// The call as a whole: invalid, if their number is out of bounds; unknown;
-    /// unreachable. What the broker says to each lease is in the results.
+    /// [`Invalid`](crate::Error::Invalid) if the number of settlements is out of range.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives. Per-lease errors are in the results.
     pub async fn settle<I, T>(&self, settlements: I) -> Result<SettleResults>
     where
         I: IntoIterator<Item = (T, Verdict)>,
@@ -77,11 +75,11 @@ impl Client {
         self.settle_wire(settlements.collect()).await
     }
 
-    /// Done: the messages leave their queues. See [`settle`](Self::settle).
+    /// Acknowledges messages, which removes them from their queues. See [`settle`](Self::settle).
     ///
     /// # Errors
     ///
-    /// Those of [`settle`](Self::settle).
+    /// Same as [`settle`](Self::settle).
     pub async fn ack<I>(&self, tokens: I) -> Result<SettleResults>
     where
         I: IntoIterator,
@@ -90,12 +88,12 @@ impl Client {
         self.settle_all(tokens, Verdict::Ack).await
     }
 
-    /// Failed: the messages come again, after `delay` or, without one, by their
-    /// queue's backoff policy. See [`settle`](Self::settle).
+    /// Reports failed attempts. The messages are redelivered after `delay`, or according to their queue's
+    /// backoff policy if it is `None`. See [`settle`](Self::settle).
     ///
     /// # Errors
     ///
-    /// Those of [`settle`](Self::settle).
+    /// Same as [`settle`](Self::settle).
     pub async fn nack<I>(
         &self,
         tokens: I,
@@ -116,12 +114,11 @@ impl Client {
         .await
     }
 
-    /// Gives messages back without counting an attempt. See
-    /// [`settle`](Self::settle).
+    /// Returns messages to their queues without counting an attempt. See [`settle`](Self::settle).
     ///
     /// # Errors
     ///
-    /// Those of [`settle`](Self::settle).
+    /// Same as [`settle`](Self::settle).
     pub async fn release<I>(&self, tokens: I) -> Result<SettleResults>
     where
         I: IntoIterator,
@@ -130,11 +127,11 @@ impl Client {
         self.settle_all(tokens, Verdict::Release).await
     }
 
-    /// Takes messages out of circulation. See [`settle`](Self::settle).
+    /// Moves messages to their queue's dead-letter target or dead set. See [`settle`](Self::settle).
     ///
     /// # Errors
     ///
-    /// Those of [`settle`](Self::settle).
+    /// Same as [`settle`](Self::settle).
     pub async fn dead_letter<I>(&self, tokens: I, reason: impl Into<String>) -> Result<SettleResults>
     where
         I: IntoIterator,
@@ -149,12 +146,12 @@ impl Client {
         .await
     }
 
-    /// Lets leases end `lease` from now, or, without one, after their queue's
-    /// default. See [`settle`](Self::settle).
+    /// Sets leases to end `lease` from now, or after their queue's default duration if it is `None`. See
+    /// [`settle`](Self::settle).
     ///
     /// # Errors
     ///
-    /// Those of [`settle`](Self::settle).
+    /// Same as [`settle`](Self::settle).
     pub async fn extend<I>(&self, tokens: I, lease: Option<Duration>) -> Result<SettleResults>
     where
         I: IntoIterator,
@@ -212,7 +209,7 @@ pub(crate) fn wire(token: String, verdict: Verdict) -> v1::Settlement {
     }
 }
 
-/// The lease goes on after this settlement.
+/// Whether this settlement extends the lease instead of ending it.
 pub(crate) fn is_extend(settlement: &v1::Settlement) -> bool {
     matches!(settlement.verdict, Some(v1::settlement::Verdict::Extend(_)))
 }
@@ -227,7 +224,7 @@ impl Settled {
     }
 }
 
-/// What the broker said to one part of a request, which stays as it is.
+/// Converts the error for one part of a request. Parts are not retried.
 pub(crate) fn error_of(detail: v1::ErrorDetail, action: &'static str) -> Error {
     match Failure::from_detail(detail) {
         Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
@@ -269,37 +266,36 @@ pub(crate) fn unknown(cause: String) -> Error {
     }
 }
 
-/// A settlement that was asked for, and who wants to know what came of it.
+/// A queued settlement and the channel for its result.
 #[derive(Debug)]
 pub(crate) struct Order {
     pub(crate) settlement: v1::Settlement,
     /// See [`Delivery::fence`](crate::Delivery::fence): identifies the lease.
     pub(crate) fence: u64,
-    /// None: an extension that the consumer itself asked for.
+    /// `None` for an automatic extension.
     pub(crate) reply: Option<oneshot::Sender<Result<Settled>>>,
 }
 
 impl Order {
     pub(crate) fn answer(self, result: Result<Settled>) {
         if let Some(reply) = self.reply {
-            // Nobody has to listen.
+            // The receiver may have been dropped.
             let _ = reply.send(result);
         }
     }
 
-    /// The lease goes on after this settlement.
+    /// Whether this settlement extends the lease instead of ending it.
     pub(crate) fn is_extend(&self) -> bool {
         is_extend(&self.settlement)
     }
 }
 
-/// Carries out settlements of leased deliveries, those that come together in
-/// one request. Its task starts with the first order and ends with the last
-/// handle.
+/// Batches the settlements of pulled deliveries into unary requests. Its task starts with the first
+/// settlement and ends when the last handle is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct SettleDesk {
-    /// Unbounded, and bounded by the leases that this process holds: each has
-    /// one settlement, and an extend waits for its answer.
+    /// An unbounded channel, limited in practice by the leases that this process holds: each has one
+    /// settlement, and an extend waits for its response.
     orders: Mutex<Option<mpsc::UnboundedSender<Order>>>,
 }
 

@@ -1,4 +1,4 @@
-//! Where a message stands in its life.
+//! Message states.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,32 +11,31 @@ use crate::error::Error;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MessageState {
-    /// It can be leased.
+    /// Available to be leased.
     Ready,
-    /// It waits for its time: a delay of its publisher, or of a retry.
+    /// Waiting for a scheduled time or a retry backoff.
     Delayed,
-    /// Someone holds it.
+    /// Leased to a consumer.
     Leased,
-    /// It is in the queue's dead set.
+    /// In the queue's dead set.
     Dead,
-    /// It left: it was done.
+    /// Removed by an ack.
     Acked,
-    /// It left: its TTL ran out.
+    /// Removed because its TTL expired.
     Expired,
-    /// It left: it went elsewhere as a dead letter.
+    /// Sent to the queue's dead-letter target.
     DeadLettered,
-    /// It left: it made room for others.
+    /// Discarded by the overflow policy, or as a dead letter in a queue that discards them.
     Dropped,
-    /// It left: an operator deleted it, by itself or with others.
+    /// Removed by a delete or a purge.
     Deleted,
-    /// It left: an operator moved it to another queue.
+    /// Moved to another queue by an operator.
     Moved,
-    /// One that this version of the library does not know.
+    /// A state that this version of the library does not recognize.
     Other,
 }
 
-/// Every state with its name and its number on the wire, but
-/// [`MessageState::Other`].
+/// The name and wire value of every state except [`MessageState::Other`].
 const STATES: [(MessageState, &str, v1::MessageState); 10] = [
     (MessageState::Ready, "ready", v1::MessageState::Ready),
     (MessageState::Delayed, "delayed", v1::MessageState::Delayed),
@@ -55,7 +54,7 @@ const STATES: [(MessageState, &str, v1::MessageState); 10] = [
 ];
 
 impl MessageState {
-    /// The state as the command line spells it, such as `dead-lettered`.
+    /// Returns the name used on the command line, such as `dead-lettered`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         let mut states = STATES.iter();

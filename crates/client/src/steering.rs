@@ -1,4 +1,4 @@
-//! What to do between a failed attempt and the next.
+//! The retry policy: redirects, backoff and stall detection.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use crate::config::Config;
 use crate::failure::Again;
 use crate::links::Links;
 
-/// Redirects that are followed at once. After that many in a row, nodes point
-/// at each other, and the next attempt waits and asks all of them.
+/// Maximum consecutive redirects followed without delay. More suggest a redirect loop, so the next attempt
+/// backs off and probes all nodes.
 const REDIRECTS_MAX: u32 = 3;
 
-/// Remembers how the attempts went.
+/// Backoff and redirect state across attempts.
 #[derive(Debug)]
 pub(crate) struct Steering {
     backoff: Backoff,
@@ -28,8 +28,8 @@ impl Steering {
         }
     }
 
-    /// An attempt at `address` failed: turns to another node if that is called
-    /// for, and returns the pause before the next attempt.
+    /// Handles a failed attempt at `address`: switches to another node if needed, and returns the delay
+    /// before the next attempt.
     pub(crate) fn turn(&mut self, links: &Links, address: &str, again: &Again) -> Duration {
         if again.moved {
             links.lost(address);
@@ -46,19 +46,19 @@ impl Steering {
         self.backoff.pause().max(again.after)
     }
 
-    /// The pause before the next attempt if there was nobody to ask.
+    /// Returns the delay before the next attempt when no leader was found.
     pub(crate) fn pause(&mut self) -> Duration {
         self.backoff.pause()
     }
 
-    /// An attempt went well.
+    /// Resets the state after a success.
     pub(crate) fn reset(&mut self) {
         self.backoff.reset();
         self.redirects = 0;
     }
 }
 
-/// Notices that a stream with requests under way has gone silent.
+/// Detects a stream that has requests in flight but receives no responses.
 #[derive(Debug)]
 pub(crate) struct Stall {
     heard: Instant,
@@ -73,14 +73,13 @@ impl Stall {
         }
     }
 
-    /// An answer came, or there was nothing to answer.
+    /// Restarts the timer, because a response arrived or none is expected.
     pub(crate) fn heard(&mut self) {
         self.heard = Instant::now();
     }
 
-    /// Whether the stream at `address` has been silent for too long while
-    /// another node leads. If the same node still leads, it is slow, and is
-    /// given twice the time.
+    /// Returns whether the stream to `address` has stalled and another node is the leader. If the same node
+    /// is still the leader, it is only slow, and the stall timeout doubles.
     pub(crate) async fn is_elsewhere(&mut self, links: &Links, address: &str) -> bool {
         if self.heard.elapsed() < self.patience {
             return false;

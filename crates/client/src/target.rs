@@ -1,8 +1,8 @@
-//! Where a publish goes.
+//! Publish targets.
 
 use quorate_proto::v1;
 
-/// A queue or an exchange to publish to. Text is the name of a queue.
+/// A queue or an exchange to publish to. A string converts to a queue name.
 ///
 /// ```no_run
 /// use quorate_client::{Message, Target};
@@ -27,7 +27,7 @@ enum Place {
 }
 
 impl Target {
-    /// The queue of this name.
+    /// The queue with this name.
     pub fn queue(name: impl Into<String>) -> Self {
         Self {
             place: Place::Queue(name.into()),
@@ -35,8 +35,8 @@ impl Target {
         }
     }
 
-    /// The exchange of this name, which routes each message by its
-    /// [routing key](crate::Message::routing_key) or headers.
+    /// The exchange with this name, which routes each message by its [routing
+    /// key](crate::Message::routing_key) or headers.
     pub fn exchange(name: impl Into<String>) -> Self {
         Self {
             place: Place::Exchange(name.into()),
@@ -44,16 +44,16 @@ impl Target {
         }
     }
 
-    /// Refuse the publish, with [`Reason::Unroutable`](crate::Reason::Unroutable),
-    /// if a message of it has no route. Without this such messages are dropped,
-    /// and [named](crate::Published::unroutable) in the answer.
+    /// Refuses the publish with [`Reason::Unroutable`](crate::Reason::Unroutable) if any of its messages has
+    /// no route. By default, such messages are dropped and [listed](crate::Published::unroutable) in the
+    /// result.
     #[must_use]
     pub fn mandatory(mut self) -> Self {
         self.mandatory = true;
         self
     }
 
-    /// A publish to here, without an id.
+    /// Builds a publish request for this target, without a request id.
     pub(crate) fn request(&self, messages: Vec<v1::OutgoingMessage>) -> v1::PublishRequest {
         let (queue, exchange) = match &self.place {
             Place::Queue(name) => (name.clone(), String::new()),

@@ -1,4 +1,4 @@
-//! Whom a client trusts, and its own certificate.
+//! TLS options: trusted roots and the client certificate.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,8 +8,8 @@ use quorate_tls::rustls::RootCertStore;
 
 use crate::error::{Error, Result};
 
-/// For [`Builder::tls`](crate::Builder::tls). A node's certificate must name the host by which it is dialled, which after a
-/// redirect is the one that the node advertises.
+/// TLS options for [`Builder::tls`](crate::Builder::tls). A node's certificate must be valid for the host
+/// that the client connects to. After a redirect, that is the host that the node advertises.
 #[derive(Clone)]
 pub struct Tls {
     roots: Arc<RootCertStore>,
@@ -21,7 +21,7 @@ impl Tls {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if it has none.
+    /// [`Error::Invalid`] if `pem` contains no certificate.
     pub fn with_ca(pem: impl AsRef<[u8]>) -> Result<Self> {
         let roots = quorate_tls::roots(pem.as_ref());
         Ok(Self::trusting(
@@ -29,17 +29,18 @@ impl Tls {
         ))
     }
 
-    /// Trusts what the operating system trusts.
+    /// Trusts the operating system's root certificates.
     #[must_use]
     pub fn with_system_roots() -> Self {
         Self::trusting(quorate_tls::system_roots())
     }
 
-    /// Presents a client certificate, given as PEM. Without a password or a token, its common name is the user.
+    /// Presents a client certificate chain and key, given as PEM. Without a password or a token, the
+    /// certificate's common name is the user name.
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] if either is malformed, or they do not belong together.
+    /// [`Error::Invalid`] if either is malformed, or the key does not match the certificate.
     pub fn identity(self, chain: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Result<Self> {
         let identity = quorate_tls::identity(chain.as_ref(), key.as_ref());
         let identity = identity.map_err(|why| Error::Invalid(format!("the client certificate: {why}")))?;

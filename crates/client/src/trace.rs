@@ -1,4 +1,4 @@
-//! What happened to a message, put together from the journals of all nodes.
+//! Message history, merged from the trace journals of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,122 +10,121 @@ use crate::client::Client;
 use crate::error::{Error, Result, Sought};
 use crate::message::{given, nonzero};
 
-/// Which messages to trace. Text is a message id.
+/// Selects the messages to trace. A string converts to a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Traced {
-    /// The message of this id.
+    /// The message with this id.
     MessageId(String),
     /// Every message that was published with this dedup id.
     DedupId(String),
     /// Every message that is in a queue now and has this header.
     Header {
-        /// Its name.
+        /// The header name.
         name: String,
-        /// Its value.
+        /// The header value.
         value: String,
     },
 }
 
-/// What the journals tell.
+/// The merged result of [`Client::trace`].
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
-    /// By message, and of each message in the order in which it happened.
+    /// The events, grouped by message and in log order within each message.
     pub events: Vec<TraceEvent>,
-    /// Log indexes of which no node that answered has the journal, from the
-    /// first that one of them reaches to the last.
+    /// Ranges of log indexes that no responding node has in its journal, between the first and last index
+    /// covered.
     pub gaps: Vec<JournalGap>,
-    /// There is more than the nodes say at once, or could find in time.
+    /// Whether a node cut its results short because of a size or time limit.
     pub truncated: bool,
-    /// The nodes that answered.
+    /// The nodes that responded.
     pub nodes: Vec<TracedNode>,
-    /// The nodes that did not, or not to all they were asked, by their address.
+    /// The address and error of each node for which a query failed.
     pub failed: Vec<(String, Error)>,
 }
 
-/// How far the journal of a node reaches.
+/// The range of the log that a node's journal covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TracedNode {
-    /// Where it was asked.
+    /// The address that was queried.
     pub address: String,
-    /// The node.
+    /// The node id.
     pub node_id: u64,
-    /// First log index of its journal; 0 if it has none.
+    /// The first log index in the node's journal, or 0 if it has no journal.
     pub begins_at_index: u64,
     /// Cluster time of that entry, milliseconds since the Unix epoch.
     pub begins_at_ms: u64,
-    /// The answer contains everything up to this log index.
+    /// The response reflects all log entries up to this index.
     pub read_index: u64,
 }
 
-/// Log indexes that are missing, both ends included.
+/// An inclusive range of log indexes that is missing from the journals.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JournalGap {
-    /// The first.
+    /// The first missing index.
     pub from: u64,
-    /// The last.
+    /// The last missing index.
     pub to: u64,
 }
 
-/// Something happened to a message.
+/// One event in a message's history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TraceEvent {
-    /// The message.
+    /// The message id.
     pub message_id: String,
-    /// The log entry.
+    /// The index of the log entry.
     pub log_index: u64,
-    /// Its place among the events of that entry.
+    /// The event's position among the events of that entry.
     pub ordinal: u32,
     /// Cluster time of the entry, milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The queue.
+    /// The queue name.
     pub queue: String,
     /// `published`, `arrived`, `duplicate`, `due`, `leased`, `extended`,
     /// `nacked`, `lease-expired`, `connection-broke`, `released`, `session-ended`, `rescheduled`,
     /// `died`, `redriven`, `redrive-undone`, `acked`, `expired`,
     /// `dead-lettered`, `dropped`, `deleted` or `moved`.
     pub change: String,
-    /// Of a lease: number of the attempt, from 1.
+    /// For a lease: the attempt number, starting at 1.
     pub attempt: Option<u32>,
-    /// Of a lease: see [`Delivery::fence`](crate::Delivery::fence).
+    /// For a lease: its [fence](crate::Delivery::fence).
     pub fence: Option<u64>,
-    /// Of a lease by a consumer: its session.
+    /// For a push consumer's lease: the session.
     pub session: Option<u64>,
-    /// Of a lease by a consumer: its number in the session.
+    /// For a push consumer's lease: the consumer's number within the session.
     pub consumer: Option<u32>,
-    /// Of a lease by a consumer: the name it gave itself.
+    /// For a push consumer's lease: the consumer's name.
     pub consumer_name: Option<String>,
-    /// Of a lease by a consumer: the node it is connected to.
+    /// For a push consumer's lease: the node that the consumer is connected to.
     pub node_id: Option<u64>,
-    /// Of a lease that was pulled: who did.
+    /// For a pulled lease: the client id.
     pub client: Option<u64>,
-    /// Of a first lease in a queue: milliseconds since the publish; of an ack:
-    /// since the lease.
+    /// For the first lease in a queue, milliseconds since the publish. For an ack, milliseconds since the
+    /// lease.
     pub took_ms: Option<u64>,
-    /// Why it died or left, if there is a reason.
+    /// Why the message became dead or left the queue, if applicable.
     pub reason: Option<String>,
-    /// What the holder said.
+    /// The error that the consumer reported.
     pub error: Option<String>,
-    /// Where the message went, or came from.
+    /// The queues that the message went to or came from.
     pub queues: Vec<String>,
-    /// The time that the change names, such as the end of a lease or of a delay:
-    /// cluster time, milliseconds since the Unix epoch.
+    /// The time that the event refers to, such as the end of a lease or a delay, in cluster time
+    /// (milliseconds since the Unix epoch).
     pub until_ms: Option<u64>,
-    /// The exchange it was published to.
+    /// The exchange that the message was published to.
     pub exchange: Option<String>,
-    /// The dedup id it was published with.
+    /// The dedup id that the message was published with.
     pub dedup_id: Option<String>,
 }
 
-/// A node that answered, with what it knows.
+/// One node's trace response.
 struct Told {
     address: String,
     answer: v1::TraceResponse,
 }
 
 impl Client {
-    /// Tells what happened to a message, also after it left, as far as journals
-    /// reach. Every known node is asked for its own, and what one does not have
-    /// another may.
+    /// Returns a message's history, even after it has left its queue, as far back as the journals reach.
+    /// Queries every known node and merges the results, so one node's journal can fill gaps in another's.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
@@ -137,8 +136,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// The first error of a node, if none answered: refused with
-    /// `INVALID_ARGUMENT`; unreachable.
+    /// Fails with the first node's error if no node returns a trace: [`Refused`](crate::Error::Refused) with
+    /// `INVALID_ARGUMENT`, or [`Unreachable`](crate::Error::Unreachable).
     pub async fn trace(&self, traced: impl Into<Traced>) -> Result<Trace> {
         let traced = traced.into();
         let (addresses, mut failed) = self.nodes_apart().await;
@@ -170,8 +169,7 @@ impl Client {
         Ok(merge(told, failed))
     }
 
-    /// The address of every node that answers, once each, and what came of the
-    /// others.
+    /// Returns one address per responding node, and the errors of the other nodes.
     async fn nodes_apart(&self) -> (Vec<String>, Vec<(String, Error)>) {
         let (mut addresses, mut failed) = (Vec::new(), Vec::new());
         let mut nodes = BTreeSet::new();
@@ -185,8 +183,8 @@ impl Client {
         (addresses, failed)
     }
 
-    /// A node whose journal begins later than a message does not find it by
-    /// anything but its id: asks for those that only others found.
+    /// Queries each node by id for the messages that only other nodes found. A node whose journal starts
+    /// after a message's publish can find that message only by id.
     async fn ask_by_id(&self, told: &mut [Told], failed: &mut Vec<(String, Error)>) {
         let found: BTreeSet<String> = told.iter().flat_map(Told::messages).collect();
         let asking = told.iter_mut().map(|told| {
@@ -217,7 +215,7 @@ impl Told {
         self.answer.events.iter().map(|event| event.message_id.clone())
     }
 
-    /// Spans of log indexes that its journal has, in order, ends included.
+    /// Returns the inclusive ranges of log indexes in this node's journal, in order.
     fn has(&self) -> Vec<(u64, u64)> {
         if self.answer.begins_at_index == 0 {
             return Vec::new();
@@ -267,7 +265,7 @@ fn merge(told: Vec<Told>, failed: Vec<(String, Error)>) -> Trace {
     }
 }
 
-/// What lies between spans of log indexes.
+/// Returns the gaps between ranges of log indexes.
 fn gaps(mut spans: Vec<(u64, u64)>) -> Vec<JournalGap> {
     spans.sort_unstable();
     let mut gaps = Vec::new();
@@ -287,17 +285,17 @@ fn gaps(mut spans: Vec<(u64, u64)>) -> Vec<JournalGap> {
 }
 
 impl Traced {
-    /// By the id of the message.
+    /// Selects by message id.
     pub fn message_id(id: impl Into<String>) -> Self {
         Self::MessageId(id.into())
     }
 
-    /// By the dedup id it was published with.
+    /// Selects by the dedup id that the message was published with.
     pub fn dedup_id(id: impl Into<String>) -> Self {
         Self::DedupId(id.into())
     }
 
-    /// By a header, as long as it is in a queue.
+    /// Selects by header. Only finds messages that are still in a queue.
     pub fn header(name: impl Into<String>, value: impl Into<String>) -> Self {
         Self::Header {
             name: name.into(),

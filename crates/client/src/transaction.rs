@@ -1,4 +1,4 @@
-//! Settlements and publishes that happen together, or not at all.
+//! Transactions: settlements and publishes applied atomically.
 
 use std::time::Duration;
 
@@ -14,13 +14,12 @@ use crate::request_id::RequestId;
 use crate::settle::{SETTLE_MAX, Settled, Verdict, is_extend, wire};
 use crate::target::Target;
 
-/// Settles leases and publishes messages as one command.
+/// Settles leases and publishes messages atomically.
 ///
-/// It is done as a whole, or refused as a whole with
-/// [`Reason::TransactionRefused`](crate::Reason::TransactionRefused): a lease is
-/// stale, a queue is full or missing, a mandatory message has no route.
-/// [`Refusal::refused_part`](crate::Refusal::refused_part) names the part. Then
-/// every lease is as it was, and the deliveries can still be settled otherwise.
+/// If a lease is stale, a queue is full or missing, or a mandatory message has no route, the whole
+/// transaction is refused with [`Reason::TransactionRefused`](crate::Reason::TransactionRefused), and
+/// [`Refusal::refused_part`](crate::Refusal::refused_part) identifies the cause. The leases are then
+/// unchanged, and the deliveries can still be settled.
 ///
 /// ```no_run
 /// use quorate_client::Target;
@@ -41,44 +40,43 @@ use crate::target::Target;
 /// # Ok(()) }
 /// ```
 ///
-/// With an unknown outcome it was done, or not, as a whole: if not, its leases
-/// run out, and the messages come again.
+/// After an unknown outcome, the transaction was applied either entirely or not at all. If it was not, its
+/// leases expire and the messages are redelivered.
 #[derive(Debug)]
 #[must_use = "nothing happens until `commit` is called"]
 pub struct Transaction<'a> {
     client: Client,
     settlements: Vec<v1::Settlement>,
-    /// Each with its place among the settlements.
+    /// Each delivery with the index of its settlement.
     deliveries: Vec<(usize, &'a mut Delivery)>,
     publishes: Vec<(Target, Vec<Message>)>,
 }
 
-/// A lease that takes part in a [`Transaction`]: the delivery itself, or its
-/// token.
+/// A reference to a lease in a [`Transaction`]: the delivery or its token.
 #[derive(Debug)]
 pub enum Held<'a> {
-    /// Counts as settled once the transaction is done.
+    /// A delivery, which is marked as settled when the transaction commits.
     Delivery(&'a mut Delivery),
     /// A [token](Delivery::token).
     Token(String),
 }
 
-/// The answer to a transaction.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transacted {
-    /// Where in the log all of it stands.
+    /// The log entry that applied the transaction.
     pub commit: Commit,
-    /// One for each settlement, in the order of the calls.
+    /// One result per settlement, in the order they were added.
     pub settled: Vec<Settled>,
-    /// One for each publish, in the order of the calls.
+    /// One result per publish, in the order they were added.
     pub published: Vec<Published>,
     /// The id of the request.
     pub request_id: Option<RequestId>,
 }
 
 impl Client {
-    /// An empty transaction: up to 4,096 settlements, and up to 4,096 messages
-    /// of together 16 MiB.
+    /// Starts an empty transaction. It can hold up to 4,096 settlements, and up to 4,096 messages of 16 MiB
+    /// in total.
     pub fn transaction<'a>(&self) -> Transaction<'a> {
         Transaction {
             client: self.clone(),
@@ -90,20 +88,20 @@ impl Client {
 }
 
 impl Delivery {
-    /// A transaction that acks this delivery.
+    /// Starts a transaction that acks this delivery.
     pub fn ack_and(&mut self) -> Transaction<'_> {
         self.client().transaction().ack(self)
     }
 }
 
 impl<'a> Transaction<'a> {
-    /// Done: the message leaves its queue.
+    /// Adds an ack, which removes the message from its queue.
     pub fn ack(self, lease: impl Into<Held<'a>>) -> Self {
         self.settle(lease, Verdict::Ack)
     }
 
-    /// Failed: the message comes again, after `delay` or, without one, by its
-    /// queue's backoff policy. The reason has up to 1,024 bytes.
+    /// Adds a nack. The message is redelivered after `delay`, or according to its queue's backoff policy if
+    /// it is `None`. The reason is limited to 1,024 bytes.
     pub fn nack(
         self,
         lease: impl Into<Held<'a>>,
@@ -114,24 +112,24 @@ impl<'a> Transaction<'a> {
         self.settle(lease, Verdict::Nack { delay, reason })
     }
 
-    /// Given back without counting an attempt.
+    /// Adds a release, which returns the message to its queue without counting an attempt.
     pub fn release(self, lease: impl Into<Held<'a>>) -> Self {
         self.settle(lease, Verdict::Release)
     }
 
-    /// Never again: to the dead-letter target, or the queue's dead set.
+    /// Adds a settlement that moves the message to its queue's dead-letter target or dead set.
     pub fn dead_letter(self, lease: impl Into<Held<'a>>, reason: impl Into<String>) -> Self {
         let reason = reason.into();
         self.settle(lease, Verdict::DeadLetter { reason })
     }
 
-    /// Lets the lease end `lease_time` from now, or, without one, after its
-    /// queue's default.
+    /// Adds an extension. The lease ends `lease_time` from now, or after its queue's default duration if it
+    /// is `None`.
     pub fn extend(self, lease: impl Into<Held<'a>>, lease_time: Option<Duration>) -> Self {
         self.settle(lease, Verdict::Extend { lease: lease_time })
     }
 
-    /// Settles a lease, each at most once.
+    /// Adds a settlement. A lease may appear only once in a transaction.
     pub fn settle(mut self, lease: impl Into<Held<'a>>, verdict: Verdict) -> Self {
         let token = match lease.into() {
             Held::Token(token) => token,
@@ -160,12 +158,13 @@ impl<'a> Transaction<'a> {
         self
     }
 
-    /// Carries it out: all of it, or nothing.
+    /// Commits the transaction atomically.
     ///
     /// # Errors
     ///
-    /// Refused with `TRANSACTION_REFUSED`; invalid if it is empty or over a
-    /// limit; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `TRANSACTION_REFUSED`. [`Invalid`](crate::Error::Invalid) if
+    /// the transaction is empty or exceeds a limit. [`Unknown`](crate::Error::Unknown) or
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn commit(self) -> Result<Transacted> {
         self.check()?;
         let mut publishes = Vec::with_capacity(self.publishes.len());

@@ -1,4 +1,4 @@
-//! Sends the client's vhost with each call, and only to a node that honours it.
+//! Sends the client's vhost with each call, and only to nodes that support vhosts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +18,8 @@ pub(crate) const DEFAULT_VHOST: &str = "/";
 #[derive(Debug)]
 pub(crate) struct Vhost {
     encoded: AsciiMetadataValue,
-    /// The node has machine version 2 or later in force, so it cannot go back to a release without vhosts.
+    /// Set once the node runs machine version 2 or later, after which it cannot be downgraded to a release
+    /// without vhosts.
     is_supported: AtomicBool,
 }
 
@@ -59,7 +60,7 @@ impl Vhost {
 }
 
 impl Link {
-    /// Ok if the node honours the client's vhost. It comes before each [`request`](Self::request).
+    /// Checks that the node supports the client's vhost. Call it before each [`request`](Self::request).
     pub(crate) async fn check_vhost(&self) -> Result<(), Status> {
         match &self.vhost {
             Some(vhost) if !vhost.is_supported.load(Ordering::Relaxed) => {
@@ -69,7 +70,7 @@ impl Link {
         }
     }
 
-    /// A request with the client's login, in its vhost.
+    /// Builds a request with the client's credentials and vhost.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         if let Some(authorization) = &self.authorization {

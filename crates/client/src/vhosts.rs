@@ -1,4 +1,4 @@
-//! Vhosts. These calls concern the whole cluster, whatever the client's own vhost is.
+//! Vhost management. These calls apply to the whole cluster, not to the client's vhost.
 
 use quorate_proto::v1;
 
@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::message::commit;
 use crate::queue::{Declared, Removed};
 
-/// A delete in the making; see [`Client::delete_vhost`].
+/// Builder for a request that deletes a vhost; see [`Client::delete_vhost`].
 #[derive(Debug)]
 #[must_use = "nothing happens until `send` is called"]
 pub struct DeleteVhost {
@@ -16,11 +16,13 @@ pub struct DeleteVhost {
 }
 
 impl Client {
-    /// Ensures that a vhost exists. [`Builder::vhost`](crate::Builder::vhost) makes a client that works in it.
+    /// Ensures that a vhost exists. Use [`Builder::vhost`](crate::Builder::vhost) to create a client for it.
     ///
     /// # Errors
     ///
-    /// Refused with `INVALID_ARGUMENT`, `LIMIT_EXCEEDED` or `UPGRADE_PENDING`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `INVALID_ARGUMENT`, `LIMIT_EXCEEDED` or `UPGRADE_PENDING`.
+    /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
+    /// arrives.
     pub async fn declare_vhost(&self, name: impl Into<String>) -> Result<Declared> {
         let request = v1::DeclareVhostRequest {
             request_id: None,
@@ -33,11 +35,11 @@ impl Client {
         })
     }
 
-    /// The names of the vhosts that the user may use, in order. Linearizable.
+    /// Returns the sorted names of the vhosts that the user may access. The read is linearizable.
     ///
     /// # Errors
     ///
-    /// Unreachable.
+    /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn list_vhosts(&self) -> Result<Vec<String>> {
         Ok(self.call(v1::ListVhostsRequest {}).await?.names)
     }
@@ -56,17 +58,19 @@ impl Client {
 }
 
 impl DeleteVhost {
-    /// Delete it even if it holds messages.
+    /// Deletes the vhost even if it has messages.
     pub fn force(mut self) -> Self {
         self.request.force = true;
         self
     }
 
-    /// Sends it.
+    /// Sends the request.
     ///
     /// # Errors
     ///
-    /// Refused with `VHOST_NOT_FOUND`, `QUEUE_NOT_EMPTY`, or `INVALID_ARGUMENT` for `/`; unknown; unreachable.
+    /// [`Refused`](crate::Error::Refused) with `VHOST_NOT_FOUND`, `QUEUE_NOT_EMPTY`, or `INVALID_ARGUMENT`
+    /// for `/`. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no
+    /// response arrives.
     pub async fn send(self) -> Result<Removed> {
         let answer = self.client.call(self.request).await?;
         Ok(Removed {

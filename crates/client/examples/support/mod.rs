@@ -1,5 +1,4 @@
-//! What the example workers have in common: where the cluster is, when to stop,
-//! and how to say what was done.
+//! Code shared by the example workers: options, the lease loop and progress output.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -9,18 +8,17 @@ use quorate_client::{Client, Delivery, Error};
 
 /// How long one lease call waits for a message.
 const WAIT: Duration = Duration::from_secs(1);
-/// The pause before something is tried again.
+/// The delay before a retry.
 pub(crate) const PAUSE: Duration = Duration::from_millis(200);
-/// Messages that are leased at a time.
+/// Maximum messages per lease call.
 const BATCH: u32 = 16;
 
-/// Shows a line of progress.
+/// Prints a line of progress.
 pub(crate) fn say(line: fmt::Arguments<'_>) -> io::Result<()> {
     writeln!(io::stdout(), "{line}")
 }
 
-/// How a worker ends: if nobody reads any more what it says, it was told enough,
-/// and has not failed.
+/// Treats a closed stdout pipe as a normal exit.
 pub(crate) fn quietly(ended: anyhow::Result<()>) -> anyhow::Result<()> {
     let unheard = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     match ended {
@@ -40,10 +38,10 @@ pub(crate) struct WorkerArgs {
         default_value = "127.0.0.1:7400"
     )]
     endpoints: Vec<String>,
-    /// Milliseconds that each message is leased
+    /// Lease duration in milliseconds
     #[arg(long, default_value_t = 5_000)]
     lease_ms: u64,
-    /// End when nothing is left in the queue, neither waiting nor leased
+    /// Exit when the queue has no ready, delayed or leased messages
     #[arg(long)]
     until_empty: bool,
 }
@@ -53,9 +51,8 @@ impl WorkerArgs {
         Client::connect(self.endpoints.iter().map(String::as_str)).await
     }
 
-    /// The next messages to work on; None = the queue is empty, and that is what
-    /// this worker waits for. A cluster that does not answer is asked again, for
-    /// ever.
+    /// Leases the next batch. Returns `None` if `--until-empty` is set and the queue is empty. Retries
+    /// forever while the cluster is unavailable.
     pub(crate) async fn next(&self, client: &Client, queue: &str) -> Result<Option<Vec<Delivery>>, Error> {
         let lease = Duration::from_millis(self.lease_ms);
         loop {
@@ -74,7 +71,7 @@ impl WorkerArgs {
     }
 }
 
-/// Whether nothing is left to wait for, as far as anybody answers.
+/// Whether the queue has no ready, delayed or leased messages. False while the cluster is unavailable.
 async fn is_empty(client: &Client, queue: &str) -> Result<bool, Error> {
     match client.describe_queue(queue).await {
         Ok(info) => Ok(info.counts.ready + info.counts.delayed + info.counts.leased == 0),

@@ -1,4 +1,4 @@
-//! Ids and work in one SQLite database.
+//! An idempotence store backed by SQLite.
 
 use std::fmt;
 use std::path::Path;
@@ -11,25 +11,22 @@ use tokio::task::block_in_place;
 use super::{Applied, HandlerError, Store};
 use crate::delivery::Delivery;
 
-/// An SQLite database that holds the work of a handler, and the ids of the
-/// messages that it worked on.
+/// An SQLite database that holds a handler's data and the ids of the messages it has processed.
 ///
-/// A handler is a function of a transaction and a delivery. It does its work
-/// through that transaction, which it neither commits nor rolls back, and passes
-/// errors of the database on.
+/// A handler is a function that takes a transaction and a delivery. It must do its work through that
+/// transaction, must not commit or roll it back, and must propagate database errors.
 ///
-/// Several workers, in one or many processes, can share a database file: one after
-/// the other commits. A worker waits up to 5 s for another, unless
-/// [`Connection::busy_timeout`] says otherwise; then the store has failed.
+/// Several workers, in one or more processes, can share a database file; their transactions are serialized. A
+/// worker waits up to 5 s for the lock (see [`Connection::busy_timeout`]), and then the store fails.
 ///
-/// A transaction blocks the thread it runs on. On a multi-threaded Tokio runtime
-/// other tasks go on meanwhile, on a single-threaded one they wait.
+/// A transaction blocks its thread. Other tasks keep running on a multi-threaded Tokio runtime, but wait on a
+/// single-threaded one.
 pub struct SqliteStore {
     connection: Connection,
     handler: String,
 }
 
-/// The one table, and the index by which ids are forgotten.
+/// The table of processed ids, and the index used to delete old ones.
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS quorate_processed (
         handler TEXT NOT NULL,
@@ -44,26 +41,25 @@ const SCHEMA: &str = "
 ";
 
 impl SqliteStore {
-    /// Opens a database file, or makes it, for a handler of this name. Its journal
-    /// is set to write-ahead, in which readers do not wait for workers.
+    /// Opens or creates a database file for the handler with this name. Enables write-ahead logging, so that
+    /// readers do not wait for workers.
     ///
     /// # Errors
     ///
-    /// The file cannot be opened or is not a database.
+    /// Fails if the file cannot be opened or is not a database.
     pub fn open(path: impl AsRef<Path>, handler: impl Into<String>) -> rusqlite::Result<Self> {
         let connection = Connection::open(path)?;
         connection.pragma_update(None, "journal_mode", "wal")?;
         Self::new(connection, handler)
     }
 
-    /// Takes a connection of your own, for a handler of this name. The table
-    /// `quorate_processed` is made if it is not there, and `synchronous` is set to
-    /// `FULL`: a commit that a power failure takes back after the ack would lose
-    /// the work for good.
+    /// Uses an existing connection for the handler with this name. Creates the table `quorate_processed` if
+    /// needed and sets `synchronous` to `FULL`, because a commit lost to a power failure after the ack could
+    /// never be redone.
     ///
     /// # Errors
     ///
-    /// The database cannot be written.
+    /// Fails if the database cannot be written.
     pub fn new(connection: Connection, handler: impl Into<String>) -> rusqlite::Result<Self> {
         connection.pragma_update(None, "synchronous", "full")?;
         connection.execute_batch(SCHEMA)?;
@@ -73,18 +69,18 @@ impl SqliteStore {
         })
     }
 
-    /// The connection, to read or prepare tables of your own.
+    /// Returns the connection, for creating or reading your own tables.
     #[must_use]
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
 
-    /// The [fence](Delivery::fence) of the delivery whose work was committed; None
-    /// if this handler has not worked on the message, or has forgotten it.
+    /// Returns the [fence](Delivery::fence) of the delivery whose work was committed. `None` if this handler
+    /// has not processed the message, or the id has been deleted.
     ///
     /// # Errors
     ///
-    /// The database cannot be read.
+    /// Fails if the database cannot be read.
     pub fn fence(&self, message_id: &str) -> rusqlite::Result<Option<u64>> {
         let fence: Option<i64> = self
             .connection
@@ -97,13 +93,12 @@ impl SqliteStore {
         Ok(fence.map(i64::cast_unsigned))
     }
 
-    /// Forgets ids that were written longer ago than `age`, of all handlers, and
-    /// returns how many. A message that comes again after that is worked on again:
-    /// see [Forgetting](super#forgetting).
+    /// Deletes the ids older than `age`, for all handlers, and returns their number. A message that is
+    /// redelivered after that is processed again; see [Retention](super#retention).
     ///
     /// # Errors
     ///
-    /// The database cannot be written.
+    /// Fails if the database cannot be written.
     pub fn forget(&mut self, age: Duration) -> rusqlite::Result<usize> {
         let seconds = i64::try_from(age.as_secs()).unwrap_or(i64::MAX);
         self.connection.execute(
@@ -116,7 +111,7 @@ impl SqliteStore {
     where
         H: FnMut(&Transaction<'_>, &Delivery) -> Result<(), HandlerError>,
     {
-        // Immediate: waits for other writers here, and not half-way.
+        // Take the write lock up front rather than midway through the transaction.
         let transaction = self
             .connection
             .transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -312,7 +307,7 @@ mod tests {
     async fn a_store_that_cannot_commit_has_failed() {
         let mut store = store("credit");
         let mut commits = |transaction: &Transaction<'_>, _: &Delivery| -> Result<(), HandlerError> {
-            // What a handler must not do.
+            // Handlers must not do this.
             transaction.execute_batch("ROLLBACK")?;
             Ok(())
         };

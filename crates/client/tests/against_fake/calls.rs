@@ -19,8 +19,7 @@ async fn a_redirect_is_followed() {
     assert_eq!(a.seen()[0].sequence, b.seen()[0].sequence);
 }
 
-/// Nobody could be reached in time; or, if an attempt was under way when the
-/// time was up, its outcome is unknown.
+/// Expects `Unreachable`, or `Unknown` if an attempt was in flight at the deadline.
 fn is_out_of_time(error: &Error) -> bool {
     match error {
         Error::Unreachable { .. } => !error.may_have_applied(),
@@ -127,7 +126,7 @@ async fn a_timeout_is_unknown_if_it_was_sent_and_unreachable_if_not() {
         "{error}"
     );
     assert!(error.may_have_applied());
-    // What changes nothing is not unknown.
+    // A read-only call never has an unknown outcome.
     let error = sent.describe_queue("jobs").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
 

@@ -21,7 +21,7 @@ impl ConsumeStream {
             .unwrap()
     }
 
-    /// Expects the opening, and answers it.
+    /// Expects the open request and responds to it.
     pub(crate) async fn open(&mut self, resumed: bool) -> v1::ConsumeOpen {
         let Request::Open(open) = self.request().await else {
             panic!("the first request opens")
@@ -56,7 +56,7 @@ impl ConsumeStream {
             .await;
     }
 
-    /// Says that all settlements of a request are done.
+    /// Reports success for all settlements of a request.
     pub(crate) async fn settled(&self, settle: &v1::SettleRequest) {
         let results = settle
             .settlements
@@ -102,7 +102,7 @@ pub(crate) async fn fence(consumer: &mut Consumer) -> u64 {
     consumer.next().await.unwrap().unwrap().fence()
 }
 
-/// Nothing comes for a while.
+/// Asserts that no delivery arrives for a while.
 pub(crate) async fn is_silent(consumer: &mut Consumer) -> bool {
     timeout(Duration::from_millis(100), consumer.next())
         .await
@@ -184,14 +184,14 @@ async fn a_session_is_resumed_on_another_node() {
 
     let mut stream = b.consume_streams.recv().await.unwrap();
     assert_eq!(stream.open(true).await, opened);
-    // The broker had not applied the ack: all three come again, and one more.
+    // The broker had not applied the ack, so it resends all three deliveries and adds a new one.
     stream.deliver([1, 2, 3, 4]).await;
     assert_eq!(fence(&mut consumer).await, 4);
-    // The settlement comes again under its id.
+    // The settlement is resent with the same request id.
     assert_eq!(stream.settle().await, settle);
     stream.settled(&settle).await;
     ack.await.unwrap();
-    // A late copy of what is settled is not passed on.
+    // A late duplicate of a settled delivery is skipped.
     stream.deliver([1]).await;
     assert!(is_silent(&mut consumer).await);
     drop((two, three));
@@ -227,7 +227,7 @@ async fn a_lost_session_is_replaced_and_its_leases_are_dropped() {
     let mut stream = a.consume_streams.recv().await.unwrap();
     let opened_again = stream.open(false).await;
     assert_ne!(opened_again.session, opened.session);
-    // The settlement is still asked about, under its old id.
+    // The settlement is resent with its original request id.
     assert_eq!(stream.settle().await, settle);
     let stale = v1::SettleResult {
         error: Some(detail(v1::Reason::StaleLease)),
@@ -239,7 +239,7 @@ async fn a_lost_session_is_replaced_and_its_leases_are_dropped() {
     });
     stream.settled_with(&settle, outcome).await;
     assert_eq!(ack.await.unwrap_err().reason(), Some(Reason::StaleLease));
-    // 2 had not been taken: its lease is gone, and so is the delivery.
+    // Delivery 2 was still buffered, so it is discarded with its lease.
     stream.deliver([3]).await;
     assert_eq!(fence(&mut consumer).await, 3);
 }
@@ -348,7 +348,7 @@ async fn close_waits_for_settlements_and_ends_the_stream() {
     assert!(!closing.is_finished(), "it waits for the broker's end");
     drop(stream);
     closing.await.unwrap();
-    // What is settled later goes to the broker by itself.
+    // A later settlement is sent as a unary call.
     two.ack().await.unwrap();
     assert_eq!(a.node.settled()[0].settlements[0].token, "t2");
 }

@@ -1,4 +1,4 @@
-//! Leases that run out in a consumer, and a consumer that extends them.
+//! Lease expiry in a consumer's buffer, and automatic extension.
 
 use std::time::Duration;
 

@@ -1,8 +1,7 @@
-//! A broker that does what a test tells it to.
+//! A scripted fake broker.
 //!
-//! Unary publishes follow a script of [`Step`]s, then are applied. Streams are
-//! handed to the test, which plays the broker's part by hand. Other calls are
-//! kept, and get the answers that the test has prepared.
+//! Unary publishes follow a script of [`Step`]s and are then applied. Streams are passed to the test, which
+//! plays the broker's side. Other calls are recorded and get the responses that the test has prepared.
 
 mod proxy;
 mod service;
@@ -24,7 +23,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 pub(crate) use self::proxy::Proxy;
 
-/// What the nodes of one cluster have in common.
+/// State shared by the nodes of one fake cluster.
 #[derive(Clone, Default)]
 pub(crate) struct Replicated(Arc<Mutex<State>>);
 
@@ -36,7 +35,7 @@ struct State {
 }
 
 impl Replicated {
-    /// Applies a publish once, and gives a repeat the first answer.
+    /// Applies a publish once, and returns the original response to a retry.
     pub(crate) fn publish(&self, request: &v1::PublishRequest) -> v1::PublishResponse {
         let mut state = self.0.lock().unwrap();
         let id = request.request_id.unwrap();
@@ -57,19 +56,19 @@ impl Replicated {
     }
 }
 
-/// What a node does with the next unary publish.
+/// How a node handles the next unary publish.
 pub(crate) enum Step {
     /// Answers this.
     Answer(v1::PublishResponse),
     /// Answers an error.
     Fail(v1::ErrorDetail),
-    /// Applies it, and breaks off instead of answering.
+    /// Applies the publish, then fails the call instead of responding.
     LoseAnswer,
-    /// Does nothing, for ever.
+    /// Never responds.
     Hang,
 }
 
-/// What a node says to the next call that has this type of answer.
+/// The prepared result of the next call with this response type.
 enum Prepared<A> {
     Answer(A),
     Fail(v1::ErrorDetail),
@@ -176,7 +175,7 @@ impl Node {
         (role.leads, role.leader) = (false, leader.map(str::to_owned));
     }
 
-    /// Lets its status tell of other nodes.
+    /// Sets the members that this node reports in its status.
     pub(crate) fn knows(&self, members: &[&str]) {
         self.inner.role.lock().unwrap().members = members.iter().map(|&member| member.to_owned()).collect();
     }
@@ -205,7 +204,7 @@ impl Node {
         self.prepare(Prepared::<A>::Fail(detail));
     }
 
-    /// Breaks off at the next call that has this type of answer.
+    /// Interrupts the next call with this response type.
     pub(crate) fn will_break_off<A: Any + Send>(&self) {
         self.prepare(Prepared::<A>::LoseAnswer);
     }
@@ -214,8 +213,7 @@ impl Node {
         self.inner.prepared.lock().unwrap().push(Box::new(prepared));
     }
 
-    /// The calls of this type that reached this node, of those that get prepared
-    /// answers.
+    /// The recorded calls of this type. Only calls that take prepared responses are recorded.
     pub(crate) fn heard<Q: Any + Clone>(&self) -> Vec<Q> {
         let heard = self.inner.heard.lock().unwrap();
         heard
@@ -224,8 +222,7 @@ impl Node {
             .collect()
     }
 
-    /// Keeps a call, and gives it the answer that was prepared for it, or else an
-    /// empty one.
+    /// Records a call and returns its prepared response, or an empty one.
     fn reply<Q: Any + Send, A: Any + Default>(&self, request: Request<Q>) -> Answer<A> {
         self.inner
             .heard
@@ -300,7 +297,7 @@ pub(crate) fn status(detail: v1::ErrorDetail) -> Status {
     Status::with_details(code, detail.message, rpc.encode_to_vec().into())
 }
 
-/// Short limits, so that tests are quick, over these nodes.
+/// A client builder for these nodes, with short timeouts to keep tests fast.
 pub(crate) fn builder(addresses: &[&str]) -> Builder {
     Client::builder()
         .endpoints(addresses.iter().copied())
@@ -314,7 +311,7 @@ pub(crate) fn client(addresses: &[&str]) -> Client {
     builder(addresses).connect_lazy().unwrap()
 }
 
-/// An address where nobody listens.
+/// An address with no listener.
 pub(crate) async fn nobody() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap().to_string()

@@ -48,7 +48,7 @@ async fn lease(client: &Client) -> Delivery {
     client.lease("jobs").send().await.unwrap().remove(0)
 }
 
-/// Verdict of the unary settle number `place`.
+/// The verdict of the unary settle request at index `place`.
 fn verdict(node: &Node, place: usize) -> Verdict {
     node.settled()[place].settlements[0].verdict.clone().unwrap()
 }

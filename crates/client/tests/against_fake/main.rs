@@ -1,5 +1,5 @@
-//! The client against scripted brokers in this process: redirects, lost
-//! answers, frozen nodes, forgotten ids, broken streams.
+//! Tests the client against scripted in-process brokers: redirects, lost responses, frozen nodes, forgotten
+//! request ids and broken streams.
 
 mod calls;
 mod consuming;

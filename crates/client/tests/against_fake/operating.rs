@@ -261,7 +261,7 @@ fn batch(log_index: u64, redriven: u64, refused: Vec<v1::OperateResult>, next: u
 #[tokio::test]
 async fn a_redrive_goes_on_until_there_are_no_more() {
     let node = Node::start(&Replicated::default()).await.node;
-    // The first looks at a thousand messages, and chooses none.
+    // The first batch scans a thousand messages and selects none.
     node.will_answer(v1::RedriveResponse {
         next: 5,
         ..Default::default()
@@ -351,7 +351,7 @@ async fn a_redrive_that_stops_half_way_says_how_far_it_came() {
     assert_eq!((redriven.redriven, redriven.redrive), (3, Some(40)));
     let stopped = redriven.stopped.unwrap();
     assert_eq!(stopped.reason(), Some(Reason::QueueNotFound));
-    // Of the first batch it is the error of the call.
+    // An error in the first batch fails the call.
     node.will_refuse::<v1::RedriveResponse>(detail(v1::Reason::QueueNotFound));
     let error = client.redrive("jobs").send().await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::QueueNotFound));

@@ -31,7 +31,7 @@ fn journal(begins: u64, read: u64, gaps: &[(u64, u64)], events: Vec<v1::TraceEve
 async fn what_one_journal_does_not_have_another_may() {
     let shared = Replicated::default();
     let (a, b) = (Node::start(&shared).await.node, Node::start(&shared).await.node);
-    // B is known only by what A tells.
+    // The client discovers B only through A's status.
     a.knows(&[&a.address, &b.address]);
     b.follow(Some(&a.address));
     let published = event("5-0", 5, 0, "published");

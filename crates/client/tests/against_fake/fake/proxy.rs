@@ -1,11 +1,11 @@
-//! A node that freezes.
+//! Simulates a frozen node.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// Stands in front of a node, and freezes: connections stay open, and nothing
-/// comes through any more, like with a process that was sent SIGSTOP.
+/// A proxy in front of a node. When frozen, it keeps connections open but forwards nothing, like a process
+/// that received SIGSTOP.
 pub(crate) struct Proxy {
     pub(crate) address: String,
     frozen: watch::Sender<bool>,

@@ -1,4 +1,4 @@
-//! The services of a node.
+//! The gRPC services of a fake node.
 
 use quorate_proto::v1;
 use quorate_proto::v1::broker_server::Broker;
@@ -107,7 +107,7 @@ impl Broker for Node {
         }))
     }
 
-    /// Every token that begins with `stale` is.
+    /// Treats every token that starts with `stale` as a stale lease.
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Answer<v1::SettleResponse> {
         self.inner.settled.lock().unwrap().push(request.get_ref().clone());
         self.check_leads()?;
