@@ -73,11 +73,11 @@ async fn advance(to: &str, mut delivery: Delivery) -> anyhow::Result<bool> {
         // as a failed attempt.
         Err(Error::Refused(refusal)) => match refusal.refused_part().map(|refused| refused.reason) {
             Some(Reason::StaleLease) => {
-                say(format_args!("too late for {id}"))?;
+                say(format_args!("stale lease for {id}"))?;
                 Ok(false)
             }
             Some(Reason::QueueFull) => {
-                say(format_args!("no room for {id}"))?;
+                say(format_args!("queue full for {id}"))?;
                 // If the release is lost, the message waits until its lease expires.
                 let _ = delivery.release().await;
                 tokio::time::sleep(PAUSE).await;
@@ -87,7 +87,7 @@ async fn advance(to: &str, mut delivery: Delivery) -> anyhow::Result<bool> {
         },
         // The transaction was applied entirely or not at all. If it was not, the message is redelivered.
         Err(error) if error.is_retryable() => {
-            say(format_args!("lost sight of {id}: {error}"))?;
+            say(format_args!("no confirm for {id}: {error}"))?;
             Ok(false)
         }
         Err(error) => Err(error.into()),

@@ -144,7 +144,7 @@ impl Client {
         exists: bool,
     ) -> Result<Commit> {
         if password == Some("") {
-            return Err(Error::Invalid("a password is not empty".to_owned()));
+            return Err(Error::Invalid("the password must not be empty".to_owned()));
         }
         let password = Bytes::copy_from_slice(password.unwrap_or_default().as_bytes());
         let request = v1::PutUserRequest {

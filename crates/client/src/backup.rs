@@ -71,7 +71,7 @@ impl Backup {
             },
             Err(_) => "no answer in time".to_owned(),
         };
-        Err(Error::no_leader(format!("the backup broke off: {cause}")))
+        Err(Error::no_leader(format!("the backup was interrupted: {cause}")))
     }
 }
 

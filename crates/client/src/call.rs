@@ -97,7 +97,7 @@ impl Caller {
             Effect::Repeatable => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
                 Ok(ticket) => Ok(Some(ticket)),
                 Err(_) => {
-                    let cause = "too many calls of this client wait for an answer".to_owned();
+                    let cause = "this client has too many calls in flight".to_owned();
                     Err(Error::no_leader(cause))
                 }
             },

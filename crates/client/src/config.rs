@@ -259,7 +259,7 @@ impl Builder {
         }
         if !(1..=VHOST_BYTES_MAX).contains(&self.config.vhost.len()) {
             return Err(Error::Invalid(format!(
-                "a vhost name has 1 to {VHOST_BYTES_MAX} bytes"
+                "the vhost name must be 1 to {VHOST_BYTES_MAX} bytes long"
             )));
         }
         for endpoint in &self.config.endpoints {

@@ -74,8 +74,7 @@ impl Client {
     /// while let Some(delivery) = consumer.next().await {
     ///     let delivery = delivery?;
     ///     println!("{:?}", delivery.body());
-    ///     // On its way when `ack` returns; awaiting it is for those who want to
-    ///     // know.
+    ///     // The ack is sent in the background. Await it to get the result.
     ///     let _ = delivery.ack();
     /// }
     /// # Ok(()) }
@@ -248,6 +247,6 @@ fn check_credit(credit: u64, min: u64) -> Result<()> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "a credit is {min} to {CREDIT_MAX}, not {credit}"
+        "the credit (prefetch) must be {min} to {CREDIT_MAX}, not {credit}"
     )))
 }

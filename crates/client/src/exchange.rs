@@ -144,7 +144,7 @@ impl Client {
         let name = name.into();
         if name.is_empty() {
             // On the wire, an empty name lists all exchanges.
-            return Err(Error::Invalid("the name of an exchange is not empty".to_owned()));
+            return Err(Error::Invalid("the exchange name must not be empty".to_owned()));
         }
         let request = v1::ListExchangesRequest {
             name,
@@ -305,7 +305,7 @@ impl FromStr for ExchangeKind {
         let mut kinds = Self::ALL.into_iter();
         kinds.find(|kind| kind.as_str() == name).ok_or_else(|| {
             Error::Invalid(format!(
-                "{name:?} is not a kind of exchange: direct, fanout, topic, headers"
+                "{name:?} is not an exchange kind; use direct, fanout, topic or headers"
             ))
         })
     }

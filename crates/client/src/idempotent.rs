@@ -152,7 +152,7 @@ where
         Err(_) => delivery.release(),
     };
     if let Err(error) = settling.await {
-        tracing::debug!(message_id, %error, "not settled; the message comes again");
+        tracing::debug!(message_id, %error, "settlement failed; the message will be redelivered");
     }
     applied
 }

@@ -161,12 +161,12 @@ impl Message {
         if messages.is_empty() || messages.len() > PUBLISH_MESSAGES_MAX {
             let count = messages.len();
             return Err(Error::Invalid(format!(
-                "one publish holds 1 to {PUBLISH_MESSAGES_MAX} messages, not {count}"
+                "a publish must have 1 to {PUBLISH_MESSAGES_MAX} messages, not {count}"
             )));
         }
         if bytes > PUBLISH_BYTES_MAX {
             return Err(Error::Invalid(format!(
-                "one publish holds up to {PUBLISH_BYTES_MAX} bytes of bodies, not {bytes}"
+                "a publish can have at most {PUBLISH_BYTES_MAX} bytes of bodies, not {bytes}"
             )));
         }
         Ok(messages.into_iter().map(|message| message.wire).collect())

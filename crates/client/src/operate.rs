@@ -161,7 +161,7 @@ impl Client {
         if messages.is_empty() || messages.len() > OPERATE_MAX {
             let count = messages.len();
             return Err(Error::Invalid(format!(
-                "one operation names 1 to {OPERATE_MAX} messages, not {count}"
+                "an operation must select 1 to {OPERATE_MAX} messages, not {count}"
             )));
         }
         let request = v1::OperateMessagesRequest {

@@ -270,7 +270,7 @@ impl<T> Pipeline<T> {
         if self.forgotten == 0 || waiting.any(|w| (w.sent || w.maybe) && !w.forgotten) {
             return;
         }
-        tracing::debug!("the broker has forgotten this client id; going on under another");
+        tracing::debug!("the broker has forgotten this client id; switching to a new one");
         self.client = self.random.id();
         self.first = 1;
         self.sent = 0;

@@ -65,7 +65,7 @@ pub struct Publisher {
 ///
 /// The message is sent whether or not this future is polled. Dropping it does not cancel the publish.
 #[derive(Debug)]
-#[must_use = "a message counts as published only when its confirm says so"]
+#[must_use = "await the confirm to learn whether the message was published"]
 pub struct Confirm {
     state: ConfirmState,
 }

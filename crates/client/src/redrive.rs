@@ -85,7 +85,7 @@ impl Client {
     /// let failed = MessageFilter::new().reason("max-deliveries");
     /// let redriven = client.redrive("jobs").filter(failed).max(10_000).rate(200).send().await?;
     /// println!("{} redriven, {} refused", redriven.redriven, redriven.refused);
-    /// // A mistake? What still waits goes back.
+    /// // Undo the redrive for the messages that are still waiting.
     /// if let Some(redrive) = redriven.redrive {
     ///     for queue in redriven.queues {
     ///         client.undo_redrive(queue, redrive).await?;

@@ -102,7 +102,7 @@ impl RequestIds {
             }
             Arc::clone(&current)
         };
-        tracing::debug!("the broker has forgotten this client id; going on under another");
+        tracing::debug!("the broker has forgotten this client id; switching to a new one");
         series.ticket(ticket.room.take())
     }
 

@@ -175,7 +175,7 @@ impl Client {
         if settlements.is_empty() || settlements.len() > SETTLE_MAX {
             let count = settlements.len();
             return Err(Error::Invalid(format!(
-                "one request settles 1 to {SETTLE_MAX} leases, not {count}"
+                "a request must settle 1 to {SETTLE_MAX} leases, not {count}"
             )));
         }
         let count = settlements.len();
@@ -253,8 +253,11 @@ pub(crate) fn results(
         None => Ok(Settled::new(&result, commit, request_id)),
         Some(detail) => Err(named(error_of(detail, "settle"))),
     });
-    let untold =
-        std::iter::repeat_with(move || Err(named(unknown("the broker's answer does not tell".to_owned()))));
+    let untold = std::iter::repeat_with(move || {
+        Err(named(unknown(
+            "the broker's response has no result for this settlement".to_owned(),
+        )))
+    });
     told.chain(untold).take(count)
 }
 

@@ -93,7 +93,7 @@ impl FromStr for MessageState {
             None => {
                 let known: Vec<&str> = STATES.iter().map(|(_, known, _)| *known).collect();
                 Err(Error::Invalid(format!(
-                    "{name:?} is not a state of a message: {}",
+                    "{name:?} is not a message state; use one of: {}",
                     known.join(", ")
                 )))
             }

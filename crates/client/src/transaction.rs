@@ -198,13 +198,13 @@ impl<'a> Transaction<'a> {
             .map(|(_, messages)| body_bytes(messages))
             .sum();
         let fault = if settlements == 0 && messages == 0 {
-            "a transaction settles or publishes something".to_owned()
+            "the transaction is empty; add a settlement or a publish".to_owned()
         } else if settlements > SETTLE_MAX {
-            format!("one transaction settles up to {SETTLE_MAX} leases, not {settlements}")
+            format!("a transaction can settle at most {SETTLE_MAX} leases, not {settlements}")
         } else if messages > PUBLISH_MESSAGES_MAX {
-            format!("one transaction publishes up to {PUBLISH_MESSAGES_MAX} messages, not {messages}")
+            format!("a transaction can publish at most {PUBLISH_MESSAGES_MAX} messages, not {messages}")
         } else if bytes > PUBLISH_BYTES_MAX {
-            format!("one transaction publishes up to {PUBLISH_BYTES_MAX} bytes of bodies, not {bytes}")
+            format!("a transaction can publish at most {PUBLISH_BYTES_MAX} bytes of bodies, not {bytes}")
         } else {
             return Ok(());
         };

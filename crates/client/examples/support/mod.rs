@@ -62,7 +62,7 @@ impl WorkerArgs {
                 Ok(_) if self.until_empty && is_empty(client, queue).await? => return Ok(None),
                 Ok(_) => {}
                 Err(error) if error.is_retryable() => {
-                    eprintln!("asking again: {error}");
+                    eprintln!("retrying: {error}");
                     tokio::time::sleep(PAUSE).await;
                 }
                 Err(error) => return Err(error),
