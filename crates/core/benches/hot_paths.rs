@@ -1,8 +1,8 @@
-//! How long the core takes for what it does most, per message: see the table in `paths/mod.rs`.
+//! Per-message time of the core's hot paths; `paths/mod.rs` lists them.
 //!
-//! `cargo bench -p quorate-core --bench hot_paths`. Queues with a backlog have a million messages in it. To compare two
-//! versions: `-- --save-baseline before` on one, `-- --baseline before` on the other, in turns, since machines have
-//! moods.
+//! `cargo bench -p quorate-core --bench hot_paths`. A queue with a backlog holds a million messages. To compare two
+//! versions, run `-- --save-baseline before` on one and `-- --baseline before` on the other. Alternate the runs,
+//! because machine speed drifts.
 
 #![allow(
     clippy::disallowed_types,

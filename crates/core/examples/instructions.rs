@@ -1,4 +1,4 @@
-//! Runs one path of the core, for `.ci/instructions`, which counts the instructions of it under callgrind.
+//! Runs one hot path of the core, so that `.ci/instructions` can count its instructions under callgrind.
 //!
 //! ```text
 //! instructions                  lists the paths, each with its operations per round

@@ -1,7 +1,8 @@
-//! Vhosts, users, and what each user may do.
+//! Vhosts, users and permissions.
 //!
-//! A vhost is a namespace of queues and exchanges; no binding and no dead letter leaves it. The state stores password
-//! hashes, token digests and permission patterns. It never computes or matches one: a node does, before it proposes.
+//! A vhost is a namespace of queues and exchanges; bindings and dead letters never cross vhosts. The state stores
+//! password hashes, token digests and permission patterns, but never computes or matches them: a node does that before
+//! it proposes a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

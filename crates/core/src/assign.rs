@@ -1,12 +1,10 @@
-//! Who gets which message.
+//! Assignment of ready messages to consumers and waiting lease requests.
 //!
-//! Assignment happens in the command that makes it possible. After each command
-//! every queue that gained a ready message or a free taker is gone through:
-//! the [next message](Queue::next_ready) goes to the taker whose turn it is,
-//! until one of the two is used up. Takers of the highest priority come first
-//! and take turns: a consumer takes one message, or its [quantum](crate::quantum), and goes to the back; a lease
-//! that waits, whose priority is 0, takes its share in the same rounds, and is
-//! answered at the end of the command with what it has, if it has anything.
+//! A message is assigned by the command that makes the assignment possible. After each command, every queue that gained
+//! a ready message or a free recipient is processed: the [next message](Queue::next_ready) goes to the next recipient,
+//! until either runs out. Recipients with the highest priority are served first, round-robin. A consumer takes one
+//! message, or its [quantum](crate::quantum), and moves to the back. A waiting lease request has priority 0 and takes
+//! part in the same rounds; if it received any message, it is answered at the end of the command.
 
 use std::collections::{BTreeMap, BTreeSet};
 

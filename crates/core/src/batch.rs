@@ -1,14 +1,13 @@
-//! The payload of one log entry: the requests of many clients, and the contents
-//! of the messages they publish.
+//! The payload of one log entry: the requests of many clients and the contents of the messages they publish.
 //!
-//! A batch is encoded once, on the leader. Those bytes go to every disk and over
-//! every wire as they are; a content is a slice of them, never a copy.
+//! The leader encodes a batch once. The same bytes are replicated and written to every disk, and a message's content is
+//! a slice of them, never a copy.
 //!
 //! All numbers are little-endian:
 //!
 //! ```text
-//! u8   the machine version whose encoding the requests have
-//! u64  the leader's stamp, ms since the Unix epoch
+//! u8   the machine version that the requests are encoded in
+//! u64  the leader's timestamp, ms since the Unix epoch
 //! u32  number of contents
 //! u32  number of requests
 //! u32  bytes of the requests
@@ -17,8 +16,7 @@
 //!      the contents, back to back up to the end
 //! ```
 //!
-//! So a content can be found without decoding the requests, by looking at one
-//! place of the table.
+//! One row of the table therefore locates a content, without decoding the requests.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::xxh3_64;

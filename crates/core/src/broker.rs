@@ -1,4 +1,4 @@
-//! [`Broker`]: the whole state, and [`apply`](Broker::apply), which changes it.
+//! [`Broker`], the state of the state machine, and [`apply`](Broker::apply), which changes it.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,7 +1,7 @@
-//! Looking at messages without touching them.
+//! Read-only browsing of a queue's messages.
 //!
-//! A browse looks at a bounded number of messages and says where to go on, so
-//! that whoever holds the broker for it holds it for a short time.
+//! A browse scans a bounded number of messages and returns the position to continue from, so the caller holds the
+//! broker only briefly.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What the log holds: entries, each a [batch](crate::batch) of the commands of many clients.
+//! The commands of the state machine. Each log entry is a [batch](crate::batch) of commands from many clients.
 
 use std::collections::BTreeMap;
 use std::fmt;

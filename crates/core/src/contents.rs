@@ -1,8 +1,7 @@
-//! Contents to which several messages refer.
+//! Reference counts for contents that several messages share.
 //!
-//! A message that an exchange brings into several queues has one content. It is
-//! dropped with the last of them. Most contents have one message, of which
-//! nothing is kept here.
+//! A message that an exchange routes to several queues has one content, which is dropped with the last copy. Most
+//! contents belong to one message and are not tracked here.
 
 use std::collections::BTreeMap;
 

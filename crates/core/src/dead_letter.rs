@@ -1,19 +1,18 @@
-//! Dead letters: messages that cannot be done, and where they go.
+//! Dead-lettering: where rejected, failed, expired and evicted messages go.
 //!
-//! A queue sends them to its dead-letter queue, or to what its dead-letter
-//! exchange routes them to: to all of these queues or, for now, to none. A
-//! letter never goes to a queue that it left as a dead letter before, nor to
-//! one that is making room for it; where that leaves nothing, or no target is set,
-//! it stays in the dead set of its queue for good.
+//! A queue sends dead letters to its dead-letter queue, or to the queues that its dead-letter exchange routes them to.
+//! A dead letter enters all of these queues at once or none of them. It never enters a queue that has already
+//! dead-lettered it, nor one whose eviction caused it. If that leaves no target, or none is set, it stays in its
+//! queue's dead set permanently.
 //!
-//! If a target is full, or missing, or nothing routes it, the letter stays in
-//! the dead set as *backlog*. The broker tries again each
-//! [`BACKLOG_RETRY`], in the order of their positions, until one
-//! finds no room. One that nothing routes, or that no empty target could take,
-//! holds up nobody. So nothing is lost, and no limit is passed.
+//! If a target is full or missing, or no binding matches, the dead letter stays in the dead set as *backlog*. The
+//! broker retries the backlog every [`BACKLOG_RETRY`], in position order, and stops at the first dead letter whose
+//! target is full. One that is unroutable, or too large even for an empty target, does not block the others. So no
+//! message is lost and no limit is exceeded.
 //!
-//! Two settings change this. With `discard_dead_letters` a letter that has no target is dropped. With
-//! `dead_letter_history` a rejected letter may go back to queues that it has left, as in a retry through a queue with a TTL.
+//! Two settings change this. With `discard_dead_letters`, a dead letter that has no target is dropped. With
+//! `dead_letter_history`, a rejected message may return to queues that it has left, as in a retry through a queue with
+//! a TTL.
 
 use std::collections::BTreeMap;
 

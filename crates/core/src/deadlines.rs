@@ -1,5 +1,5 @@
-//! Everything that happens by itself when its time has come: first what somebody
-//! may wait for, in one order, then what only saves memory.
+//! The index of all timers. Those that clients can observe fire first, in time order; those that only free memory fire
+//! after them.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
-//! What is to be done outside, as plain data.
+//! Effects: the actions that a node performs outside the state machine, as plain data.
 //!
-//! Every node computes every effect; an effect that names a node is performed
-//! by that node and no other. Performing one twice does no harm: deliveries
-//! carry their token, answers their request.
+//! Every node computes every effect, but an effect that names a node is performed only by that node. Performing one
+//! twice is harmless: deliveries carry their token, and responses carry their request id.
 
 use serde::{Deserialize, Serialize};
 

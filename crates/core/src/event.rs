@@ -1,7 +1,7 @@
-//! What happened to messages, one change of state after the other.
+//! Events: the state changes of messages, in order.
 //!
-//! Events are what a journal keeps. They follow from the entries, change
-//! nothing, and are not part of the state: whoever wants no journal drops them.
+//! The journal stores events. They are derived from log entries and are not part of the state, so a caller without a
+//! journal can drop them.
 
 use crate::broker::Broker;
 use crate::effect::DeadReason;

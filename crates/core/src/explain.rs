@@ -1,4 +1,4 @@
-//! Why messages of a queue are not delivered.
+//! Explains why a queue's messages are not being delivered.
 
 use crate::broker::Broker;
 use crate::browse::Obstacle;

@@ -1,8 +1,7 @@
-//! What was purged or deleted, until its contents are dropped.
+//! Pending deletes: purged and deleted messages whose contents have not been dropped yet.
 //!
-//! A purge of ten million messages is done at once, and says so. To tell of ten
-//! million contents takes longer: that is done a slice with each entry, and as
-//! long as there is more the broker asks for one.
+//! A purge of ten million messages takes effect and is answered at once. Emitting an effect for each of their contents
+//! takes longer, so each entry emits a bounded slice, and the broker requests further entries until none is left.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The rolling hash over everything that was applied and what came of it.
+//! The rolling state hash over all applied entries, their outcomes and their effects.
 
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;

@@ -1,4 +1,5 @@
-//! Where a message was dead-lettered, and how it was routed since. Kept by queues with `dead_letter_history`.
+//! A message's dead-letter history: where it was dead-lettered and how it was routed since. Kept by queues with
+//! `dead_letter_history`.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Names, ids and times: every one a type of its own, parsed once at the door.
+//! Types for names, ids and times. Text is parsed into them once, at the API boundary.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,8 +1,6 @@
-//! Whether a broker is in order: the numbered invariants of [the crate](crate),
-//! each recounted from the records.
+//! Checks the numbered invariants of [the crate](crate) by recomputing each from the records.
 //!
-//! Walks through everything; meant for tests, and for what comes out of a
-//! restore.
+//! The check scans the whole state. It runs in tests and after a snapshot is restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,8 +1,8 @@
-//! What the start of a leadership does to the state.
+//! State changes at the start of a new leader's term.
 //!
-//! Nobody can settle or extend a lease while there is no leader, so that time is added to every running lease. The
-//! state knows only the time since its last entry; a leader keeps the two close by writing an entry every second while
-//! leases run. Delays, backoffs and TTLs follow the clock.
+//! No client can settle or extend a lease while there is no leader, so the length of the outage is added to every
+//! running lease. The state knows only the time since its last entry; to keep that close to the real outage, a leader
+//! writes an entry every second while leases are running. Delays, backoffs and TTLs are not extended.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,25 +1,19 @@
-//! The broker as a pure function.
+//! The broker as a deterministic state machine.
 //!
-//! [`Broker::apply`] takes the entries of a replicated log, one after the other,
-//! and gives back what each request is [answered](outcome) and what is [to be
-//! done](effect) outside. It has no clock, no randomness, no IO and no threads,
-//! and walks through ordered maps only: the same entries make the same broker on
-//! every node, bit for bit. All that is known of time is what an entry was
-//! stamped with; nothing expires but by an entry that says how late it is.
+//! [`Broker::apply`] takes the entries of the replicated log in order. It returns an [outcome] for each request and the
+//! [effects](effect) that the node must perform. It uses no clock, randomness, IO or threads, and iterates only over
+//! ordered maps, so the same entries produce the same state on every node, bit for bit. Time comes only from the
+//! timestamps of entries: nothing expires until an entry with a late enough timestamp is applied.
 //!
-//! # What it promises
+//! # Guarantees
 //!
-//! A published message stays until it is acked, its life is over, it was dropped
-//! by a limit that the user set to do so, or a user deletes it, alone, in a purge
-//! or with its queue. Each of these is counted, and told of as an
-//! [event]. A message whose attempts are used up, or
-//! that a holder rejects, moves to the queue's dead-letter queue or to where its
-//! dead-letter exchange routes it, or stays in its dead set; it is dropped
-//! for that only by a queue that is set to `discard_dead_letters`.
+//! A published message stays until it is acked, expires, is evicted by a limit that the user set to drop messages, or
+//! is deleted by a user (singly, by a purge or with its queue). Each removal is counted and reported as an [event]. A
+//! message that exhausts its attempts or is rejected moves to the queue's dead-letter queue, is routed by its
+//! dead-letter exchange, or stays in its dead set. Only a queue with `discard_dead_letters` drops it instead.
 //!
-//! A publish goes to a queue, or to all queues to which an exchange routes it,
-//! or is refused whole. Each queue then has a message of its own; the content is
-//! one.
+//! A publish goes to one queue, or to all queues that an exchange routes it to, or is rejected as a whole. Each queue
+//! then has its own message, and these share one content.
 //!
 //! ```text
 //!                         delay has passed
@@ -34,73 +28,61 @@
 //!                                        dead letter: rejected, or that was
 //!                                        the last attempt
 //!
-//!  ready, delayed ── life is over, or dropped by a limit ──▶ dead letter if the
+//!  ready, delayed ── expired, or dropped by a limit ──▶ dead letter if the
 //!                                        queue has a dead-letter target, else gone
 //!
 //!  dead letter = ready in each queue of the target; if one of them cannot take
 //!                it, in the dead set of the queue it is in until all can
 //! ```
 //!
-//! A message whose dedup id is known to its queue, or its exchange, is not taken
-//! again. Settlements and publishes can be done as one. Operators look at
-//! messages, delete, move and reschedule them, and redrive dead letters; what is
-//! leased they leave to its holder.
+//! A queue or exchange drops a message whose dedup id is in its deduplication window. A transaction applies settlements
+//! and publishes atomically. Operators can browse, delete, move and reschedule messages, and redrive dead letters, but
+//! cannot change a leased message.
 //!
-//! A lease belongs to one holder, for a time, and is named by a
-//! [token](ids::Token). Whoever settles with another token than the current one
-//! is told so, and changes nothing. A message that comes back takes its old
-//! place; first deliveries are in the order of priority and then of publishing.
-//! Messages of one group are given out in order and a few at a time, and groups
-//! take turns.
+//! A lease belongs to one holder for a limited time and is identified by a [token](ids::Token). A settlement with any
+//! token but the current one is rejected and changes nothing. A requeued message returns to its original position;
+//! first deliveries are ordered by priority and then by publish order. Messages of one group are delivered in order, a
+//! limited number at a time, and groups take turns.
 //!
-//! Who consumes is part of the state: consumers with their credit, and leases
-//! that wait. So the entry that makes a delivery possible also makes it, and any
-//! node can say who holds what. Leases that were delivered hang on a session,
-//! which can move to another node; leases that were pulled end by their time.
+//! Consumers, their credit and waiting lease requests are part of the state. So the entry that makes a delivery
+//! possible also makes it, and every node knows the holder of every lease. A lease that was pushed to a consumer
+//! belongs to a session, which can move to another node; a pulled lease is tied to no session and ends when it is
+//! settled or expires.
 //!
-//! A request with a [request id](ids::RequestId) is done once, however often it
-//! comes, and answered alike each time: with the same outcome, of the same
-//! [place in the log](Repeated).
+//! A request with a [request id](ids::RequestId) is executed once, however often it is retried. Every retry gets the
+//! same outcome and the same [log position](Repeated).
 //!
-//! # What always holds
+//! # Invariants
 //!
-//! [`invariants::check`] recounts these; tests do it after every entry.
+//! [`invariants::check`] verifies these; tests call it after every entry.
 //!
-//! 1. A message is ready, delayed, leased or dead, and in the books of its queue
-//!    as exactly that.
-//! 2. What entered a queue is in it or left by a way that is counted:
-//!    `published = ready + delayed + leased + dead + acked + expired +
-//!    dead_lettered + dropped + deleted + moved`.
-//! 3. Whatever ends or begins by time stands in the deadlines, once, and nothing
-//!    else does.
-//! 4. A lease hangs on nothing or on a session that exists. What a consumer has
-//!    in flight is the number of leases that it holds of its queue. A grant
-//!    never takes it above its credit.
-//! 5. No ready message waits while somebody could take it, unless its group is
-//!    busy, the queue is paused, a message before it waits to be delivered alone, or more lives of messages before it are over than
-//!    one entry may end.
-//! 6. A session that is not orphaned is on the current life of its node.
-//! 7. The requests that are remembered as waiting are those that wait. None is
-//!    remembered of an entry that is still to come.
-//! 8. Every index says what the records say.
-//! 9. A queue with a single active consumer has one active, if any of its
-//!    consumers is in a session that is attached.
-//! 10. Both ends of a binding are there.
+//! 1. A message is ready, delayed, leased or dead, and its queue's counts and indexes have it in exactly that state.
+//! 2. Every message that entered a queue is still in it or was counted when it left: `published = ready + delayed +
+//!    leased + dead + acked + expired + dead_lettered + dropped + deleted + moved`.
+//! 3. Every timed transition has exactly one deadline, and there are no other deadlines.
+//! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
+//!    holds in its queue. A grant never raises that count above its credit.
+//! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, a message
+//!    ahead of it waits for isolated delivery, or more messages ahead of it have expired than one entry may remove.
+//! 6. A session that is not orphaned belongs to the current incarnation of its node.
+//! 7. The requests recorded as waiting are exactly the waiting lease requests. No recorded request refers to a future
+//!    entry.
+//! 8. Every index agrees with the records.
+//! 9. A queue with a single active consumer has one active consumer if any of its consumers is in an attached session.
+//! 10. The source and the destination of every binding exist.
 //!
-//! # How it is kept
+//! # Data structures
 //!
-//! The state proper is small: the records of messages in pages that snapshots
-//! share, the heads of queues, sessions, consumers, clients and waiting leases,
-//! and exchanges with their bindings. Everything else is an index over these, rebuilt by
-//! [`Broker::restore`]. No command walks through a queue except to purge or
-//! delete it, and a queue in which nothing happens costs nothing.
+//! The primary state is small: message records in pages that are shared with snapshots; the metadata of queues,
+//! sessions, consumers, clients and waiting lease requests; and exchanges with their bindings. Everything else is an
+//! index over these, which [`Broker::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
+//! idle queue costs nothing.
 //!
-//! # What is left out
+//! # Out of scope
 //!
-//! Contents: a message knows the length of its content and the place of it in
-//! the log; storage keeps the bytes, until
-//! [`Effect::ContentDropped`](effect::Effect::ContentDropped). Waiting for room,
-//! retrying, connections and their protocols, logins: all that is the node's.
+//! Message contents: a record has only the length of its content and its position in the log. Storage keeps the bytes
+//! until [`Effect::ContentDropped`](effect::Effect::ContentDropped). Backpressure, retries, connections, protocols and
+//! logins belong to the node.
 
 #![forbid(unsafe_code)]
 

@@ -1,9 +1,8 @@
-//! How a message goes from one state to the next.
+//! State transitions of a message.
 //!
-//! All changes of a record go through [`insert`](Broker::insert),
-//! [`change`](Broker::change) and [`take`](Broker::take), which keep every index
-//! and counter in step. The functions below them are the steps of the
-//! life-cycle that [the crate](crate) draws.
+//! Every change to a record goes through [`insert`](Broker::insert), [`change`](Broker::change) or
+//! [`take`](Broker::take), which keep all indexes and counters consistent. The other functions are the transitions in
+//! the diagram of [the crate](crate).
 
 use std::sync::Arc;
 

@@ -1,9 +1,9 @@
-//! Queues and exchanges that are deleted without a command.
+//! Automatic deletion of queues and exchanges.
 //!
-//! - A queue with an `owner` ends with that session.
-//! - An `auto_delete` queue ends with the entry after the one in which its last consumer left.
-//! - A queue with an `idle_ttl` ends when it has had no consumer, declare, update or lease for that long.
-//! - An `auto_delete` exchange ends when the last binding from it is removed.
+//! - A queue with an `owner` is deleted when that session ends.
+//! - An `auto_delete` queue is deleted by the entry after the one in which its last consumer left.
+//! - A queue with an `idle_ttl` is deleted when it has had no consumer, declare, update or lease for that long.
+//! - An `auto_delete` exchange is deleted when the last binding from it is removed.
 
 use crate::broker::Broker;
 use crate::deadlines::Due;

@@ -1,7 +1,6 @@
-//! Every bound of the core, in one place.
+//! All limits of the state machine.
 //!
-//! All nodes must share these values: a change of any is a change of the
-//! state machine, and belongs into a new version of it.
+//! Every node must use the same values. Changing one changes the state machine and needs a new machine version.
 
 use crate::ids::Millis;
 

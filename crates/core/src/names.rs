@@ -1,8 +1,8 @@
-//! Names of queues, exchanges, vhosts and users. Each is checked where it is made and where it is decoded.
+//! Names of queues, exchanges, vhosts and users. Each is validated when it is created and when it is decoded.
 //!
-//! A queue or an exchange belongs to a vhost, and its name carries that vhost. In the default vhost, `/`, the stored
-//! form is the name itself, as machine version 1 has it. In any other it is `\x01vhost\x01name`. No name has a
-//! control character, so the forms cannot collide, and the names of one vhost are adjacent in an ordered map.
+//! The name of a queue or an exchange includes its vhost. In the default vhost, `/`, the stored form is the bare name,
+//! as in machine version 1. In any other vhost it is `\x01vhost\x01name`. Names contain no control characters, so the
+//! two forms cannot collide, and the names of one vhost are adjacent in an ordered map.
 
 use std::borrow::Cow;
 use std::fmt;

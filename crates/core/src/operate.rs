@@ -1,16 +1,14 @@
-//! What an operator does with certain messages: each by itself, and none that
-//! somebody holds.
+//! Operator commands on selected messages: delete, move, reschedule, redrive and undo. Each message succeeds or fails
+//! independently, and leased messages are refused.
 //!
-//! A message that goes to another queue starts there as a new one would, with its
-//! content, group and dedup id. It needs room there like any other, and leaves
-//! its queue as [moved](Exit::Moved).
+//! A message that is moved to another queue starts there like a new one, and keeps its content, group and dedup id. It
+//! needs capacity in the target like any other message, and leaves its source queue as [moved](Exit::Moved).
 //!
-//! A redrive takes dead letters: one of the dead set becomes ready in its place,
-//! one that came to this queue as a dead letter goes back to where it died. What
-//! the redrive found is kept with the message until it dies again, so that the
-//! redrive can be undone as long as nobody holds the message. A redrive of more
-//! messages than one command names is several commands, of which each says with
-//! which entry the redrive began: that index names all of it.
+//! A redrive applies to dead letters. A message in the dead set becomes ready at its position; one that was
+//! dead-lettered into this queue returns to its source queue. The message keeps its state from before the redrive until
+//! it is dead-lettered again, so the redrive can be undone whenever the message is not leased. A redrive of more
+//! messages than one command can name takes several commands. Each carries the index of the entry that began the
+//! redrive, and that index identifies the whole redrive.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What a command answers, equal on all nodes.
+//! Outcomes of commands: replies and rejections, identical on all nodes.
 
 use std::fmt;
 

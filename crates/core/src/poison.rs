@@ -1,9 +1,10 @@
-//! Messages that crash their consumer.
+//! Poison messages: messages that crash their consumer.
 //!
-//! A connection that breaks costs each message that it held an attempt. Which of them caused it is not known, so a
-//! message loses its last attempt that way only if its consumer held no other. To get there, a message that keeps
-//! failing is *isolated*: it goes to a consumer that holds nothing, and that consumer gets nothing more until it has
-//! settled. While an isolated message is first in its queue and every consumer holds something, the queue waits.
+//! When a connection breaks, each message that it held uses one attempt. The broker cannot tell which of them caused
+//! the break, so a message loses its last attempt that way only if its consumer held no other. To reach that case, a
+//! message that keeps failing is *isolated*: it goes to a consumer with nothing in flight, and that consumer gets no
+//! other message until it settles. While an isolated message is first in its queue and every consumer has messages in
+//! flight, the queue delivers nothing.
 
 use crate::broker::Broker;
 use crate::event::Returned;

@@ -1,8 +1,9 @@
 //! Sets of positions, as bitmaps.
 //!
-//! Messages that stand next to each other in a queue are mostly alike: ready with one priority, leased until one time. So an index of
-//! them keeps one word for 64 positions, as a Roaring bitmap does for more (Chambi, Lemire, Kaser and Godin, 2016). Most changes then
-//! flip a bit and leave the tree as it is. Where no two are alike, each takes eight bytes more than in a plain set.
+//! Adjacent messages in a queue usually have the same index key: they are ready with the same priority, or leased until
+//! the same time. The index therefore stores one word per 64 positions, like a small Roaring bitmap (Chambi, Lemire,
+//! Kaser and Godin, 2016). Most updates then flip a bit and leave the tree unchanged. In the worst case, where no two
+//! keys are equal, each item takes eight bytes more than in a plain set.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

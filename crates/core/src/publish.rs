@@ -1,10 +1,9 @@
-//! Messages enter: a publish is planned, and then carried out.
+//! Publishing, in two phases: plan, then execute.
 //!
-//! The *plan* checks everything and changes nothing. It says which messages go
-//! to which queues, and that there is room for them, or why the publish is
-//! refused. To *carry out* a plan cannot fail, as long as nothing happens in
-//! between but other plans that one [`Account`] was kept of. So several publishes
-//! can be planned together before any of them is done.
+//! The *plan* validates everything and changes nothing. It either maps each message to queues that have capacity for
+//! it, or rejects the publish. Executing a plan cannot fail, provided that nothing happens in between except other
+//! plans that share its reservations ([`Account`]). Several publishes can therefore be planned together before any of
+//! them is executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! How many messages a consumer takes in one turn.
+//! The quantum: how many messages a consumer receives per round-robin turn.
 //!
-//! Mostly one. But a burst that is dealt out singly to a thousand consumers makes a frame and an ack of its own of every message,
-//! which doubles what it costs. So where there are many consumers, those that have shown to be quick take several. The quantum grows as
-//! TCP's window does in slow start, and only by what was really used (RFC 5681 §3.1, RFC 7661): a worker whose jobs take long
-//! stays at one.
+//! It is usually one. But a burst that is spread singly over a thousand consumers needs a frame and an ack per message,
+//! which doubles its cost. So on a queue with many consumers, those that ack quickly receive several messages per turn.
+//! The quantum grows like TCP's window in slow start, and only as far as it was used (RFC 5681 §3.1, RFC 7661). A slow
+//! consumer stays at one.
 
 use serde::{Deserialize, Serialize};
 

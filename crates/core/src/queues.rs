@@ -1,4 +1,4 @@
-//! Queues come and go.
+//! Declaring, updating, pausing, purging and deleting queues.
 
 use std::sync::Arc;
 

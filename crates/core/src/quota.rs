@@ -1,7 +1,7 @@
-//! Limits on what a vhost or a user may take.
+//! Resource quotas of vhosts and users.
 //!
-//! Queues and bytes are checked here, so they are exact. A queue counts for its vhost and for the user who declared it.
-//! Connections and channels are not replicated: each node checks its own.
+//! Queue and byte quotas are checked here, so they are exact. A queue counts toward its vhost and toward the user who
+//! declared it. Connections and channels are not replicated: each node checks its own.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,17 +1,15 @@
-//! Which requests were done already, and what they were answered.
+//! Request deduplication: the stored outcomes of executed requests.
 //!
-//! A client numbers its requests and says with each which is the oldest it
-//! still waits for. The broker keeps the outcomes from there on, so that a
-//! request that comes again, after a time-out or through another node, is
-//! answered with what it was answered first. With each it keeps the entry in
-//! which the request was executed, since that is where the change stands; of a
-//! lease that waits that is the entry of the Lease, whichever answers it later.
+//! A client numbers its requests, and sends with each the lowest number for which it still awaits a response. The
+//! broker keeps the outcomes from that number on, so a request that is retried, after a timeout or through another
+//! node, gets its original outcome. Each outcome is stored with the entry that executed the request, because that entry
+//! holds the change. For a waiting lease request this is the entry of the Lease command, not the later one that answers
+//! it.
 //!
-//! A client that nobody remembers is taken for a new one only if it still
-//! waits for its first request. Any other was forgotten, and with it what it
-//! has done: it is refused, and has to go on under another id. What this does
-//! not see is a client whose first requests are all unanswered after it was
-//! silent for [`CLIENT_TTL`]: it must not repeat them any more.
+//! An unknown client is accepted as new only if it still awaits the response to its first request. Any other unknown
+//! client has been evicted together with its outcomes: it is rejected and must continue under a new id. One case goes
+//! undetected: a client that was silent for [`CLIENT_TTL`] and whose first requests are all unanswered. It must not
+//! retry them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

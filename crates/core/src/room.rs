@@ -1,4 +1,4 @@
-//! Room in queues: who has a claim on it, and how more is made.
+//! Queue capacity: reservations for planned publishes, and eviction under the drop-head policy.
 
 use std::collections::BTreeMap;
 

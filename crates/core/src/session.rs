@@ -1,5 +1,4 @@
-//! Sessions: what a consumer's leases hang on, and on which node its
-//! connection is.
+//! Sessions and their consumers. A session owns its consumers' leases and records which node has its connection.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

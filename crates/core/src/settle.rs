@@ -1,4 +1,4 @@
-//! What holders say of their leases.
+//! Ack, nack, release, extend and dead-letter.
 
 use quorate_mutants::mutant;
 

@@ -1,7 +1,7 @@
-//! A credit that a [group](ConsumerId::group) of consumers of one session shares, beside the credit of each.
+//! Credit that a [group](ConsumerId::group) of consumers in one session shares, in addition to each consumer's own.
 //!
-//! Every lease that the group holds counts, also one of a consumer that was cancelled. When a lease of a full group
-//! ends, the queues of its other consumers are served first, so that one busy queue cannot starve the others.
+//! Every lease of the group counts, including those of cancelled consumers. When a lease ends in a group that had no
+//! free credit, the queues of its other consumers are served first, so that one busy queue cannot starve the others.
 
 use std::ops::RangeInclusive;
 

@@ -1,11 +1,9 @@
 //! Queues with a single active consumer.
 //!
-//! Of all consumers of such a queue one is active, and only that one is given
-//! messages. The others stand by, by priority and then in turn. The active one
-//! stays so until it is cancelled, its session ends or is orphaned, or one of
-//! its leases runs out while another stands by: then the first of those
-//! becomes active. It is given nothing as long as a message is leased to
-//! anybody else, so that two holders never work at the same time.
+//! Only the active consumer of such a queue receives messages. The others are on standby, ordered by priority and then
+//! by turn. A consumer stays active until it is cancelled, its session ends or is orphaned, or one of its leases
+//! expires while a standby exists. The first standby then becomes active. It receives nothing while any message is
+//! leased to another holder, so two holders never work at the same time.
 
 use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, SessionId};

@@ -1,14 +1,11 @@
-//! The whole state at one index: taken in a moment, written and read in pieces.
+//! Snapshots: the whole state at one log index, captured cheaply, then written and read as a stream.
 //!
-//! A [`Snapshot`] holds handles of the pages that the broker holds too; the
-//! broker copies a page before it changes it. So the one who writes a snapshot
-//! out can take their time, on another thread.
+//! A [`Snapshot`] shares pages with the broker, which copies a page before changing it. Another thread can therefore
+//! write the snapshot out at its own pace.
 //!
-//! Written out it is its machine version in one byte and then frames, each a length (`u32`,
-//! little-endian) and a `Frame` in postcard. The last one has a checksum of
-//! all bytes before it. Where the stream is cut into pieces has no meaning.
-//! Indexes are not written; [`Broker::restore`] builds them from the records,
-//! and then checks the [invariants].
+//! The stream is one byte of machine version followed by frames, each a length (`u32`, little-endian) and a `Frame` in
+//! postcard. The last frame has a checksum of all bytes before it. The boundaries between pieces have no meaning.
+//! Indexes are not written: [`Broker::restore`] rebuilds them from the records and then checks the [invariants].
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

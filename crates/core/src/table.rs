@@ -1,7 +1,7 @@
-//! An ordered map that finds at once what was changed last.
+//! An ordered map that caches the location of its most recently changed entry.
 //!
-//! The steps of a message's life name its queue and its session by id, dozens of times, and nearly always the one that the step
-//! before named. In a plain tree each of them would cost more with every queue and session there is.
+//! Handling a message looks up its queue and its session by id dozens of times, nearly always with the same id as the
+//! previous lookup. In a plain tree, each of these lookups would get slower as the number of queues and sessions grows.
 
 use std::collections::BTreeMap;
 use std::ops::Index;

@@ -1,4 +1,4 @@
-//! The queues in which something may be assigned at the end of a command.
+//! The set of dirty queues, on which assignment runs at the end of a command.
 
 use std::collections::BTreeSet;
 

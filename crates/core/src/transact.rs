@@ -1,10 +1,8 @@
-//! Settlements and publishes as one: all of it is done, or the whole is refused.
+//! Transactions: settlements and publishes that are applied atomically or rejected together.
 //!
-//! First everything is planned, and nothing changed: each token must be current
-//! and named once, each publish must have a route and room, where the messages
-//! that are acked make room for those that are published. Then it is done in an
-//! order in which nothing can fail: the acks, the publishes, the other
-//! settlements.
+//! The planning phase changes nothing. Each token must be current and appear only once, and each publish must have a
+//! route and capacity; the capacity that the acks free counts toward the publishes. The transaction is then executed in
+//! an order that cannot fail: the acks, the publishes, the other settlements.
 
 use std::collections::BTreeMap;
 

@@ -1,14 +1,13 @@
 //! The machine version: which commands, rules and encodings are in force.
 //!
-//! A log starts at version 1. [`Command::Upgrade`] raises the version for the entries
-//! after its own, so every node changes rules at the same index, and replaying an old
-//! log gives the results and hashes that it gave then.
+//! A log starts at version 1. [`Command::Upgrade`] raises the version for the entries after its own, so every node
+//! changes rules at the same index, and replaying an old log reproduces its original results and hashes.
 //!
 //! | version | change | branch |
 //! | --- | --- | --- |
 //! | 2 | settings are encoded as tagged fields | `batch`, `snapshot` |
 //! | 2 | the state hash covers the codes of rejections, not their texts | `hash` |
-//! | 2 | the answer to a lease is limited in bytes | `assign` |
+//! | 2 | the response to a lease request is limited in bytes | `assign` |
 //! | 2 | a message keeps a limited part of its headers for its dead-letter exchange | `publish`, `dead_letter` |
 //! | 2 | routing counts against the dead letters that one entry sends | `dead_letter` |
 //! | 2 | a message may have any priority up to 255 | `publish` |

@@ -1,4 +1,4 @@
-//! What can be seen of a broker from outside, without changing it.
+//! Read-only views of the broker's state.
 
 use std::ops::Bound;
 

@@ -1,4 +1,4 @@
-//! Estimates how much work a command is to apply, where its size does not tell.
+//! Estimates the cost of applying a command, for commands whose size does not predict it.
 //!
 //! A leader uses this to keep entries short. It changes no outcome. The unit is a *step*, about one lookup in a small map.
 

@@ -1,5 +1,4 @@
-//! The format of a log entry: what is written can be read, by every later
-//! version, and what is not a batch is refused.
+//! The log entry format: entries round-trip and stay readable by every later version, and malformed bytes are refused.
 
 #![allow(clippy::disallowed_methods)] // reads samples
 

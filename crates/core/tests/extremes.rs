@@ -1,4 +1,4 @@
-//! Times and numbers that nobody should send, and the broker survives.
+//! The broker survives extreme times and numbers.
 
 use std::convert::Infallible;
 

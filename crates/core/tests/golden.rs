@@ -1,13 +1,11 @@
-//! Scripts that say what the broker does: `tests/scripts/<topic>/<claim>`.
+//! Golden scripts that specify the broker's behaviour: `tests/scripts/<topic>/<claim>`.
 //!
-//! A script is a list of commands and, below `---`, what came of each. Prose
-//! stands between. `UPDATE_GOLDENFILES=1` writes the traces anew: read what
-//! changed before you commit it.
+//! A script is a list of commands and, below `---`, their results, with prose in between. `UPDATE_GOLDENFILES=1`
+//! regenerates the results: review the diff before you commit it.
 //!
-//! After every command the invariants are checked, and the broker is thrown away
-//! for one that is restored from its snapshot. So each script also says that a
-//! snapshot forgets nothing. Under what a repeated request was answered stands
-//! the entry in which it was executed.
+//! After every command the invariants are checked, and the broker is replaced by one restored from its snapshot. So
+//! each script also checks that snapshots lose nothing. The outcome of a retried request is followed by the entry that
+//! executed it.
 //!
 //! | Command | |
 //! |---|---|
@@ -23,13 +21,13 @@
 //! | `attach` SESSION [node= life=], `close`, `detach` SESSION [epoch=] | epoch: the last one unless given |
 //! | `consume` SESSION QUEUE [consumer= credit= lease= name= priority=], `cancel` SESSION, `credit` SESSION N | |
 //! | `node-up`, `node-silent`, `node-down` NODE life= | |
-//! | `tick` [SPAN] | lets time pass and applies an entry |
-//! | `wait` SPAN | lets time pass |
-//! | `begin`, `commit` | what is between goes into one entry |
-//! | `transact` [id=], `commit` | what is between, settlements and publishes, is one transaction |
+//! | `tick` [SPAN] | advances time and applies an entry |
+//! | `wait` SPAN | advances time |
+//! | `begin`, `commit` | the commands in between form one entry |
+//! | `transact` [id=], `commit` | the settlements and publishes in between form one transaction |
 //! | `remove`, `move`, `reschedule`, `redrive`, `undo` QUEUE LABEL… [dedup=] | `to=` of move and redrive, `continues=` of redrive, `delay= at=` of reschedule, `entry=` of undo |
 //! | `browse` QUEUE [from= max= scan= state= group= reason= id=LABEL dedup= before= since= dead_letters=yes] | several states: `ready,dead` |
-//! | `trace` LABEL | all that happened to a message |
+//! | `trace` LABEL | all events of a message |
 //! | `find` QUEUE LABEL, `find` QUEUE dedup= | |
 //! | `counts` QUEUE, `show` QUEUE, `explain` QUEUE, `settings` QUEUE, `queues`, `session` SESSION, `exchange` NAME, `exchanges`, `deadline`, `snapshot` | |
 //!

@@ -1,7 +1,7 @@
-//! What groups promise, whatever happens: order, and a share for everybody.
+//! Property tests of message groups: order within a group, and a fair share for every group.
 //!
-//! `PROPTEST_CASES` sets how many runs are tried (256). A failure prints the
-//! run that shows it, shrunk, and keeps its seed beside this file.
+//! `PROPTEST_CASES` sets the number of runs (default 256). A failure prints the shrunk run and saves its seed beside
+//! this file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

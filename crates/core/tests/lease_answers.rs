@@ -1,4 +1,4 @@
-//! From machine version 2 on, the answer to a lease fits the default message limit of gRPC libraries.
+//! From machine version 2 on, the response to a lease request fits the default message limit of gRPC libraries.
 
 use quorate_core::command::{Command, NewMessage, Publish, Request, SettingsPatch};
 use quorate_core::effect::Effect;

@@ -1,4 +1,4 @@
-//! What is measured is what it is called after: every path of the benches does what it should, round after round.
+//! Checks that every benchmarked path does what its name says, in every round.
 
 #[allow(dead_code, reason = "nothing is measured here")]
 #[path = "../benches/paths/mod.rs"]

@@ -1,4 +1,4 @@
-//! Who takes more than one message in a turn, and who never does.
+//! Which consumers receive more than one message per turn, and which never do.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,4 @@
-//! Routing at its bounds: many bindings, many queues, one entry.
+//! Routing at its limits: many bindings and many queues in one entry.
 
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish, Request,

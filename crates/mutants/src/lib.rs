@@ -1,8 +1,8 @@
-//! Deliberate faults of the broker, which jepsen-lite must find.
+//! Deliberate faults in the broker, which jepsen-lite must detect.
 //!
-//! A suite that finds nothing may be blind. So the places where a broker could well
-//! be wrong hold a branch in which it is: an fsync is left out, a vote is answered
-//! too early, a snapshot forgets something. Such a fault is a *mutant*.
+//! A test suite that finds no bugs may be unable to find any. So code that could plausibly be wrong has a branch that
+//! is wrong: it skips an fsync, answers a vote too early, or leaves something out of a snapshot. Such a fault is a
+//! *mutant*.
 //!
 //! ```
 //! # use quorate_mutants::mutant;
@@ -10,15 +10,12 @@
 //! let used_up = if mutant!("max-attempts-off-by-one") { failures > max } else { failures >= max };
 //! ```
 //!
-//! Without the feature `mutants`, which is off wherever a broker is built to be
-//! used, [`mutant!`] is the constant `false`, the branch is not compiled into
-//! anything, and this crate reads and does nothing: that is why also the core may
-//! see it. With the feature, one fault is chosen for a whole process by the
-//! environment variable `QUORATE_MUTANT`, read once.
+//! Production builds leave the feature `mutants` off. [`mutant!`] is then the constant `false`, the branch is compiled
+//! out, and this crate reads and does nothing, which is why even the core may depend on it. With the feature, the
+//! environment variable `QUORATE_MUTANT` selects one fault for the whole process. It is read once.
 //!
-//! What each mutant does, which invariant must find it, and on which layer, is in the
-//! table of `jepsen-lite/mutants` (`jepsen-lite mutants --list`); a test
-//! there holds the table against the sources.
+//! The table in `jepsen-lite/mutants` (`jepsen-lite mutants --list`) lists what each mutant does, which invariant must
+//! detect it, and on which layer. A test there checks the table against the sources.
 
 /// Whether that mutant was chosen for this process; `false`, as a constant, unless
 /// mutants are compiled in.

@@ -1,9 +1,9 @@
-//! How long the log takes for a group commit: entries of 1 KiB, given as one append, until they are durable. The
-//! disk is in it, so these are figures of a machine; on one without a disk that flushes (tmpfs) they say little.
+//! Latency of one group commit: an append of 1 KiB entries, measured until they are durable. The figures depend on the
+//! disk, and mean little on a file system that does not flush (tmpfs).
 //!
-//! `cargo bench -p quorate-storage --bench append`. The directory is in the target directory of cargo. The log is as a node
-//! keeps it: 100,000 entries stand before the first that is measured, and as many are kept, the older ones are
-//! purged. `examples/append_rate.rs` has several groups in flight, for as long as one likes.
+//! `cargo bench -p quorate-storage --bench append`. The data directory is under cargo's target directory. The log is in
+//! a node's steady state: it holds 100,000 entries before the first measurement, keeps that many, and purges older
+//! ones. `examples/append_rate.rs` measures several groups in flight, for any duration.
 
 use std::path::Path;
 use std::sync::mpsc;

@@ -1,11 +1,11 @@
-//! How fast does the log take entries on this disk?
+//! Measures the log's append throughput on a disk.
 //!
 //! ```text
 //! cargo run --release -p quorate-storage --example append_rate [-- DIR [ENTRY_BYTES [GROUP [SECONDS [sled|segments]]]]]
 //! ```
 //!
-//! Appends groups of entries, each when the one before is durable, so every group costs one flush; then the
-//! same with a few groups in flight, where the writer merges what waits.
+//! The first phase appends each group of entries once the previous one is durable, so every group costs one flush. The
+//! second keeps a few groups in flight, which the writer merges.
 
 #![allow(clippy::print_stdout)]
 

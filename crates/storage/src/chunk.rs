@@ -1,8 +1,8 @@
-//! Chunks: how log entries become values of at most 16 KiB.
+//! Chunks: the encoding of log entries as values of at most 16 KiB.
 //!
-//! A *run* holds consecutive whole entries. An entry too long for a run of its own is cut into *parts*, one
-//! chunk each. The key of a chunk is the index of its first entry and the number of its part (0 in a run),
-//! both big endian, so that byte order is log order:
+//! A *run* holds consecutive whole entries. An entry that is too long for a run is split into *parts*, one chunk each.
+//! A chunk's key is the index of its first entry and its part number (0 for a run), both big endian, so that byte order
+//! is log order:
 //!
 //! ```text
 //! key    u64 BE index, u16 BE part
@@ -11,8 +11,8 @@
 //!   format 2, part  rest = u32 LE length of the whole entry, bytes of this part
 //! ```
 //!
-//! The checksum covers the key, so a chunk in the wrong place is as bad as a damaged one. Numbers are never
-//! given a second meaning: a new layout takes the next format number.
+//! The checksum covers the key, so a misplaced chunk is detected like a corrupt one. Format numbers are never reused: a
+//! new layout takes the next number.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_mutants::mutant;

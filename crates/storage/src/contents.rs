@@ -1,34 +1,34 @@
-//! Message contents that outlived their log entry.
+//! Storage for message contents that outlive their log entry.
 //!
-//! A content lives in its log entry first. When a snapshot covers that entry and the message is still alive,
-//! its content is copied here, so that the log can be purged. Its *id* is the entry's index and its number within the
+//! A content is first stored in its log entry. When a snapshot covers that entry and the message is still live, the
+//! content is copied here, so that the log can be purged. Its *id* is the entry's index and its number within the
 //! entry.
 //!
 //! # Volumes
 //!
-//! Contents are kept in *volumes*, a directory each: `data/contents/<number as 016x>`. They are put
-//! into the newest one; when that holds [`Options::contents_volume_bytes`], a newer one is begun. No content is ever
-//! removed singly: a volume is dropped as a whole, once nothing in it is alive, and one in which little is alive has
-//! that copied to the newest first ([`Contents::retain`]). Contents that nobody refers to, which a crash may leave,
-//! go with their volume like all others.
+//! Contents are stored in *volumes*, one directory each: `data/contents/<number as 016x>`. Writes go to the newest
+//! volume; when it holds [`Options::contents_volume_bytes`], a new one is started. Contents are never removed one by
+//! one. A volume is dropped whole once nothing in it is live, and a mostly dead volume is compacted by copying its live
+//! contents to the newest one first ([`Contents::retain`]). Unreferenced contents, which a crash may leave, are dropped
+//! with their volume.
 //!
-//! Within a volume the ids ascend in the order of writing. So each volume knows its lowest and its highest id, runs of
-//! contents (see `run`) do not overlap, and a search looks at one key. What would break the order begins a new volume:
-//! contents that are written again after a crash or are copied from older volumes. The same content may be in
-//! several volumes, always with the same bytes.
+//! Within a volume, ids ascend in write order. So each volume has a lowest and a highest id, runs of contents (see
+//! `run`) do not overlap, and a lookup reads one key. A write that would break the order starts a new volume: this
+//! happens when contents are rewritten after a crash or copied from older volumes. A content may be in several volumes,
+//! always with the same bytes.
 //!
-//! # Trust
+//! # Crash safety
 //!
-//! `data/contents/VOLUMES` lists the volumes (see `list`), and is durable before a volume is used and before one is removed:
+//! `data/contents/VOLUMES` lists the volumes (see `list`). The list is made durable before a volume is used or removed:
 //!
-//! 1. *begin*: flush the newest volume, and write its `end`; create the next, and flush; list it; use it.
-//! 2. *drop*: flush what was copied; list the others; remove the directory, when the last reader is done with it.
+//! 1. *begin*: flush the newest volume and write its `end`; create and flush the next; add it to the list; use it.
+//! 2. *drop*: flush the copied contents; write the list without the volume; remove its directory after its last reader.
 //!
-//! Only the newest volume has anything that is not flushed. Flushes are numbered across volumes; the newest has the number of the
-//! last, and the witness `progress-contents` knows how far it must reach. An open refuses a listed volume that is missing,
-//! belongs to another node, or is not the newest and has no `end`.
+//! Only the newest volume has unflushed data. Flushes are numbered across volumes. The newest volume stores the number
+//! of the last flush, and the flush marker `progress-contents` records the number that it must have reached. Opening
+//! fails if a listed volume is missing, belongs to another node, or has no `end` although it is not the newest.
 //!
-//! The order of things around a snapshot makes all this safe without transactions: `put_all`, `flush`, then
+//! Taking a snapshot needs no transaction, because its steps have this order: `put_all`, `flush`,
 //! [`SnapshotWriter::finish`](crate::SnapshotWriter::finish), then purge the log and `retain`.
 
 mod lent;

@@ -1,9 +1,9 @@
-//! The way into a data directory: whose is it, which format has it, and is anybody else inside?
+//! Locks the data directory and checks its node id and format.
 //!
-//! Everything here can be decided without opening a database, and nothing is changed before it is decided.
+//! These checks open no database, and no data is changed until they pass.
 //!
-//! `IDENTITY` is written last when a directory is created and never again. Its first line and its last line,
-//! with the checksum of all lines before it, stay the same in every format to come:
+//! `IDENTITY` is written once, as the last step of creating a directory. Every future format keeps its first line and
+//! its last line, which is the checksum of all lines before it:
 //!
 //! ```text
 //! quorate data directory

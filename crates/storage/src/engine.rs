@@ -1,16 +1,16 @@
-//! What the rest of the crate asks of a storage engine, and no more.
+//! The key-value interface that the rest of the crate needs from a storage engine.
 //!
-//! An engine keeps a few *spaces*, each an ordered map from byte keys to byte values. Three promises carry
-//! everything above it:
+//! An engine has a few *spaces*, each an ordered map from byte keys to byte values. The layers above rely on three
+//! guarantees:
 //!
-//! 1. After `flush` returns, all that was written before it survives any crash, power cuts included.
-//! 2. After a crash the engine holds a *prefix* of the writes made since the last flush, over all its spaces
-//!    together, in the order in which they were made. No write is there without all those before it.
+//! 1. After `flush` returns, all earlier writes survive any crash, including a power cut.
+//! 2. After a crash the engine holds a *prefix* of the writes since the last flush, in write order across all its
+//!    spaces. No write survives without all writes before it.
 //! 3. A write is visible to every reader when it returns.
 //!
-//! There are three engines: [`disk`], which is sled, for images and by default the log; [`segments`], for volumes of contents
-//! and optionally the log; and `memory`, a model for tests and simulations that can crash at any write.
-//! All pass the suite in `suite`.
+//! There are three engines. [`disk`] is sled; it holds snapshot images and, by default, the log. [`segments`] holds the
+//! volumes of contents and, optionally, the log. `memory` is a model for tests and simulations that can crash at any
+//! write. All pass the tests in `suite`.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What can go wrong, in two kinds: while opening, and afterwards.
+//! Errors from opening a store, and from operations on an open store.
 
 use std::io;
 use std::path::PathBuf;

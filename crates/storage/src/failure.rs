@@ -1,4 +1,4 @@
-//! The first fatal error of a store: kept for good, and told to whoever asked.
+//! Records a store's first fatal error permanently and notifies observers.
 
 use parking_lot::Mutex;
 

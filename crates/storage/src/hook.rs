@@ -1,50 +1,47 @@
-//! Makes sled's writes durable on Linux. The only `unsafe` code of this crate. Two things are missing in
-//! sled 0.34.7, and each is put right by defining a C function in its place.
+//! Makes sled's writes durable on Linux. This is the crate's only `unsafe` code. sled 0.34.7 omits two syncs, and this
+//! module adds each by interposing a libc function.
 //!
 //! # Writes
 //!
-//! After each write sled 0.34.7 calls `sync_file_range`, which starts writeback of the data but neither
-//! flushes the cache of the device nor writes the metadata of a file that grew. Its `flush()` therefore
-//! returns before the data can survive a power cut. An `fdatasync` of our own after `flush()` comes too
-//! late: sled has by then told itself that the data is safe, and may have reused a segment whose
-//! replacement was not.
+//! After each write sled 0.34.7 calls `sync_file_range`, which starts writeback but neither flushes the device's cache
+//! nor writes the metadata of a file that grew. Its `flush()` therefore returns before the data can survive a power
+//! cut. An `fdatasync` after `flush()` would be too late: by then sled considers the data durable, and may have reused
+//! a segment whose replacement is not.
 //!
-//! So this module defines the symbol `sync_file_range` itself. The linker finds it before the one in libc,
-//! and every such call in this process becomes an `fdatasync` of the whole file. A failure is returned as
-//! the caller expects it, with `errno` set; sled keeps its first I/O error for good, and the store
-//! takes it for fatal.
+//! So this module defines the symbol `sync_file_range` itself. The linker prefers it to libc's, and every such call in
+//! the process becomes an `fdatasync` of the whole file. A failure is returned in the usual way, with `errno` set. sled
+//! keeps its first I/O error permanently, and the store treats it as fatal.
 //!
 //! # Failures
 //!
-//! A sync that failed must not be followed by one that succeeds. The kernel gives up the dirty pages of a
-//! failed sync, and tells each open descriptor of the file of it once; the next sync through that descriptor
-//! finds nothing left to write, and succeeds. sled syncs one file through one descriptor from several
-//! threads: while some write buffers, another truncates the file, and forgets to look whether the sync after
-//! that failed. Then the sync of a buffer whose pages were given up succeeded, and sled said that all was
-//! durable up to there.
+//! A failed sync must never be followed by a successful one. The kernel discards the dirty pages of a failed sync and
+//! reports the error once to each open descriptor of the file; the next sync through that descriptor finds nothing to
+//! write and succeeds. sled syncs one file through one descriptor from several threads. While some write buffers,
+//! another truncates the file and ignores the result of the sync that follows. The sync of a buffer whose pages were
+//! discarded can then succeed, and sled reports the lost data as durable.
 //!
-//! So each database is watched through a descriptor of our own. The syncs of one file go through
-//! it, one at a time, so that the first of them after a failure learns of it, whoever else did; and after
-//! that all fail.
+//! So this module opens its own descriptor for each database file. All syncs of the file go through that descriptor,
+//! one at a time. The first sync after a failure sees the error even if another descriptor saw it too, and every later
+//! sync fails.
 //!
-//! # Names
+//! # Directory entries
 //!
-//! While it opens a database sled writes what it recovered into a file `snap.…`, syncs that, renames it, and
-//! then overwrites the segments of the log that the snapshot makes unnecessary. It does not sync the
-//! directory. A power cut can take the new name and leave the overwritten segments; the next start, without
-//! the snapshot, finds a hole in the log and drops all behind it, which may be everything.
+//! While it opens a database, sled writes the recovered state to a file `snap.…`, syncs it, renames it, and then
+//! overwrites the log segments that the snapshot makes obsolete. It does not sync the directory. A power cut can lose
+//! the rename but keep the overwritten segments. The next start then has no snapshot, finds a gap in the log, and drops
+//! everything after the gap, which may be all the data.
 //!
-//! Between the renaming and the overwriting sled lists the directory. So this module defines `opendir`, and
-//! syncs the directory first while `while_opening` is on the stack of the thread.
+//! sled lists the directory between the rename and the overwrite. So this module also defines `opendir`, which syncs
+//! the directory first when it is called inside `while_opening` on the same thread.
 //!
-//! # Trust
+//! # Self-check
 //!
-//! Nothing but the link order makes this work, so nothing may trust it blindly: [`Store::open`](crate::Store::open) refuses to
-//! run unless a call of `sync_file_range`, linked as sled's is, ends here; and a database is refused if no directory was listed
-//! while it was opened.
+//! The hook depends only on link order, so it is verified at run time. [`Store::open`](crate::Store::open) fails unless
+//! a call of `sync_file_range`, linked like sled's, reaches this module. Opening a database fails if no directory was
+//! listed meanwhile.
 //!
-//! On other systems sled calls `File::sync_all` after writes, which is enough. The names are not cared for
-//! there.
+//! On other systems sled calls `File::sync_all` after writes, which is sufficient for the data. The missing directory
+//! sync is not added there.
 
 #![cfg_attr(target_os = "linux", allow(unsafe_code))]
 

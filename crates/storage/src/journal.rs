@@ -1,24 +1,23 @@
-//! The journal's files: what happened, in chunks that can be done without.
+//! The journal: a best-effort history of events, stored in chunk files.
 //!
-//! A chunk says which entries of the log it follows from; what it holds is the caller's business. Nothing in
-//! it is needed to run: it follows from the log, and as long as the log has its entries it can be made again.
-//! That is why it is kept apart from everything else here, and treated otherwise:
+//! A chunk records which log entries it was derived from; its body is opaque to this crate. The node does not need the
+//! journal to run, and can rebuild a chunk while the log still has its entries. The journal therefore differs from the
+//! rest of the store:
 //!
-//! - It lies in plain files, one for each chunk, written once and deleted whole. That costs no page cache and
-//!   no rewriting, and gives space back at once, which sled does not.
-//! - [`Journal::append`] never waits for the disk, and nobody waits for a chunk's flush, until the caller is
-//!   about to give up the log from which it follows and calls [`Journal::sync`].
-//! - No failure stops the node. What cannot be written or read is *missing*: [`Journal::chunks`] shows a hole
-//!   there, the log has one warning, and [`JournalStats`] count it.
+//! - It uses plain files, one per chunk, each written once and deleted whole. That needs no database cache and no
+//!   rewriting and, unlike sled, frees space at once.
+//! - [`Journal::append`] never waits for the disk. Chunks are flushed only by [`Journal::sync`], which the caller calls
+//!   before it purges their log entries.
+//! - No failure stops the node. A chunk that cannot be written or read is *missing*: [`Journal::chunks`] shows a gap,
+//!   one warning is logged, and [`JournalStats`] counts it.
 //!
 //! ```text
 //! journal/<first>-<last>.new    written, perhaps not durable
 //! journal/<first>-<last>.chunk  durable
 //! ```
 //!
-//! An open removes every `.new`: whoever called [`Journal::sync`] in time still has the log that they follow
-//! from. So a chunk that was torn by a crash is never looked at, and a damaged one is one that the disk has
-//! damaged since.
+//! Opening removes every `.new` file; a caller that calls [`Journal::sync`] before each purge still has the entries to
+//! rebuild them. So a chunk torn by a crash is never read, and a corrupt chunk means that the disk damaged it later.
 
 mod chunk;
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! What a node keeps on disk.
+//! A node's on-disk storage.
 //!
-//! Quorate confirms a message when a majority of nodes has it on disk. This crate is "on disk". It keeps the
-//! Raft log with vote and identity, the contents of messages that outlived their log entry, and images of
-//! the state machine. All of these are bytes to it: it knows neither Raft nor the broker, and it is the only
-//! crate that knows sled, the embedded database in which it keeps the images and, by default, the log.
+//! Quorate confirms a message when a majority of nodes has stored it durably, and this crate provides that durability.
+//! It stores the Raft log with the vote and the node's identity, the contents of messages that outlive their log entry,
+//! and snapshot images of the state machine. It treats all of these as opaque bytes and knows nothing of Raft or the
+//! broker. It is the only crate that uses sled, the embedded database that holds the images and, by default, the log.
 //!
 //! # Two log engines
 //!
@@ -13,63 +13,63 @@
 //! | | sled | segments |
 //! |---|---|---|
 //! | format of the directory | 6 | 5 |
-//! | space of purged entries | reused; given back at the next open | given back file by file |
+//! | space of purged entries | reused; freed at the next open | freed file by file |
 //! | contents that outlive their entry | copied to a volume | stay in their file, if most of it is live |
 //!
-//! # What it promises
+//! # Guarantees
 //!
-//! - When a [`Done`] callback is called with `Ok`, the order and all orders before it survive a crash of the
-//!   process, of the system, and of the power.
-//! - Orders become durable in the order in which they were given, never one without those before it.
-//! - After a failed write nothing more is written, and the node learns it ([`Log::on_failure`]). A failed
-//!   sync is never tried again.
-//! - What is read back has been checked. Damage is reported, never returned as data, never repaired by
-//!   guessing. A directory that lost something it had confirmed is refused.
+//! - When a [`Done`] callback receives `Ok`, that write and all earlier writes survive a process crash, a system crash
+//!   and a power cut.
+//! - Writes become durable in the order in which they were submitted, without gaps.
+//! - After a failed write nothing more is written, and the node is notified ([`Log::on_failure`]). A failed sync is
+//!   never retried.
+//! - Every read is verified. Corruption is reported; it is never returned as data or repaired by guessing. A directory
+//!   that has lost acknowledged data is refused.
 //!
-//! The [`Journal`] is the exception: it follows from the log, so its failures stop nothing.
+//! The [`Journal`] is the exception: it is derived from the log, so its failures are not fatal.
 //!
 //! # The directory
 //!
 //! ```text
 //! LOCK              locked while a process has the directory open
 //! IDENTITY          format, node id, engine; written last at creation  (see door)
-//! progress          how far the log was flushed, as a witness          (see progress)
-//! progress-contents the same for the contents
+//! progress          flush marker: the last flush of the log            (see progress)
+//! progress-contents flush marker of the contents
 //! data/log/         Raft log and meta, in sled or in segments          (see engine, meta, chunk)
 //! data/log.new/     only while a log in sled is rewritten; log.old too (see sled_log)
 //! data/contents/N/  one segment per volume of message contents         (see contents)
-//! data/contents/VOLUMES  which volumes there are
+//! data/contents/VOLUMES  the list of volumes
 //! data/snap/N/      one database per image                             (see snapshots)
-//! journal/          what happened, in chunks; may be deleted           (see journal)
+//! journal/          event history, in chunks; may be deleted           (see journal)
 //! ```
 //!
-//! # When something is flushed
+//! # When writes become durable
 //!
-//! | order | durable |
+//! | write | durable |
 //! |---|---|
-//! | append, truncate, vote, purge marker, snapshot pointer, cluster id | before its answer; all that waits shares one flush |
-//! | committed point | with the next such flush, behind everything ordered before it |
-//! | removal of purged entries | some time after the marker; begun again after a restart |
+//! | append, truncate, vote, purge marker, snapshot pointer, cluster id | before it is acknowledged; queued writes share one flush |
+//! | committed point | with the next such flush, after all earlier writes |
+//! | removal of purged entries | some time after the marker; resumed after a restart |
 //! | contents | at [`Contents::flush`] |
-//! | dropping a volume of contents | before [`Contents::retain`] returns; its directory goes when the last reader is done |
+//! | dropping a volume of contents | before [`Contents::retain`] returns; its directory is removed after its last reader |
 //! | image | before [`SnapshotWriter::finish`] returns, and before its pointer |
 //! | incarnation | before [`Store::open`] returns |
 //! | chunk of the journal | at [`Journal::sync`] |
 //!
-//! # Without a disk
+//! # Simulation
 //!
-//! With the feature `simulation` a store can be on a disk in memory, which crashes when a test says so, and whose log is
-//! written by no thread. The seams are the traits `Engine` and `Medium`, and the two ways to drive the
-//! log's writer. See `simulation`.
+//! With the feature `simulation`, a store can run on an in-memory disk that crashes on demand, and its log needs no
+//! writer thread. The seams are the traits `Engine` and `Medium`, and the two ways to drive the log's writer. See
+//! `simulation`.
 //!
-//! # Limits worth knowing
+//! # Limits
 //!
-//! Plan for the peak of the retained log (2.5 times that with sled), what waits in queues, and two images at twice their size.
-//! A full disk stops the node, and it cannot start again before there is space. Use a local ext4 or xfs on a disk that honours
-//! flushes.
+//! Plan disk space for the peak size of the retained log (2.5 times that with sled), the queued messages, and two
+//! images at twice their size. A full disk stops the node, and it cannot restart until space is free. Use a local ext4
+//! or xfs on a disk that honours flushes.
 //!
-//! A directory that is refused is left as it is, with one exception: sled writes to its database while it opens it, and
-//! overwrites whatever follows the first damaged record. See [`Store::open`].
+//! A directory that is refused is left unchanged, with one exception: sled writes to a database while opening it, and
+//! overwrites everything after the first corrupt record. See [`Store::open`].
 
 mod chunk;
 mod contents;

@@ -1,8 +1,8 @@
-//! Where the databases of a store are: what the store asks of a file system, and no more.
+//! The storage backend: the file-system operations that a store needs.
 //!
-//! [`Files`] is a directory, with sled and files of our own in it. The other medium is the simulated disk of
-//! [`simulation`](crate::simulation), which is there only with the feature of that name. Everything above this trait and
-//! [`Engine`] is the same code on both.
+//! [`Files`] is a real directory, with sled databases and plain files. The other backend is the simulated disk of
+//! [`simulation`](crate::simulation), which needs the feature of that name. All code above this trait and [`Engine`] is
+//! the same for both.
 
 use std::io::ErrorKind;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Opening a directory: look first, then check what the databases hold, and only then write.
+//! Opening a data directory: inspect the files, verify the databases, and only then write.
 
 use std::hash::{BuildHasher, RandomState};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! What may be tuned, with the defaults.
+//! Store options and their defaults.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! Panics of the storage engine, which are errors to everybody else.
+//! Converts panics in the storage engine into errors.
 //!
-//! sled panics on some damage of its files, and when it closes a database whose disk fails. Such a panic is
-//! caught where sled is called. A program whose panic hook ends the process would not come that far: it asks
+//! sled panics on some corruption of its files, and when it closes a database on a failing disk. These panics are
+//! caught where sled is called. A panic hook that ends the process runs before that, so it must check
 //! [`panic_is_caught`] first.
 
 use std::cell::Cell;

@@ -1,20 +1,20 @@
-//! `progress` and `progress-contents`: witnesses, outside the log database and the volumes of contents, of how far
-//! each has been flushed.
+//! The flush markers `progress` and `progress-contents`. They record the last flush of the log and of the contents,
+//! outside the data that they describe. The log has one with either engine.
 //!
-//! A database that lost its newest part to damage looks, from the inside, just like one that stopped
-//! earlier: sled takes the first unreadable message for the end of its log. So each flush has a number, which
-//! is in the database and, after the flush, is noted in this file. There it reaches the disk some time later,
-//! or never, but it is never ahead of what the database has made durable. A database that ends *before* it
-//! has lost something that was confirmed, and must not be used.
+//! A database that lost its newest writes to corruption looks exactly like one that stopped earlier: sled takes the
+//! first unreadable record for the end of its log, and the segments engine takes a corrupt last frame for a torn write.
+//! So each flush has a sequence number, which is stored in the database and, after the flush, written to the marker.
+//! The marker may reach the disk late or never, but it is never ahead of the database's durable state. A database that
+//! ends *before* its marker has lost acknowledged data and must not be used.
 //!
-//! The file has two slots of 24 bytes, 512 bytes apart, written in turn, so that one is whole at any time:
+//! The file has two slots of 24 bytes, 512 bytes apart. They are written alternately, so one is always intact:
 //!
 //! ```text
 //! slot   8 bytes "QRPROG1\n", u64 LE sequence, u32 LE crc32 of both, 4 bytes 0
 //! ```
 //!
-//! It is not synced after each write. The page cache keeps it across a crash of the process, which makes the
-//! witness exact there; after a power cut it may be a little behind, which makes it lenient.
+//! The marker is not synced after each write. The page cache preserves it across a process crash, so the check is exact
+//! then. After a power cut it may lag a little, which only makes the check more lenient.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

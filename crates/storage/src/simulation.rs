@@ -1,29 +1,29 @@
-//! A disk in memory, for a whole cluster in one thread: with the feature `simulation`.
+//! An in-memory disk, for simulating a whole cluster in one thread. Needs the feature `simulation`.
 //!
-//! [`Options::disk`](crate::Options::disk) puts a [`Store`](crate::Store) on a [`Disk`] instead of into a directory. Above
-//! the storage engine it is the same code: the log with its group commits, truncation and purge; contents; images
-//! and their pointer; the witnesses that refuse a disk which lost something. What is missing is sled, the files
-//! around it, and the journal, which is off.
+//! [`Options::disk`](crate::Options::disk) opens a [`Store`](crate::Store) on a [`Disk`] instead of a directory. All
+//! code above the storage engine is the same: the log with its group commits, truncation and purge; contents; images
+//! and their pointer; and the flush markers that detect lost data. sled and the real files are not simulated, and the
+//! journal is off.
 //!
 //! # Time
 //!
-//! Nothing here waits, and there is no thread. Orders to the log queue up and the disk's [waker](Disk::on_work) is
-//! called; the simulator then calls [`Disk::step`], and lets its idea of a disk's latency pass between a group's writes
-//! and its flush. Calls that block on a real disk carry out what they need where they are.
+//! Nothing blocks, and there is no thread. Log writes are queued and the disk's [waker](Disk::on_work) is called. The
+//! simulator then calls [`Disk::step`], and models disk latency between a group's writes and its flush. Calls that
+//! would block on a real disk do their work inline.
 //!
 //! # Crashes
 //!
-//! A [`Disk`] outlives the nodes that use it. [`Disk::crash`] ends the life of the open store: from then on every call
-//! of its handles is an error and changes nothing, whoever still holds them. Of what was not flushed the
-//! next store finds, in each database, a prefix, as the engine's contract says: none, all, or what a seed decides. So
-//! does the power of a machine that fails; a process that is killed loses nothing that it has handed to the
-//! disk. Crash first, then drop the node: a store that is dropped alive carries out what it was told.
+//! A [`Disk`] outlives the nodes that use it. [`Disk::crash`] invalidates the open store: every later call on its
+//! handles fails and changes nothing. As the engine's contract allows, the next store finds a prefix of each database's
+//! unflushed writes: none, all, or a length chosen by a seed. A power failure can lose such writes, while a killed
+//! process loses nothing that it has handed to the disk. Crash first, then drop the node: a store that is dropped
+//! without a crash completes its queued writes.
 //!
 //! # Faults
 //!
-//! A [full](Disk::set_capacity) disk, a [write](Disk::fail_write) and a [sync](Disk::fail_sync) that fail, a
-//! [flipped bit](Disk::corrupt), a [log cut short](Disk::truncate), a [rollback](Disk::put_back) to an older [copy](Disk::copy), and a disk that is
-//! [empty](Disk::wipe) again. All are counted in [`DiskStats`].
+//! The disk can be [full](Disk::set_capacity), fail a [write](Disk::fail_write) or a [sync](Disk::fail_sync),
+//! [flip a bit](Disk::corrupt), [lose the end of the log](Disk::truncate), [roll back](Disk::put_back) to an older
+//! [copy](Disk::copy), or be [wiped](Disk::wipe). See [`DiskStats`] for the counters.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,7 @@
-//! The log database in sled: opening it, and rewriting it to give disk space back.
+//! The log database in sled: opening it, and rewriting it to free disk space.
 //!
-//! sled reuses the space of purged entries but hardly ever shortens its file, so the file stays as large as the log once
-//! was. A start that finds it mostly unused replaces it with a copy of what is live:
+//! sled reuses the space of purged entries but rarely shrinks its file, so the file stays at the log's peak size. If
+//! most of it is unused at startup, it is replaced by a copy of the live data:
 //!
 //! | step | a crash leaves | the next start |
 //! |---|---|---|
@@ -10,7 +10,8 @@
 //! | 3. rename `log.new` to `log` | `log` and `log.old` | removes `log.old` |
 //! | 4. open `log`, remove `log.old` | `log`, and some of `log.old` | removes `log.old` |
 //!
-//! Each step is durable before the next begins, and the log takes no write in between, so both databases hold the same.
+//! Each step is durable before the next begins, and the log accepts no writes meanwhile, so both databases hold the
+//! same data.
 
 use std::path::Path;
 use std::sync::Arc;

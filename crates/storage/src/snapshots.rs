@@ -1,17 +1,16 @@
 //! Snapshot images: the state machine's state at one index.
 //!
-//! Each image is a database directory of its own, `data/snap/<number>`, so that dropping one gives its space
-//! back at once and the log never has to scan it:
+//! Each image is a separate sled database, `data/snap/<number>`, so dropping one frees its space at once and the log
+//! never has to scan it:
 //!
 //! ```text
 //! space h   header: u64 LE length, u32 LE chunk count, u32 LE crc32 of all bytes, opaque meta; written last
 //! space s   key u32 BE chunk number; value u8 format = 1, u32 LE crc32 of key and bytes, bytes
 //! ```
 //!
-//! An image is valid because the value `snapshot` of the log database names it, and that pointer is written
-//! through the log's writer: it cannot become durable before anything the log was told earlier. A directory
-//! without the pointer is what a crash left of an unfinished image, or of one that was replaced, and is
-//! removed at the next open.
+//! An image becomes valid when the value `snapshot` in the log database points to it. That pointer goes through the log
+//! writer, so it cannot become durable before any earlier log write. A directory that the pointer does not name is an
+//! unfinished or replaced image left by a crash, and is removed at the next open.
 
 mod image;
 mod reader;

@@ -1,4 +1,4 @@
-//! A node's directory, opened.
+//! The store: a node's open data directory.
 
 use std::path::Path;
 use std::sync::Arc;

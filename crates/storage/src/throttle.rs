@@ -1,4 +1,4 @@
-//! A ceiling for background writing.
+//! A rate limit for background writes.
 
 use std::time::{Duration, Instant};
 

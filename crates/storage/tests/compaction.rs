@@ -1,4 +1,4 @@
-//! Space of the log that comes back.
+//! Reclaiming the log's disk space.
 
 mod common;
 

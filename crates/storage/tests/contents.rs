@@ -1,4 +1,4 @@
-//! Contents: put, got, walked, and dropped with their volumes.
+//! Writing, reading and iterating over contents, and dropping their volumes.
 
 #![allow(clippy::print_stdout)] // it tells its seed
 

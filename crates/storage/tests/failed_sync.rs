@@ -1,5 +1,5 @@
-//! A sync that fails, and a sync that is not there. Alone in its program, and one test, because it switches
-//! the hook of the whole process.
+//! A failing sync and a missing sync hook. This is a single test in its own binary, because it switches the hook for
+//! the whole process.
 
 mod common;
 

@@ -1,9 +1,9 @@
-//! A process that is killed at any moment keeps everything it answered for.
+//! Every acknowledged write survives when the process is killed at any moment.
 //!
-//! The test starts itself again as a child, which opens the store, does random things and prints each order
-//! before it is given and each answer when it comes. The parent kills it, reads what it printed, and checks
-//! the directory: the log must be what the answered orders made of it, or that with some of the unanswered
-//! ones carried out too, in order and without a gap.
+//! The test runs itself as a child process, which opens the store and performs random writes. The child prints each
+//! write before submitting it, and each acknowledgement when it arrives. The parent kills the child, reads its output
+//! and checks the directory: the log must reflect all acknowledged writes, followed by any prefix of the unacknowledged
+//! ones.
 
 mod common;
 

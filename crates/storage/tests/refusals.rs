@@ -1,4 +1,4 @@
-//! Directories that must not be used, and stay as they are.
+//! Data directories that must be refused and left unchanged.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! What is there after a stop, clean or not.
+//! Reopening a store after a clean or an unclean stop.
 
 mod common;
 

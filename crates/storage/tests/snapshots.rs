@@ -1,4 +1,4 @@
-//! Images: written, replaced, read while replaced, and left unfinished.
+//! Snapshot images: written, replaced, read during replacement, and left unfinished.
 
 mod common;
 

@@ -1,20 +1,19 @@
-//! The paths of the core that messages take, each as something that can be run over and over on a state that
-//! stays as it is: a queue with a backlog, an exchange with many bindings. The input is the same in every run.
+//! The core's hot paths as repeatable workloads. Each runs against a steady state, such as a queue with a backlog or an
+//! exchange with many bindings. The input is the same in every run.
 //!
-//! Two programs use them. The bench `hot_paths` takes the time; the example `instructions` counts instructions,
-//! which `.ci/instructions` compares with what was counted before. `tests/paths.rs` sees to it that each path
-//! does what it is called after.
+//! The bench `hot_paths` times them. The example `instructions` counts their instructions, which `.ci/instructions`
+//! compares with a baseline. `tests/paths.rs` checks that each path does what its name says.
 //!
 //! | path | a round | one operation |
 //! | --- | --- | --- |
 //! | `publish` | an entry with publishes of 16 clients, to a queue with a backlog | a message |
-//! | `deliver` | the same, to a queue whose consumers wait for it | a message |
+//! | `deliver` | the same, to a queue with waiting consumers | a message |
 //! | `lease_ack` | an entry that leases from a backlog, and one that acks what was leased | a message |
 //! | `ack_range` | an entry that acks many messages in a row, as one settle | a message |
 //! | `topic_match` | an entry with publishes to a topic exchange with 10,000 bindings | a message |
-//! | `timer_expiry` | an entry with no request: leases run out, and delays pass | a message |
-//! | `entry_encode` | the entry of `publish`, with bodies of 1 KiB, into bytes | a message |
-//! | `entry_decode` | the reverse, with all checks | a message |
+//! | `timer_expiry` | an entry with no request, in which leases and delays expire | a message |
+//! | `entry_encode` | encoding the entry of `publish`, with bodies of 1 KiB | a message |
+//! | `entry_decode` | decoding that entry, with all checks | a message |
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Encodings that depend on the [machine version](crate::version). All others are the derived postcard of their type.
+//! Encodings that depend on the [machine version](crate::version). All other types use their derived postcard encoding.
 
 pub(crate) mod tagged;
 pub(crate) mod v1;

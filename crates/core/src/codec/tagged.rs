@@ -1,7 +1,7 @@
 //! Settings from machine version 2 on: a map from a field's tag to its value.
 //!
-//! A field that has its default is left out. So a new setting changes no existing bytes,
-//! and an older node can read whatever does not use it. A tag is never reused, and a default never changes.
+//! A field at its default value is omitted. A new setting therefore changes no existing bytes, and an older node can
+//! read any settings that do not use it. A tag is never reused, and a default never changes.
 
 /// Implements `Serialize` and `Deserialize` for a struct whose fields have tags.
 macro_rules! tagged {

@@ -1,6 +1,6 @@
-//! The shapes of machine version 1 that later versions encode differently. Released: never change them.
+//! The types of machine version 1 that later versions encode differently. They are released: never change them.
 //!
-//! Postcard is positional, so each shape lists its fields in the released order.
+//! Postcard is positional, so each type lists its fields in the released order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,11 +1,9 @@
-//! Messages that were published before, by their dedup ids.
+//! Deduplication of published messages by dedup id.
 //!
-//! Each queue and each exchange has a [`Window`] of the ids that came last. A
-//! message that its exchange knows is not routed; a queue that knows it does not
-//! take its copy; if that leaves no queue it is a duplicate. What became of the
-//! first of an id is known even after it left, since what makes a message leave
-//! tells the windows. Only publishes are looked at: dead letters and what is moved
-//! take their ids along as labels.
+//! Each queue and each exchange has a [`Window`] of recent ids. An exchange does not route a message whose id is in its
+//! window, and a queue does not accept its copy. If no queue is left, the message is reported as a duplicate. The state
+//! of the original message is known even after it has left, because every removal updates the windows. Only publishes
+//! are deduplicated: dead-lettered and moved messages keep their ids, but are not checked.
 
 mod window;
 

@@ -1,8 +1,7 @@
-//! The dedup ids that came last: so many of them, and for so long.
+//! The deduplication window: the most recent dedup ids, limited by count and by age.
 //!
-//! What is known of an id follows from the settings. What is too old is cleared
-//! away a little with each id that comes, so that no publish pays for a window
-//! that has aged as a whole; and by itself, a little at a time, when no more come.
+//! The settings alone decide whether an id is in the window. Expired ids are removed incrementally, a few with each new
+//! id, so no publish pays for a whole expired window. When no new ids arrive, a timer removes them in small batches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

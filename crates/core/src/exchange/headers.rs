@@ -1,7 +1,8 @@
-//! Which headers fit a binding, and which of them a message keeps in memory for its dead-letter exchange.
+//! Header matching, and the subset of headers that a message keeps in memory for its dead-letter exchange.
 //!
-//! A message may have 64 KiB of headers, and its record has about a hundred bytes. So it keeps long values as digests,
-//! and at most [`KEPT_HEADER_BYTES_MAX`] in all. Consumers get all headers: those are in the content.
+//! A message may have 64 KiB of headers, while its record takes about a hundred bytes. The record therefore keeps long
+//! values as digests, and at most [`KEPT_HEADER_BYTES_MAX`] in total. Consumers receive all headers, because those are
+//! stored in the content.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
-//! Exchanges come and go, and so do the bindings that lead from them.
+//! Declaring, updating and deleting exchanges and their bindings.
 //!
-//! A binding lives as long as both its ends. Where a message goes is found in
-//! [`route`]; exchanges hold none.
+//! A binding is removed when its source or its destination is deleted. Exchanges hold no messages; [`route`] finds a
+//! message's queues.
 
 mod headers;
 mod route;

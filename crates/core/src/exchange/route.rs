@@ -1,4 +1,4 @@
-//! Which queues a message goes to.
+//! Routing a message through exchanges to its queues.
 
 use std::collections::{BTreeMap, BTreeSet};
 

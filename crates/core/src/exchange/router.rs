@@ -1,4 +1,4 @@
-//! Which bindings of one exchange fit a message.
+//! Matching a message against the bindings of one exchange.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The bounds of the settings of an exchange, and of bindings.
+//! Validation of exchange settings and bindings.
 
 use crate::command::{Binding, ExchangeKind, ExchangeSettings};
 use crate::dedup::Span;

@@ -1,9 +1,8 @@
-//! Topic patterns, found by the keys that they match.
+//! A trie of topic patterns, searched by routing key.
 //!
-//! A pattern is words between dots; `*` stands for one word, `#` for any number
-//! of them, none included. The empty key has no words. Patterns that begin alike
-//! share the way to where they differ, so what a key does not match costs it
-//! nothing.
+//! A pattern is a list of words separated by dots; `*` matches one word and `#` matches zero or more. The empty key has
+//! no words. Patterns with a common prefix share its nodes, so a search never visits branches that the key cannot
+//! match.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! How long a failed message waits for its next attempt.
+//! Backoff: the delay before a failed message's next attempt.
 
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -1,21 +1,16 @@
-//! Groups: messages that belong together, in order and a few at a time.
+//! Message groups: ordered delivery within a group, and fair scheduling between groups.
 //!
-//! Within a group messages are given out strictly by position. A group is *busy*
-//! with those of its messages that are leased or wait for a retry, and gives out
-//! another only while they are fewer than the queue's `group_concurrency`. With
-//! one at a time, the next message is not given out before the one ahead of it
-//! is settled for good. A message that its publisher scheduled for later holds
-//! up nobody.
+//! Within a group, messages are delivered strictly by position. A message keeps its group *busy* while it is leased or
+//! waits for a retry, and the group delivers another only while it has fewer such messages than the queue's
+//! `group_concurrency`. With a concurrency of one, a message is not delivered until the one ahead of it is finally
+//! settled. A message that its publisher scheduled for later does not block its group.
 //!
-//! Between groups whose first messages have the same priority, turns are
-//! shared by weight, as start-time fair queueing does it (Goyal, Vin, Cheng,
-//! 1996): a queue has a virtual time, and each group a *pass*, the virtual time
-//! of its next turn. The lowest pass comes first; taking a turn sets the virtual
-//! time to it and puts the group's next one off by a stride, the shorter the
-//! higher the weight. Who was idle or busy for a while does not catch up, and a
-//! group that comes starts one stride ahead, so that neither one that waited nor
-//! one that comes and goes with each message can keep out the others. Messages
-//! without a group are together one more group, without a bound.
+//! Groups whose first messages have the same priority share turns by weight, using start-time fair queueing (Goyal,
+//! Vin, Cheng, 1996). The queue has a virtual time, and each group has a *pass*: the virtual time of its next turn. The
+//! group with the lowest pass goes first. Its turn advances the virtual time to that pass, and its own pass by a stride
+//! that is inversely proportional to its weight. A group that was idle or busy does not catch up, and a new group
+//! starts one stride ahead. So neither a group that waited nor one that is recreated with each message can starve the
+//! others. Messages without a group count as one more group, with unlimited concurrency.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,8 @@
 //! Finding a message by its id or its dedup id.
 //!
-//! There is no map of all ids: it would take as much room as the records. What
-//! is published enters in the order of ids, and records stand in the order in
-//! which they entered, so ids are searched for as words are in a dictionary.
-//! Those that came otherwise (dead letters, what was moved) stand in a map of
-//! their own, and those with a dedup id in another.
+//! There is no map of all ids, because it would take as much memory as the records. Published messages enter in id
+//! order and records are stored in arrival order, so a binary search finds them. Messages that arrived another way
+//! (dead-lettered or moved) have their own index, and so do messages with a dedup id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

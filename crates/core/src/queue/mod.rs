@@ -1,8 +1,7 @@
-//! One queue: its settings and counts, its messages, and who wants them.
+//! One queue: its settings, counters, messages and recipients.
 //!
-//! A queue keeps its own books and decides nothing. What happens to a message
-//! is decided in [`lifecycle`](crate::lifecycle) and [`assign`](crate::assign),
-//! since it touches sessions, deadlines and other queues too.
+//! A queue maintains its own indexes and makes no decisions. State transitions are in [`lifecycle`](crate::lifecycle)
+//! and [`assign`](crate::assign), because they also affect sessions, deadlines and other queues.
 
 mod backoff;
 mod groups;

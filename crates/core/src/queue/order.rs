@@ -1,16 +1,14 @@
-//! In which order a queue gives out its messages.
+//! The delivery order of a queue.
 //!
 //! This is the order of messages without a group, and of the first messages of
 //! [groups](super::groups).
 //!
-//! A message has its place from when it enters until it leaves: by priority,
-//! and by position among equals. Whatever brings it back (a nack, a release, the
-//! end of its lease or of its holder's session, a delay that passed) brings it
-//! back to that place, before all that have a later one.
+//! Messages are ordered by priority, then by position, and a message keeps its place until it leaves the queue. After a
+//! nack, a release, or the end of its lease, its session or a delay, it returns to that place, ahead of all later
+//! messages.
 //!
-//! With ageing, a message counts as if it had been published earlier by one
-//! ageing interval for each step of its priority. So its place never changes,
-//! and it still overtakes those that came later with a higher priority.
+//! With priority ageing, a message is ranked as if it had been published one ageing interval earlier for each priority
+//! level. Its rank never changes, yet it overtakes higher-priority messages that were published sufficiently later.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,9 @@
-//! Items by position, in pages that a snapshot can share: the records of a
-//! queue, and whatever else of it grows with its length.
+//! A copy-on-write map from position to item, which snapshots can share. It holds a queue's records and anything else
+//! that grows with the queue's length.
 //!
-//! A page holds the items of 64 positions, a shelf 64 pages. A snapshot clones
-//! the handles of the shelves; a write to a page that a snapshot still holds
-//! copies that page first, and the handles of its shelf. So taking a snapshot
-//! costs one handle for 4,096 items, and holding one costs a copy of what
-//! changes meanwhile.
+//! A page holds the items of 64 positions, and a `Shelf` holds 64 pages. A snapshot clones only the `Shelf` handles. A
+//! write to a page that a snapshot still holds first copies that page and the page handles of its `Shelf`. Taking a
+//! snapshot therefore costs one handle per 4,096 items, and holding it costs a copy of the pages that change meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

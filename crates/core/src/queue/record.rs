@@ -1,4 +1,4 @@
-//! What the broker knows of one message: some ninety bytes, without its content.
+//! The in-memory record of one message: about ninety bytes, without its content.
 
 use std::sync::Arc;
 

@@ -1,7 +1,6 @@
-//! Settings of a queue: their bounds.
+//! Validation of queue settings.
 //!
-//! Fields are called here as in the public API, since their names end up in
-//! rejections that people read.
+//! Fields are named as in the public API, because the names appear in rejections that users read.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Where every message is, as events alone say.
+//! The state of every message, reconstructed from events alone.
 
 use std::collections::BTreeMap;
 

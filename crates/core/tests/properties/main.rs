@@ -1,21 +1,18 @@
-//! Random logs: what must hold of any of them.
+//! Property tests over random logs.
 //!
-//! The cheapest layer of jepsen-lite: no node, no network, no disk, only
-//! [`Broker::apply`](quorate_core::Broker::apply) and snapshots of it. A log is
-//! drawn with all commands in it, and then
+//! This is the cheapest layer of jepsen-lite: no node, network or disk, only
+//! [`Broker::apply`](quorate_core::Broker::apply) and snapshots. A log is generated from all kinds of commands, and
+//! then
 //!
-//! - done by the broker and by a [model] of vectors without an index, which was
-//!   written from `docs/semantics.md`: both must say and show the same;
-//! - done [again](snapshots), in another process too, and from a snapshot at
-//!   each of its entries: all must end alike;
-//! - read as somebody would who knows the answers, effects and events only, and
-//!   what was [promised](promises).
+//! - applied to the broker and to a [model] of unindexed vectors, written from `docs/semantics.md`: their results and
+//!   views must agree;
+//! - [replayed](snapshots), also in another process and from a snapshot at each entry: all must reach the same state;
+//! - checked against the [guarantees](promises), using only outcomes, effects and events.
 //!
-//! What fails says first which of the invariants of jepsen-lite it is about.
+//! A failure message starts with the jepsen-lite invariant that was violated.
 //!
-//! `PROPTEST_CASES` sets how many logs are tried (256); `just layer-0` tries many
-//! in release. A failure prints the log that shows it, shrunk, and keeps its
-//! seed beside this file.
+//! `PROPTEST_CASES` sets the number of logs (default 256); `just layer-0` runs many in a release build. A failure
+//! prints the shrunk log and saves its seed beside this file.
 
 mod journal;
 mod model;

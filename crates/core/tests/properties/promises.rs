@@ -1,4 +1,4 @@
-//! What is promised of any log, and can be seen in what came of it.
+//! Guarantees that hold for every log and can be checked from its results.
 
 use std::collections::{BTreeMap, BTreeSet};
 

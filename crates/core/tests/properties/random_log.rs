@@ -1,7 +1,7 @@
-//! Logs with all commands in them, in which most commands can be done.
+//! Generates random logs from all kinds of commands, such that most commands succeed.
 //!
-//! First a *plan* is drawn. Running it turns it into a log: only then is it known
-//! which tokens there are to settle, and which messages to operate on.
+//! The generator produces a *plan*, and running the plan turns it into a log. Only then is it known which tokens can be
+//! settled and which messages can be operated on.
 
 use std::collections::BTreeMap;
 

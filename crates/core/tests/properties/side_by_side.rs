@@ -1,4 +1,4 @@
-//! The broker beside a model of it that is as simple as it can be.
+//! Runs the broker and the reference model side by side and compares them.
 
 use proptest::prelude::*;
 use quorate_core::browse::{Filter, MessageView};

@@ -1,5 +1,5 @@
-//! The same log gives the same broker: done twice, done in another process, and
-//! done from a snapshot on, wherever that is taken.
+//! Determinism: a log produces the same state when applied twice, in another process, or from a snapshot taken at any
+//! entry.
 
 use std::convert::Infallible;
 use std::io::{Read as _, Write as _};

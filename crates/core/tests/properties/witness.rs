@@ -1,13 +1,12 @@
-//! Somebody who sees entries, and the answers, effects and events that came of them,
-//! and knows what was promised. Looks at no state but settings and counts.
+//! A black-box checker of the guarantees. It sees entries and their outcomes, effects and events, and reads no state
+//! except settings and counts.
 //!
-//! Each rule is one of the numbered invariants of jepsen-lite, and is checked by what
-//! was said alone: a broker that is wrong together with its model is found here.
-//! Entries hold one command at most, so that what came of one is known to come of
-//! that command, or of the time.
+//! Each rule is one of the numbered invariants of jepsen-lite and is checked from those outputs alone, so it catches a
+//! bug that the broker and its model share. An entry holds at most one command, so every output is caused either by
+//! that command or by the passage of time.
 //!
-//! Events do not say of which copy they are if a queue holds several of one message
-//! (moved there and back, it may). Of those nothing is asked until they are gone.
+//! A queue can hold several copies of one message, for example after a move there and back. Events do not identify the
+//! copy, so such messages are not checked until they are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A broker at machine version 2 with one session, and short ways to make commands.
+//! A test broker at machine version 2 with one session, and helpers that build commands.
 
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish,

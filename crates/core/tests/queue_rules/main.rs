@@ -1,4 +1,5 @@
-//! Vhosts, users, lifetimes, shared credit and the history of dead letters: the rules of machine version 2 that AMQP uses.
+//! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules of machine version 2 that AMQP
+//! uses.
 
 mod log;
 mod random;

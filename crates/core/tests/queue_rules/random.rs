@@ -1,4 +1,5 @@
-//! Random logs of these commands keep the invariants, and a broker that is restored after every entry stays equal to one that never is.
+//! Random logs of these commands preserve the invariants, and a broker that is restored after every entry stays equal
+//! to one that is never restored.
 
 use proptest::prelude::RngExt as _;
 use proptest::test_runner::{RngAlgorithm, TestRng};

@@ -1,8 +1,8 @@
-//! Segments of the log that are kept for the contents in them.
+//! Linked segments: log segments that become volumes without a copy. Only the segments engine supports this.
 //!
-//! When a queue grows, nearly all that the log holds is contents that are alive. To copy them before the log is purged would write
-//! each message twice. So a segment of which at least half is alive becomes a volume as it is, by a second name of its
-//! file: what is alive in it stays where it was written, and the rest goes with the volume.
+//! When a queue grows, nearly all of the log is live contents. Copying them before the log is purged would write each
+//! message twice. So a segment that is at least half live is hard-linked as a volume: its live contents stay where they
+//! were written, and the rest is freed when the volume is dropped.
 
 use std::collections::BTreeMap;
 

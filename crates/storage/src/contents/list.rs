@@ -1,8 +1,7 @@
-//! `VOLUMES`: which volumes there are.
+//! `VOLUMES`: the list of volumes.
 //!
-//! A volume counts from the moment it is listed until it is not any more. A directory that is not listed is what a crash
-//! left of a volume that was being begun or dropped. The file is replaced as a whole, with every change, and is durable
-//! before anything is built on it:
+//! A volume exists exactly while it is listed. An unlisted directory is left over from a crash while a volume was being
+//! created or dropped. Every change replaces the whole file, and is durable before anything depends on it:
 //!
 //! ```text
 //! quorate contents 1
@@ -11,7 +10,7 @@
 //! check ede162c1
 //! ```
 //!
-//! The numbers ascend; the last one is of the newest volume. The last line is the crc32 of all before it.
+//! The numbers ascend, so the last is the newest volume. The last line is the crc32 of all lines before it.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! How contents are packed into values.
+//! The encoding of contents as values.
 //!
 //! ```text
 //! key     u64 BE index, u32 BE number, u16 BE part
@@ -7,9 +7,9 @@
 //!         u64 LE index, u32 LE number, u32 LE length, bytes
 //! ```
 //!
-//! Contents that follow each other share a *run*, up to 16 KiB, under the key of the first one. What does not fit into a
-//! run is cut into parts, each under its own key. A value that is empty is one that a crash interrupted: as if the key
-//! were not there.
+//! Consecutive contents share a *run* of up to 16 KiB, under the key of the first. A content that does not fit into a
+//! run is split into parts, each under its own key. An empty value is a write that a crash interrupted, and is treated
+//! as a missing key.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_mutants::mutant;

@@ -1,7 +1,7 @@
-//! What the volumes have in common, and which of them are open.
+//! The volume cache: an LRU list of open volumes, and the settings that all volumes share.
 //!
-//! An open volume has a descriptor, and in memory where each of its runs is and those that were read last. So volumes that
-//! are not the newest are opened when they are read, and stay open while all that is within bounds.
+//! An open volume holds a file descriptor, an in-memory index of its runs, and its most recently read runs. Volumes
+//! other than the newest are therefore opened on demand, and stay open while the cache is within its memory limit.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! One volume: contents that are written once, in ascending order of their ids, and dropped as a whole.
+//! One volume: contents that are written once, in ascending id order, and dropped together.
 //!
 //! ```text
 //! 0000000000000001   a segment with two spaces                      (see `engine::segments`)
@@ -8,13 +8,13 @@
 //!                      last: u64 LE count; written last
 //!   space parts        runs and parts                               (see `run`)
 //! end                u64 LE node id, u64 LE count, u64 LE bytes, u64 LE index and u32 LE number of the lowest and of the
-//!                    highest id, wrapped as in `meta`; there once a newer volume was begun
+//!                    highest id, wrapped as in `meta`; exists once the volume is sealed
 //! ```
 //!
-//! A volume may also be a segment of the log, by a second name (see `lent`). Then its `end` goes on with the chunks in it, as
-//! `chunk` has them: for each 10 bytes of key, u64 LE place in the file, u32 LE length.
+//! A volume may also be a hard link to a log segment (see `lent`). Its `end` then continues with an index of the
+//! segment's chunks (see `chunk`). Each has 10 bytes of key, a u64 LE file offset and a u32 LE length.
 //!
-//! A volume that has ended is not read before it is needed.
+//! A sealed volume is not read until it is needed.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};

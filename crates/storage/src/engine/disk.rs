@@ -1,16 +1,16 @@
-//! The engine on disk: sled 0.34.7, and the only module that names it.
+//! The sled engine, on sled 0.34.7. No other module uses sled's API.
 //!
-//! sled is used within narrow limits, each of which was measured to matter:
+//! sled is used under these restrictions, each of which was measured to matter:
 //!
 //! - single writes and one blocking `flush`; never `flush_async` (deadlocks), `apply_batch` and
 //!   `transaction` (a lock over the whole process and extra syncs) or `clear`;
 //! - segments of 2 MiB and values of at most 16 KiB, so that no page is ever moved into a *blob file*:
 //!   sled does not sync those, and a lost one makes the database unreadable;
-//! - no flusher thread: a flush happens when someone waits for it;
-//! - `snap.*.generating`, left behind by a crash while opening, is removed before opening, because sled
-//!   takes it for a damaged snapshot and refuses for ever;
-//! - every call is [`caught`], because sled panics on some damage, and when it closes a database whose disk
-//!   fails.
+//! - no background flusher: a flush happens only when a caller waits for it;
+//! - `snap.*.generating`, left by a crash during open, is removed before opening, because sled mistakes it for a
+//!   corrupt snapshot and then refuses every open;
+//! - every call is wrapped in [`caught`], because sled panics on some corruption, and when it closes a database on a
+//!   failing disk.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! The engine in memory: a model of promises 1 to 3 that can crash between any two writes.
+//! The in-memory engine: a model of the three engine guarantees that can crash between any two writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

@@ -1,37 +1,40 @@
-//! The engine of what is written from front to back: the log, and volumes of contents.
+//! The append-only engine, which stores the volumes of contents and, optionally, the log.
 //!
-//! A Raft log is appended to, read in order, and cut off at the front. So what is written here goes to the end of
-//! the newest of a few files, the *segments*, once, and a flush is one write and one `fdatasync`. Which keys there are, and
-//! where the value of each is, is known in memory only, some eighty bytes for each; an open reads the segments to learn it.
+//! A Raft log is appended to, read in order and purged from the front. So this engine appends each write once to the
+//! newest of a few files, the *segments*, and a flush is one write and one `fdatasync`. The index from keys to file
+//! offsets is in memory only, about eighty bytes per key, and is rebuilt at open by reading the segments.
 //!
 //! ```text
 //! <number as 016x>   a segment; they are numbered without a gap
-//! spare-<number>     a segment that was done with, to be written anew
+//! spare-<number>     a retired segment, kept for reuse
 //! ```
 //!
 //! # Frames
 //!
-//! What is written between two flushes is one *frame*, or several if it is much (see [`frame`]). A crash leaves whole frames, of
-//! the newest segment only, and behind them perhaps a torn one, which nobody was told of: the log ends before it. A frame says how much of
-//! its segment was durable when it was written. So damage in what was confirmed is told from a torn end, if any frame
-//! followed; if none did, the witness knows (see `progress`).
+//! The writes between two flushes form one *frame*, or several if they are large (see [`frame`]). A crash affects only
+//! the newest segment. It leaves whole frames, possibly followed by a torn one that was never acknowledged; the log
+//! ends before that one. Each frame records how much of its segment was durable when it was written. A later frame
+//! therefore distinguishes corruption of acknowledged data from a torn write. If there is no later frame, the flush
+//! marker does (see `progress`).
 //!
-//! # Space
+//! # Reclaiming space
 //!
-//! Segments are given up in order, the oldest first. One that holds hardly anything that is alive has that written again at the
-//! end. It then becomes a *spare*, because a file whose blocks are there takes half the time to sync that one does which grows: no
-//! change of the file has to go through the journal of the file system. For the same reason a file that takes small frames is
-//! filled with zeros a little ahead of them, between two flushes, when nobody may be waiting.
+//! Segments are retired oldest first. When the oldest holds very little live data, that data is appended again and the
+//! segment becomes a *spare*. Reusing a spare halves the sync time compared with a growing file, because its blocks are
+//! already allocated and no metadata goes through the file system's journal. For the same reason, a file that receives
+//! small frames is extended with zeros slightly ahead of them. That happens between two flushes, when the writer may be
+//! idle.
 //!
 //! # Failures
 //!
-//! The files are synced through one descriptor each, by one thread at a time, and the first failure is final. A segment is read at open after
-//! its pages were dropped from the cache, which may hold what an earlier process could not make durable (see [`Trust`]).
+//! Each file is synced through one descriptor, by one thread at a time, and the first failure is permanent. At open, a
+//! segment's pages are dropped from the page cache before it is read, because the cache may hold data that an earlier
+//! process failed to make durable (see [`Trust`]).
 //!
 //! # Volumes
 //!
-//! A volume of contents is such a log too, of one segment without an end; or it is a segment of the log that was lent: a second
-//! name of its file, which then is never used again.
+//! A volume of contents is such a log with a single segment of unlimited size, or a hard link to a segment of the Raft
+//! log. A linked segment is never reused as a spare.
 
 mod frame;
 mod recover;

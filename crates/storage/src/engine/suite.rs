@@ -1,4 +1,4 @@
-//! What every engine must do, run against each of them.
+//! The conformance tests that every engine must pass.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! The file of one chunk.
+//! The file format of a journal chunk.
 //!
 //! ```text
 //! magic    8 bytes "qjournal"
 //! format   u32 LE = 1
-//! node     u64 LE, whose journal it is
+//! node     u64 LE, id of the node that owns the journal
 //! first, last, from_ms, until_ms, lowest   u64 LE each, see Coverage
 //! length   u32 LE, bytes of the body
 //! crc32    u32 LE of the body
@@ -11,7 +11,7 @@
 //! body
 //! ```
 //!
-//! The header can be checked by itself, so that an open need not read the bodies.
+//! The header has its own checksum, so opening the journal does not need to read the bodies.
 
 use std::fs::File;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! The thread that writes chunks, so that nobody who appends one waits for the disk.
+//! The background thread that writes journal chunks, so that appends never wait for the disk.
 
 use std::fs;
 use std::sync::Arc;

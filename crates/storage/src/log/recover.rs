@@ -1,4 +1,4 @@
-//! From the disk to the state in memory, at open. Reads everything, changes nothing.
+//! Recovers the log's in-memory state at open. Reads every live entry and changes nothing.
 
 use bytes::Bytes;
 

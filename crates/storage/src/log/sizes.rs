@@ -1,4 +1,4 @@
-//! How many bytes of log lie behind an index, without asking the disk.
+//! Estimates the size of the log from an index on, without reading the disk.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! What the log looks like to its readers, and what waits for its writer.
+//! The log's in-memory state: the readers' view and the writer's queue.
 
 use std::collections::VecDeque;
 

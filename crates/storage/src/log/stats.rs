@@ -1,4 +1,4 @@
-//! What the log writer has done, for metrics.
+//! Statistics of the log writer, for metrics.
 
 use std::time::Duration;
 

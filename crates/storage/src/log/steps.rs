@@ -1,7 +1,7 @@
-//! The writer without a thread, for simulations.
+//! Drives the log writer step by step, without a thread, for simulations.
 //!
-//! A group takes two steps: its writes, and its flush with the answers. A simulator lets its idea of a
-//! disk's latency pass between them, and a crash there loses any part of what was written.
+//! A group commit takes two steps: the writes, then the flush and the callbacks. A simulator models disk latency
+//! between them, and a crash at that point can lose any suffix of the writes.
 
 use parking_lot::Mutex;
 

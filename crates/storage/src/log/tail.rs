@@ -1,4 +1,4 @@
-//! The end of the log in memory.
+//! The in-memory cache of the newest log entries.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The log over the engine in memory: against a model, through crashes at any write.
+//! Tests the log on the in-memory engine against a model, with crashes at any write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,12 +1,10 @@
-//! What writes the log database: one thread.
+//! The log writer: the one thread that writes the log database.
 //!
-//! It takes whatever waits, as one *group*: carries it out in order, flushes once, and then answers in
-//! order. Between groups it removes purged chunks, a few at a time, so that no append waits long for them, and then has the
-//! engine give their space back, in the same way.
-//! After the first failure it only answers with that failure.
+//! It takes the queued commands as one *group*, executes them in order, flushes once, and then calls their callbacks in
+//! order. Between groups it removes purged chunks and then has the engine reclaim their space, both in small slices so
+//! that no append waits long. After the first failure it fails every command with that error.
 //!
-//! In a simulation there is no thread: the same work is done in `steps`, with time between a group's writes
-//! and its flush.
+//! A simulation has no thread: `steps` does the same work, and lets time pass between a group's writes and its flush.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! A store on a simulated disk: the same store, through crashes and faults.
+//! Tests of a store on a simulated disk, with crashes and faults.
 
 use std::path::Path;
 use std::sync::Arc;

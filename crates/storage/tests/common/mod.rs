@@ -1,4 +1,4 @@
-//! What the tests share.
+//! Shared test helpers.
 #![allow(dead_code, unreachable_pub, unused_macros, unused_imports)] // each test program uses a part
 
 use std::ops::RangeInclusive;

@@ -1,5 +1,5 @@
-//! The contents' book: each order writes some contents, perhaps again, or forgets those of an earlier order and gives their
-//! space back.
+//! Workload and checker for contents. Each operation writes or rewrites some contents, or releases those of an earlier
+//! operation and reclaims their space.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The journal's book: each order appends a chunk, and now and then all so far are made durable.
+//! Workload and checker for the journal. Each operation appends a chunk, and some also sync the journal.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

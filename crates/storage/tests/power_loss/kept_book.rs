@@ -1,7 +1,9 @@
-//! The book of kept segments: a store whose log is filled with contents and purged again and again. What is alive is kept
-//! with its segment of the log, or copied, before the log goes. Alone on its disk, since it needs the log for itself.
+//! Workload and checker for linked segments. The log is repeatedly filled with contents and purged; before each purge,
+//! the live contents are linked with their segment or copied. This workload runs alone on its disk, because it needs
+//! the log to itself.
 //!
-//! Entry *n* holds one content, which says so. Every seventh is dead from the start, and those below a point that moves on.
+//! Entry *n* holds one content that encodes *n*. Every seventh content is dead from the start, as are all below an
+//! advancing index.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,16 +1,16 @@
-//! The ledger: what the program under test was about to do, and what it was told is durable.
+//! The ledger: a record of the operations that the process under test submitted, and of those acknowledged as durable.
 //!
-//! One file outside the data directory, one line per fact, each appended by one `write` before the next
-//! thing happens. It outlives the process in the page cache, and the shim does not touch it.
+//! It is one file outside the data directory, with one line per fact. Each line is appended with one `write` before the
+//! process continues. The page cache preserves the file when the process dies, and the shim does not intercept it.
 //!
 //! ```text
-//! order BOOK NUMBER WORDS…     about to be given to the store
-//! done BOOK NUMBER             the store said that it is durable
-//! failed BOOK NUMBER WORDS…    the store said that it could not be done
-//! adopt BOOK WORDS…            what was found after a power loss, and is the start of what follows
-//! identity NODE INCARNATION    who the store says it is
-//! ready                        all was found as it should be; the workload begins
-//! bad WORDS…                   it was not
+//! order BOOK NUMBER WORDS…     about to be submitted to the store
+//! done BOOK NUMBER             acknowledged as durable
+//! failed BOOK NUMBER WORDS…    the store returned an error
+//! adopt BOOK WORDS…            the state found after a power loss; the baseline for later lines
+//! identity NODE INCARNATION    the store's identity
+//! ready                        the check passed; the workload begins
+//! bad WORDS…                   the check failed
 //! ```
 
 use std::collections::BTreeSet;

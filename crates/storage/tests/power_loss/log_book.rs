@@ -1,4 +1,4 @@
-//! The log's book: what it may look like after a power loss, and the orders that the workload gives.
+//! Workload and checker for the log: the writes to submit, and the states that are valid after a power loss.
 
 use std::collections::VecDeque;
 use std::fmt::Write;

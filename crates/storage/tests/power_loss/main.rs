@@ -1,17 +1,17 @@
 //! Everything that the store acknowledged survives a power loss.
 //!
-//! A process of its own opens a store on a disk that forgets (see `quorate_disk_shim`), checks it against
-//! the ledger of what earlier processes were promised, and then works it as hard as it can, until it is
-//! killed at some moment: while working, or now and then while opening. The disk then keeps what was synced
-//! and some of the pages and names that were not. The next process finds out whether that was enough.
-//! In some runs syncs are slow, and in some the disk fails or is full before the kill: then the store may
-//! refuse, but not break what it promised before. After a failed sync the power does not always go at once:
-//! what the disk did not take is then still in the page cache, and the next process must not build on it.
+//! A child process opens a store on a disk that loses unsynced data (see `quorate_disk_shim`), and checks it against
+//! the ledger of writes that earlier processes had acknowledged. It then runs a heavy workload until it is killed at a
+//! random moment, sometimes during open. The disk keeps what was synced, and some of the unsynced pages and directory
+//! entries. The next process checks the result.
 //!
-//! Each log engine gets cuts of its own. With sled, some fall into each step of the rewrite of its file at open.
+//! In some runs syncs are slow. In others the disk fails or fills up before the kill; the store may then refuse writes,
+//! but must not lose acknowledged ones. A failed sync is not always followed by a power cut: the unwritten data is then
+//! still in the page cache, and the next process must not rely on it.
 //!
-//! The same cuts with the sync hook switched off must lose data; else the test would not notice if the hook
-//! were gone.
+//! Each log engine is tested with its own power cuts. With sled, some hit each step of the file rewrite at open.
+//!
+//! The same cuts must lose data when the sync hook is off. That proves that the test would detect a missing hook.
 //!
 //! ```text
 //! QUORATE_POWER_LOSS_CUTS=5000 QUORATE_POWER_LOSS_SEED=7 cargo test -p quorate-storage --test power_loss -- --nocapture

@@ -1,4 +1,4 @@
-//! The snapshots' book: each order writes an image and makes it the current one, or gives up half-way.
+//! Workload and checker for snapshots. Each operation writes an image and makes it current, or abandons it halfway.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What can be seen of messages.
+//! The model's browsing of messages.
 
 use quorate_core::browse::MessageView;
 use quorate_core::command::Selector;

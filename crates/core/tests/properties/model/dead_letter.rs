@@ -1,4 +1,4 @@
-//! Where dead letters go, and those that wait until they can.
+//! The model's dead-lettering and dead-letter backlog.
 
 use quorate_core::command::Labels;
 use quorate_core::effect::{DeadLetter, DeadReason};

@@ -1,4 +1,4 @@
-//! Windows of dedup ids, as vectors that are looked through from the end.
+//! The model's deduplication windows: vectors that are searched from the end.
 
 use quorate_core::command::NewMessage;
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueId};

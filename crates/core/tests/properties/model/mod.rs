@@ -1,9 +1,8 @@
-//! The broker once more, as naively as it can be said: everything in vectors,
-//! nothing indexed, every question answered by looking through all there is.
+//! A naive reference model of the broker: everything is in vectors, nothing is indexed, and every query is a linear
+//! scan.
 //!
-//! Written from the semantics, to be compared with the real one. It leaves out
-//! the bounds on sizes and numbers, and that one entry does a limited part of
-//! what is due: scripts and unit tests look at those.
+//! It is written from the documented semantics and compared with the real broker. It omits the size and count limits,
+//! and the limit on how many deadlines one entry processes; scripts and unit tests cover those.
 
 mod browse;
 mod dead_letter;

@@ -1,4 +1,4 @@
-//! What an operator does with messages.
+//! The model's operator commands on messages.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! Who gets what: priorities, groups and their turns, single active consumers,
-//! and what is in the way.
+//! The model's delivery order: priorities, group scheduling, single active consumers, and obstacles to delivery.
 
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{NewMessage, Settings};

@@ -1,4 +1,4 @@
-//! What is published, alone or in a transaction: first all of it is planned.
+//! The model's publishes and transactions, which are planned in full before they are executed.
 
 use quorate_core::command::{Publish, Settlement, Target, Verdict};
 use quorate_core::ids::{MessageId, QueueId};

@@ -1,4 +1,4 @@
-//! Exchanges: lists of bindings, of which every one is looked at.
+//! The model's exchanges: lists of bindings, scanned linearly.
 
 use quorate_core::command::{
     Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch, Labels,

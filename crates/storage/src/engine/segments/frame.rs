@@ -1,16 +1,16 @@
-//! Frames: what is written between two flushes.
+//! Frames: the encoding of the writes between two flushes.
 //!
 //! ```text
 //! frame   4 bytes "QLOG"
-//!         u32 LE crc32 of the segment's number and the frame's place in it, u64 LE each, and of all that follows here
+//!         u32 LE crc32 of the segment's number and the frame's offset, u64 LE each, and of the rest of the frame
 //!         u32 LE length of the records
 //!         u64 LE how many bytes of the segment were durable when this was written
 //!         records
-//! record  u8 what it is: 0 a value, 1 a removal, 2 the end of the segment
+//! record  u8 kind: 0 a value, 1 a removal, 2 the end of the segment
 //!         u8 space, u8 length of the key, u32 LE length of the value, key, value
 //! ```
 //!
-//! A frame that was written to another segment, or elsewhere, is none: files are used again.
+//! Files are reused, so the checksum rejects a frame that was written to another segment or at another offset.
 
 use bytes::Bytes;
 

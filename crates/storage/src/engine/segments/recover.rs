@@ -1,4 +1,4 @@
-//! From the files to the places of all values, at open. Changes nothing.
+//! Rebuilds the in-memory index from the segment files at open. Changes no data.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
