@@ -169,7 +169,7 @@ impl OpenVolumes {
                 sequence = volume.sequence().map_err(|error| damaged(error.to_string()))?;
                 if sequence < reached {
                     return Err(damaged(format!(
-                        "it ends at flush {sequence}, but flush {reached} was confirmed"
+                        "confirmed data is missing: the volume ends at flush {sequence}, but flush {reached} was confirmed"
                     )));
                 }
             } else if !volume.held().sealed {
@@ -194,7 +194,7 @@ impl OpenVolumes {
             };
             if self.volumes.iter().all(|volume| volume.number != number) {
                 let path = list::path_of(&self.dir, number);
-                tracing::info!(volume = %path.display(), "removing a volume that was never used or is dropped");
+                tracing::info!(volume = %path.display(), "removing an unused or dropped content volume");
                 self.shelf.medium.remove(&path)?;
             }
         }
@@ -500,7 +500,7 @@ impl Contents {
             }
         });
         let bytes = self.pour(&mut wanted)?;
-        tracing::debug!(volumes = volumes.len(), bytes, "rewrote volumes of contents");
+        tracing::debug!(volumes = volumes.len(), bytes, "compacted content volumes");
         self.flush()
     }
 
@@ -516,7 +516,7 @@ impl Contents {
         }
         self.write(|| self.list(volumes))?;
         for volume in &dropped {
-            tracing::debug!(volume = %volume.path().display(), held = ?volume.held(), "dropping a volume of contents");
+            tracing::debug!(volume = %volume.path().display(), held = ?volume.held(), "dropping a content volume");
             // The last reader removes it.
             volume.remove_when_dropped();
         }
@@ -544,7 +544,7 @@ impl Contents {
                 Found::Whole(bytes) if bytes.len() == len => return Ok(Some(bytes)),
                 Found::Whole(bytes) => {
                     return Err(StorageError::corrupt(format!(
-                        "content {index}/{number}: it is of {} bytes, not {len}",
+                        "content {index}/{number} has {} bytes, expected {len}",
                         bytes.len()
                     )));
                 }

@@ -164,7 +164,7 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
     let lines: Vec<&str> = text.lines().collect();
     let [title, format, others @ .., check] = &lines[..] else {
-        return Err(damaged("it is cut short"));
+        return Err(damaged("it is truncated"));
     };
     let body = &text[..text.len() - check.len() - usize::from(text.ends_with('\n'))];
     if *title != TITLE || *check != format!("check {:08x}", crc32fast::hash(body.as_bytes())) {
@@ -184,7 +184,7 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
         Some(FORMAT) => others
             .get(1)
             .and_then(|line| LogEngine::from_name(line.strip_prefix("engine ")?))
-            .ok_or_else(|| damaged("its engine line makes no sense"))?,
+            .ok_or_else(|| damaged("its engine line is invalid"))?,
         Some(FORMAT_SEGMENTS) => LogEngine::Segments,
         Some(found) if found > 0 => {
             return Err(OpenError::OlderFormat {
@@ -193,12 +193,12 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
                 known: FORMAT_SEGMENTS,
             });
         }
-        _ => return Err(damaged("its format line makes no sense")),
+        _ => return Err(damaged("its format line is invalid")),
     };
     let node = others.first().and_then(|line| line.strip_prefix("node "));
     node.and_then(|node| u64::from_str_radix(node, 16).ok())
         .map(|node| (node, engine))
-        .ok_or_else(|| damaged("its node line makes no sense"))
+        .ok_or_else(|| damaged("its node line is invalid"))
 }
 
 #[cfg(test)]

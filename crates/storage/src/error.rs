@@ -34,7 +34,7 @@ pub enum StorageError {
         what: String,
     },
     /// An append would leave a hole in the log, or overwrite part of it. The caller is at fault.
-    #[error("append at {found} to a log that continues at {expected}")]
+    #[error("cannot append at index {found}: the next index of the log is {expected}")]
     NotContiguous {
         /// The index that would have continued the log.
         expected: u64,

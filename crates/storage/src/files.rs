@@ -39,7 +39,10 @@ pub(crate) fn drop_cache(path: &Path) -> Result<(), StorageError> {
                 PosixFadviseAdvice::POSIX_FADV_DONTNEED,
             )?)
         })
-        .map_err(StorageError::io(format!("begin to read {}", path.display())))?;
+        .map_err(StorageError::io(format!(
+            "drop the cached pages of {}",
+            path.display()
+        )))?;
     Ok(())
 }
 
@@ -140,8 +143,9 @@ pub(crate) fn has_one_name(file: &File) -> bool {
 /// Of the file system that `dir` is on.
 #[allow(clippy::useless_conversion)] // the counts have 32 bits on macOS
 pub(crate) fn disk_space(dir: &Path) -> Result<DiskSpace, StorageError> {
-    let disk = nix::sys::statvfs::statvfs(dir)
-        .map_err(|errno| StorageError::io(format!("measure the disk of {}", dir.display()))(errno.into()))?;
+    let disk = nix::sys::statvfs::statvfs(dir).map_err(|errno| {
+        StorageError::io(format!("read the free disk space of {}", dir.display()))(errno.into())
+    })?;
     let bytes = |blocks| u64::from(blocks).saturating_mul(disk.fragment_size().into());
     Ok(DiskSpace {
         free_bytes: bytes(disk.blocks_available()),

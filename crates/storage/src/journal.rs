@@ -261,7 +261,7 @@ impl Journal {
     pub fn discard(&self, first: u64) {
         self.inner
             .shared
-            .damaged(first, &StorageError::corrupt("its contents make no sense"));
+            .damaged(first, &StorageError::corrupt("the chunk cannot be decoded"));
     }
 
     /// How it is doing.
@@ -356,8 +356,8 @@ impl Shared {
                 unsound => {
                     let what = unsound
                         .err()
-                        .map_or("it overlaps another".to_owned(), |e| e.to_string());
-                    tracing::warn!(chunk = %path.display(), what, "a chunk of the journal is removed");
+                        .map_or("it overlaps another chunk".to_owned(), |e| e.to_string());
+                    tracing::warn!(chunk = %path.display(), what, "removing an invalid journal chunk");
                     self.state.lock().damaged += 1;
                     files::remove_file(&path)?;
                 }
@@ -448,7 +448,7 @@ impl Shared {
         drop(state);
         let path = self.path(&chunk);
         let Coverage { first, last, .. } = chunk.coverage;
-        tracing::warn!(chunk = %path.display(), first, last, %error, "a chunk of the journal is damaged; the journal goes on without it");
+        tracing::warn!(chunk = %path.display(), first, last, %error, "discarding a damaged journal chunk; the journal has a gap");
         let _ = fs::remove_file(path);
     }
 
@@ -456,14 +456,14 @@ impl Shared {
     fn failed(&self, action: &str, error: &StorageError) {
         let before = std::mem::replace(&mut self.state.lock().failing, true);
         if !before {
-            tracing::warn!(%error, "{action} failed; the node goes on, and the journal has a gap");
+            tracing::warn!(%error, "{action} failed; the node keeps running, but the journal has a gap");
         }
     }
 
     fn succeeded(&self) {
         let before = std::mem::replace(&mut self.state.lock().failing, false);
         if before {
-            tracing::info!("the journal is written again");
+            tracing::info!("journal writes have resumed");
         }
     }
 }

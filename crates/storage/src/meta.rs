@@ -106,7 +106,7 @@ pub(crate) fn get(engine: &dyn Engine, key: MetaKey) -> Result<Option<Bytes>, St
 pub(crate) fn take_u64(payload: &mut Bytes) -> Result<u64, StorageError> {
     payload
         .try_get_u64_le()
-        .map_err(|_| StorageError::corrupt("a value ends within a number"))
+        .map_err(|_| StorageError::corrupt("a metadata value is truncated"))
 }
 
 #[cfg(test)]

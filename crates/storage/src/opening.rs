@@ -168,13 +168,13 @@ pub(crate) fn check_log(
     if past.node != node {
         let owner = past.node;
         return Err(damaged(format!(
-            "it belongs to node {owner:016x}, this directory to {node:016x}"
+            "it belongs to node {owner:016x}, but this data directory belongs to node {node:016x}"
         )));
     }
     if recovered.sequence < reached {
         let end = recovered.sequence;
         return Err(damaged(format!(
-            "it ends at write {end}, but write {reached} was confirmed"
+            "confirmed data is missing: the log ends at write {end}, but write {reached} was confirmed"
         )));
     }
     Ok((recovered, past, image))

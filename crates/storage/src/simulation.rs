@@ -485,7 +485,7 @@ impl Life {
         } else {
             Err(StorageError::Engine {
                 path: ROOT.into(),
-                what: "this handle is of a store that has crashed".into(),
+                what: "this handle belongs to a store that has crashed".into(),
             })
         }
     }

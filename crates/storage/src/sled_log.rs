@@ -76,7 +76,7 @@ pub(crate) fn shrink(
         tracing::warn!(
             file_bytes,
             live_bytes,
-            "could not rewrite the log to give disk space back; going on with the file as it is, and trying again at the next start: {error}"
+            "could not rewrite the log to free disk space; keeping the current file until the next start tries again: {error}"
         );
         files::remove_dir(&paths.log_new)?;
         return Ok(log);
@@ -89,7 +89,7 @@ pub(crate) fn shrink(
     tracing::info!(
         bytes_before = file_bytes,
         bytes_after = files::disk_bytes(&paths.log),
-        "rewrote the log to give disk space back"
+        "rewrote the log to free disk space"
     );
     Ok(Arc::new(log))
 }
@@ -98,7 +98,10 @@ pub(crate) fn shrink(
 fn require_space(dir: &Path, needed: u64) -> Result<(), StorageError> {
     let free = files::disk_space(dir)?.free_bytes;
     if free < needed {
-        let action = format!("find {needed} bytes in {}, where {free} are free", dir.display());
+        let action = format!(
+            "need {needed} bytes in {}, but only {free} are free",
+            dir.display()
+        );
         return Err(StorageError::io(action)(std::io::ErrorKind::StorageFull.into()));
     }
     Ok(())

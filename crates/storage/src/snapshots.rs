@@ -116,7 +116,7 @@ impl Snapshots {
         for name in medium.names(dir)? {
             let path = dir.join(&name);
             if Some(&path) != kept.as_ref() {
-                tracing::info!(image = %path.display(), "removing an image that was never finished or is replaced");
+                tracing::info!(image = %path.display(), "removing an unfinished or replaced snapshot image");
                 medium.remove(&path)?;
                 if let Ok(number) = u64::from_str_radix(&name, 16) {
                     next_number = next_number.max(number + 1);

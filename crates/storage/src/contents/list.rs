@@ -58,15 +58,15 @@ fn decode(bytes: &[u8]) -> Result<Vec<u64>, &'static str> {
     let text = std::str::from_utf8(bytes).map_err(|_| "it is not text")?;
     let lines: Vec<&str> = text.lines().collect();
     let [TITLE, numbers @ .., _] = &lines[..] else {
-        return Err("it is cut short, or of an unknown format");
+        return Err("it is truncated or has an unknown format");
     };
     let numbers: Option<Vec<u64>> = numbers.iter().map(|line| number_of(line)).collect();
-    let numbers = numbers.ok_or("a line of it is no number")?;
+    let numbers = numbers.ok_or("a line is not a volume number")?;
     if encode(&numbers) != text {
         return Err("its checksum is wrong");
     }
     if numbers.is_empty() || !numbers.is_sorted_by(|one, next| one < next) {
-        return Err("its numbers make no sense");
+        return Err("the list of volumes is empty or not in ascending order");
     }
     Ok(numbers)
 }

@@ -182,7 +182,7 @@ impl Run {
         let mut rest = check(key, value)?;
         let mut contents: Vec<(Id, Bytes)> = Vec::new();
         while !rest.is_empty() {
-            let ends = || damaged(key, "it ends within a content");
+            let ends = || damaged(key, "the value is truncated in a content");
             let mut take = || {
                 let id = (rest.try_get_u64_le().ok()?, rest.try_get_u32_le().ok()?);
                 let len = rest.try_get_u32_le().ok()? as usize;
@@ -190,13 +190,13 @@ impl Run {
             };
             let content = take().ok_or_else(ends)?;
             if contents.last().is_some_and(|last| last.0 >= content.0) {
-                return Err(damaged(key, "it is out of order"));
+                return Err(damaged(key, "the content ids are out of order"));
             }
             contents.push(content);
         }
         let (index, number, part) = decode_key(key)?;
         if part != 0 || contents.first().is_none_or(|first| first.0 != (index, number)) {
-            return Err(damaged(key, "it begins with another content"));
+            return Err(damaged(key, "the first content does not match the key"));
         }
         Ok(Run { contents })
     }
@@ -228,7 +228,7 @@ pub(super) fn decode_part(key: &[u8], value: &Bytes) -> Result<(usize, Bytes), S
     let mut rest = check(key, value)?;
     let len = rest
         .try_get_u32_le()
-        .map_err(|_| damaged(key, "it ends within its length"))?;
+        .map_err(|_| damaged(key, "the value is truncated in its length field"))?;
     Ok((len as usize, rest))
 }
 
@@ -262,7 +262,7 @@ pub(super) fn decode_key(key: &[u8]) -> Result<(u64, u32, u16), StorageError> {
 /// What follows the head of a value, if the checksum is right.
 fn check(key: &[u8], value: &Bytes) -> Result<Bytes, StorageError> {
     if value.len() < HEAD {
-        return Err(damaged(key, "it ends within its head"));
+        return Err(damaged(key, "the value is truncated in its header"));
     }
     let sound = value[1..HEAD] == checksum(key, &value[HEAD..]).to_le_bytes();
     if !sound && !mutant!("checksum-not-verified") {

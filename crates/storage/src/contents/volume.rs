@@ -305,7 +305,7 @@ impl Volume {
     /// The contents of an entry, if this is a segment of the log that has it.
     fn entry(&self, index: u64) -> Result<Option<Run>, StorageError> {
         let split = self.shelf.split.ok_or_else(|| {
-            StorageError::corrupt("a segment of the log is kept, and nobody can split its entries")
+            StorageError::corrupt("a content volume is a linked log segment, but the store was opened without the `split` option")
         })?;
         let engine = self.engine()?;
         let record: Option<Record> = Entries::from(&*engine, index)?.next().transpose()?;
@@ -331,7 +331,7 @@ impl Drop for Volume {
             && let Err(error) = self.shelf.medium.remove(&self.path)
         {
             // The next open removes it; until then it only takes space.
-            tracing::warn!(%error, "an old volume of contents stays behind");
+            tracing::warn!(%error, "could not remove an old content volume; the next start tries again");
         }
     }
 }
@@ -462,7 +462,10 @@ fn find_parts(engine: &dyn Engine, id: Id, key: &[u8], first: &Bytes) -> Result<
         content.extend_from_slice(&run::decode_part(&key, &value)?.1);
     }
     if content.len() != len {
-        return Err(run::damaged(key, "its parts are not as long as it is"));
+        return Err(run::damaged(
+            key,
+            "the parts do not add up to the content's length",
+        ));
     }
     Ok(Found::Whole(content.freeze()))
 }
@@ -507,7 +510,10 @@ pub(super) fn reopen(shelf: &Shelf, path: &Path) -> Result<Arc<dyn Engine>, Open
     let engine = shelf.medium.open_volume(path, SPACES, Form::Ended)?;
     check_owner(&*engine, path, shelf.node)?;
     if read_number(&*engine, LAST)? != Some(held.count) {
-        return Err(OpenError::damaged(path, "what was written last is missing"));
+        return Err(OpenError::damaged(
+            path,
+            "the volume's final record is missing or does not match its `end` file",
+        ));
     }
     Ok(engine)
 }
@@ -515,7 +521,7 @@ pub(super) fn reopen(shelf: &Shelf, path: &Path) -> Result<Arc<dyn Engine>, Open
 /// Refuses a volume of another node.
 fn check_owner(engine: &dyn Engine, path: &Path, node: u64) -> Result<(), OpenError> {
     let owner = read_number(engine, NODE).map_err(|error| OpenError::damaged(path, error.to_string()))?;
-    let owner = owner.ok_or_else(|| OpenError::damaged(path, "it names no node"))?;
+    let owner = owner.ok_or_else(|| OpenError::damaged(path, "it has no node id"))?;
     refuse_stranger(path, owner, node)
 }
 
@@ -523,7 +529,8 @@ fn refuse_stranger(path: &Path, owner: u64, node: u64) -> Result<(), OpenError> 
     if owner == node {
         return Ok(());
     }
-    let what = format!("it belongs to node {owner:016x}, this directory to {node:016x}");
+    let what =
+        format!("it belongs to node {owner:016x}, but this data directory belongs to node {node:016x}");
     Err(OpenError::damaged(path, what))
 }
 
@@ -605,7 +612,7 @@ fn decode_end(bytes: &Bytes) -> Result<(u64, Held, Vec<ValuePlace>), StorageErro
         }
         Ok::<_, bytes::TryGetError>((node, held, chunks))
     };
-    read().map_err(|_| StorageError::corrupt("it is cut short"))
+    read().map_err(|_| StorageError::corrupt("it is truncated"))
 }
 
 #[cfg(test)]

@@ -175,7 +175,7 @@ impl Drop for Disk {
     fn drop(&mut self) {
         let sled = self.sled.take();
         if let Err(panic) = caught(|| drop(sled)) {
-            tracing::warn!(database = %self.path.display(), "closing it failed: {panic}");
+            tracing::warn!(database = %self.path.display(), "closing the sled database failed: {panic}");
         }
     }
 }
@@ -309,7 +309,7 @@ fn inspect_segment_headers(path: &Path) -> Result<(), OpenError> {
 fn remove_unfinished_snapshots(path: &Path) -> Result<(), OpenError> {
     for name in files::names(path)? {
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            tracing::warn!(file = %path.join(&name).display(), "removing what an interrupted start left behind");
+            tracing::warn!(file = %path.join(&name).display(), "removing an unfinished sled snapshot left by an interrupted start");
             files::remove_file(&path.join(name))?;
         }
     }

@@ -467,7 +467,7 @@ impl State {
         last.file
             .set_len(self.end)
             .and_then(|()| last.file.sync_all())
-            .map_err(StorageError::io(format!("cut {}", path.display())))?;
+            .map_err(StorageError::io(format!("truncate {}", path.display())))?;
         (self.file_bytes, self.torn) = (self.end, false);
         Ok(())
     }

@@ -63,7 +63,7 @@ impl Header {
         }
         let mut rest = fields
             .strip_prefix(MAGIC)
-            .ok_or_else(|| StorageError::corrupt("not a chunk of a journal"))?;
+            .ok_or_else(|| StorageError::corrupt("not a journal chunk"))?;
         let format = rest.get_u32_le();
         if format != FORMAT {
             return Err(StorageError::corrupt(format!("unknown format {format}")));
@@ -80,7 +80,7 @@ impl Header {
             lowest: rest.get_u64_le(),
         };
         if coverage.last < coverage.first {
-            return Err(StorageError::corrupt("it ends before it begins"));
+            return Err(StorageError::corrupt("its last log index is below its first"));
         }
         Ok(Header {
             coverage,
@@ -104,7 +104,7 @@ pub(super) fn write(path: &Path, node: u64, coverage: &Coverage, body: &[u8]) ->
 pub(super) fn inspect(path: &Path, node: u64) -> Result<(Coverage, u64), StorageError> {
     let (header, file_len, _) = open(path, node)?;
     if file_len != HEADER_BYTES as u64 + u64::from(header.body_len) {
-        return Err(StorageError::corrupt("it is cut short"));
+        return Err(StorageError::corrupt("it is truncated"));
     }
     Ok((header.coverage, file_len))
 }
@@ -113,7 +113,9 @@ pub(super) fn inspect(path: &Path, node: u64) -> Result<(Coverage, u64), Storage
 pub(super) fn read(path: &Path, node: u64, expected: &Coverage) -> Result<Bytes, StorageError> {
     let (header, _, file) = open(path, node)?;
     if header.coverage != *expected {
-        return Err(StorageError::corrupt("it covers something else than it did"));
+        return Err(StorageError::corrupt(
+            "its header has changed since the chunk was indexed",
+        ));
     }
     let mut body = Vec::new();
     file.take(u64::from(header.body_len))
@@ -130,7 +132,7 @@ fn open(path: &Path, node: u64) -> Result<(Header, u64, File), StorageError> {
     let mut file = File::open(path).map_err(io_error())?;
     let len = file.metadata().map_err(io_error())?.len();
     if len < HEADER_BYTES as u64 {
-        return Err(StorageError::corrupt("it is cut short"));
+        return Err(StorageError::corrupt("it is truncated"));
     }
     let mut header = [0; HEADER_BYTES];
     file.read_exact(&mut header).map_err(io_error())?;

@@ -255,7 +255,7 @@ impl Writer {
     /// Does a little of what can wait.
     pub(super) fn tidy_up(&mut self) {
         // A failure is kept by `guarded`.
-        let _ = self.guarded("make room in the log", |writer| writer.engine.prepare());
+        let _ = self.guarded("preallocate log space", |writer| writer.engine.prepare());
         match self.purging {
             Some(upto) => self.purge_some(upto),
             None if self.reclaiming => self.reclaim_some(),
@@ -277,7 +277,7 @@ impl Writer {
 
     fn reclaim_some(&mut self) {
         let mut more = false;
-        let outcome = self.guarded("give space of the log back", |writer| {
+        let outcome = self.guarded("reclaim log space", |writer| {
             more = writer.engine.reclaim_some()?;
             Ok(())
         });
@@ -290,7 +290,7 @@ impl Writer {
             return;
         }
         // A failure is kept by `guarded`.
-        let _ = self.guarded("stop in an orderly way", |writer| {
+        let _ = self.guarded("flush the log at shutdown", |writer| {
             writer.put_number()?;
             writer.seal().map(|_took| ())
         });

@@ -122,7 +122,7 @@ impl Drop for Image {
             && let Err(error) = self.medium.remove(&self.path)
         {
             // The next open removes it; until then it only takes space.
-            tracing::warn!(%error, "an old image stays behind");
+            tracing::warn!(%error, "could not remove an old snapshot image; the next start tries again");
         }
     }
 }

@@ -34,7 +34,7 @@ impl SnapshotReader {
         };
         if header != expected {
             return Err(StorageError::corrupt(
-                "the header of the image is not the one its pointer describes",
+                "the snapshot image's header does not match the snapshot pointer in the log",
             ));
         }
         Ok(SnapshotReader {
@@ -58,7 +58,7 @@ impl SnapshotReader {
             let checksum = self.checksum.clone().finalize();
             if (self.bytes, checksum) != (self.header.bytes, self.header.checksum) {
                 return Err(StorageError::corrupt(
-                    "the image is not the one its header describes",
+                    "the snapshot image's length or checksum does not match its header",
                 ));
             }
             return Ok(None);

@@ -30,7 +30,7 @@ pub(super) fn read(dir: &Path, spaces: usize, trust: Trust) -> Result<State, Ope
         }
     }
     let Some((first, last)) = numbers.first().zip(numbers.last()) else {
-        return Err(OpenError::damaged(dir, "no segment is there"));
+        return Err(OpenError::damaged(dir, "it contains no segment files"));
     };
     for number in *first..=*last {
         if numbers.binary_search(&number).is_err() {
@@ -68,18 +68,18 @@ impl State {
         let mut end = 0;
         while let Some(found) = frame::at(number, &bytes, end) {
             self.replay(number, end + HEAD, found.records)
-                .ok_or_else(|| damaged("a frame in it makes no sense"))?;
+                .ok_or_else(|| damaged("a frame contains an invalid record"))?;
             end += HEAD + found.records.len();
         }
         let ended = self.last().ended.is_some();
         if !ended && !is_last {
             return Err(damaged(&format!(
-                "what follows byte {end} cannot be read, and it went on"
+                "the data after byte {end} is unreadable, and this is not the last segment"
             )));
         }
         if !ended && confirms_more(number, &bytes, end) {
             return Err(damaged(&format!(
-                "what follows byte {end} cannot be read, but was confirmed"
+                "the data after byte {end} is unreadable, but was confirmed"
             )));
         }
         (self.end, self.durable, self.file_bytes) = (end as u64, end as u64, file_bytes);
@@ -253,7 +253,10 @@ mod tests {
         let used = whole.iter().rposition(|byte| *byte != 0).unwrap();
         fs::write(&second, &whole[..used - HEAD]).unwrap();
         let refused = Segments::open(dir.path(), 1, 1, Trust::Disk).err().unwrap();
-        assert!(refused.to_string().contains("it went on"), "{refused}");
+        assert!(
+            refused.to_string().contains("this is not the last segment"),
+            "{refused}"
+        );
         fs::remove_file(&second).unwrap();
         let refused = Segments::open(dir.path(), 1, 1, Trust::Disk).err().unwrap();
         assert!(
