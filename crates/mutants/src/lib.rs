@@ -30,7 +30,7 @@ pub use switch::{elsewhere_ms, is_chosen, shuffle};
 
 #[cfg(not(feature = "mutants"))]
 mod switch {
-    /// Never: see [`mutant!`](crate::mutant).
+    /// Always false: see [`mutant!`](crate::mutant).
     #[must_use]
     #[inline(always)]
     pub const fn is_chosen(_name: &str) -> bool {
@@ -44,7 +44,7 @@ mod switch {
         0
     }
 
-    /// Leaves it as it is.
+    /// Does nothing.
     #[inline(always)]
     pub const fn shuffle<T>(_items: &mut [T]) {}
 }
@@ -56,7 +56,7 @@ mod switch {
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU64, Ordering};
 
-    /// Whether it is the one of `QUORATE_MUTANT`: see [`mutant!`](crate::mutant).
+    /// Whether `QUORATE_MUTANT` names this mutant: see [`mutant!`](crate::mutant).
     #[must_use]
     pub fn is_chosen(name: &str) -> bool {
         static CHOSEN: OnceLock<Option<String>> = OnceLock::new();
@@ -64,9 +64,8 @@ mod switch {
         chosen.as_deref() == Some(name)
     }
 
-    /// By how many milliseconds a local clock is ahead of what the log says: up to two
-    /// seconds, another at each call. A sequence of its own rather than a clock, so
-    /// that a simulation stays the same from run to run.
+    /// A simulated offset of the local clock from log time, in milliseconds: up to two seconds, and different on each
+    /// call. It comes from a fixed sequence rather than a clock, so that simulations stay reproducible.
     #[must_use]
     pub fn elsewhere_ms() -> u64 {
         static CALLS: AtomicU64 = AtomicU64::new(0);
@@ -74,8 +73,7 @@ mod switch {
         call.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 53
     }
 
-    /// Into the order of a map whose hasher has another seed in each process, and in
-    /// each map.
+    /// Shuffles the items, like the iteration order of a hash map whose seed differs per process and per map.
     pub fn shuffle<T>(items: &mut [T]) {
         let hasher = RandomState::new();
         for end in (1..items.len()).rev() {

@@ -136,10 +136,10 @@ fn checksum(key: &[u8], rest: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Where full chunks go.
+/// The sink for finished chunks.
 pub(crate) type Put<'a> = &'a mut dyn FnMut(ChunkKey, &[u8]) -> Result<(), StorageError>;
 
-/// Packs entries, given in order, into chunks and hands each on when it is full.
+/// Packs consecutive entries into chunks, and emits each chunk when it is full.
 pub(crate) struct Packer {
     first: u64,
     run: BytesMut,
@@ -173,7 +173,7 @@ impl Packer {
         Ok(())
     }
 
-    /// Hands on what has gathered.
+    /// Emits the unfinished run, if there is one.
     pub(crate) fn finish(&mut self, put: Put<'_>) -> Result<(), StorageError> {
         if !self.run.is_empty() {
             let key = ChunkKey::new(self.first, 0);
@@ -203,7 +203,7 @@ fn put_parts(record: &Record, put: Put<'_>) -> Result<(), StorageError> {
     Ok(())
 }
 
-/// Fills in the checksum that was left open.
+/// Fills in the checksum field.
 fn seal(key: ChunkKey, value: &mut BytesMut) {
     let crc = checksum(&key.encode(), &value[HEAD..]);
     value[1..HEAD].copy_from_slice(&crc.to_le_bytes());

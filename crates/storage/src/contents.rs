@@ -61,15 +61,15 @@ use crate::{Log, Options};
 /// Index of the log entry, and number within it.
 type Id = (u64, u32);
 
-/// So many bytes are written together, and flushed, so that the final flush is short.
+/// Bytes that are written and flushed together, so that the final flush is short.
 const FLUSH_EVERY: u64 = 1 << 20;
-/// A volume of which less than one in so many is alive is rewritten; and one that holds less than one in so many
-/// of the bytes that it may hold counts as small.
+/// A volume is compacted if less than `1 / THIN` of its contents are live. It counts as small if it holds less than
+/// `1 / THIN` of the volume size in bytes.
 const THIN: u64 = 4;
-/// Volumes that were ended while they were small are put together when there are more than these.
+/// Small sealed volumes are merged when there are more than this many.
 const SMALL_MAX: usize = 4;
 
-/// One content and its name.
+/// One content and its id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Content {
     /// The index of its log entry.
@@ -105,10 +105,11 @@ struct Inner {
     dir: PathBuf,
     /// In ascending order of their numbers, and never empty: the last one is the newest.
     volumes: Mutex<Vec<Arc<Volume>>>,
-    /// Where among them the last search ended, and the next begins: a deep queue has hundreds, and is read in order.
+    /// Index of the volume where the last cached lookup hit, and where the next one starts. A deep queue has hundreds
+    /// of volumes and is read in order.
     found_last: AtomicUsize,
     shelf: Arc<Shelf>,
-    /// Held by whoever adds contents, or begins or drops a volume, all the while. Taken before the others.
+    /// Held while adding contents, or starting or dropping a volume. Taken before the other locks.
     writing: Mutex<()>,
     flushes: Mutex<Flushes>,
     failure: Arc<Failure>,
@@ -117,21 +118,21 @@ struct Inner {
     _door: Option<Arc<Door>>,
 }
 
-/// Counts the flushes, in the newest volume and beside it.
+/// The flush sequence number, which is stored in the newest volume and in the flush marker.
 struct Flushes {
     sequence: u64,
     progress: Box<dyn Witness>,
 }
 
 impl OpenVolumes {
-    /// Makes an empty directory a node's.
+    /// Creates a node's first volume and the volume list in an empty directory.
     pub(crate) fn create(medium: &Arc<dyn Medium>, dir: &Path, node: u64) -> Result<(), StorageError> {
         let shelf = Arc::new(Shelf::new(medium, node, &Options::default()));
         Volume::create(&shelf, list::path_of(dir, 1), 1, 0)?;
         list::write(&**medium, dir, &[1])
     }
 
-    /// Looks which volumes there are and must be, and changes nothing. The directories of those that must be.
+    /// Returns the directories of the listed volumes, and fails if one is missing. Changes nothing.
     pub(crate) fn look(medium: &dyn Medium, dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
         let names = medium.names(dir)?;
         let mut paths = Vec::new();
@@ -145,8 +146,8 @@ impl OpenVolumes {
         Ok(paths)
     }
 
-    /// Opens the volumes, and checks that they are the node's own and hold everything up to flush `reached`. Changes
-    /// nothing that they hold.
+    /// Opens the volumes, and checks that they belong to this node and hold everything up to flush `reached`. Changes
+    /// no data.
     pub(crate) fn open(
         medium: &Arc<dyn Medium>,
         dir: &Path,
@@ -186,7 +187,7 @@ impl OpenVolumes {
         })
     }
 
-    /// Removes what is left of volumes that were being begun or dropped.
+    /// Removes unlisted volumes, which a crash left while they were being created or dropped.
     pub(crate) fn clean_up(&self) -> Result<(), StorageError> {
         for name in self.shelf.medium.names(&self.dir)? {
             let Some(number) = list::number_of(&name) else {
@@ -235,9 +236,9 @@ impl Contents {
 
     // --------------------------------------------------------------- writing
 
-    /// Writes contents, given in ascending order, no faster than [`Options::snapshot_bytes_per_second`], and returns
-    /// their bytes. Writing one again is fine. None of them is durable before [`Contents::flush`]. Waits until nobody
-    /// else writes.
+    /// Writes contents, given in ascending id order, at no more than [`Options::snapshot_bytes_per_second`]. Returns
+    /// their total bytes. Writing a content twice is harmless. They are not durable until [`Contents::flush`]. Waits
+    /// for other writers.
     pub fn put_all(&self, items: &mut dyn Iterator<Item = (u64, u32, Bytes)>) -> Result<u64, StorageError> {
         let _writing = self.inner.writing.lock();
         self.pour(&mut items.map(|(index, number, bytes)| Ok(Content { index, number, bytes })))
@@ -254,18 +255,18 @@ impl Contents {
         })
     }
 
-    /// Begins a new volume, durably, if the newest one is not empty. Answers the number of the newest one: what is
-    /// written from here on is in it or in a newer one. See [`Contents::drop_before`].
+    /// Durably starts a new volume, unless the newest one is empty. Returns the number of the newest volume: later
+    /// writes go to it or to a newer one. See [`Contents::drop_before`].
     pub fn begin_volume(&self) -> Result<u64, StorageError> {
         let _writing = self.inner.writing.lock();
         Ok(self.begin()?.number)
     }
 
-    /// Keeps segments of the log, instead of copying what is alive in them: those that will not change any more, and at least
-    /// half of which is. `live` are ids of live contents of entries of the log, in ascending order, and `bytes` what
-    /// they come to for each entry. All must be durable. Answers those of other segments, which are still to be put.
+    /// Hard-links finished log segments that are at least half live as volumes, instead of copying their contents.
+    /// `live` has the ids of the log's live contents in ascending order, and `bytes` their total size per entry. All of
+    /// them must be durable. Returns the ids in other segments, which the caller must still copy.
     ///
-    /// Keeps none of a log in sled, without [`Options::split`], or on a file system that cannot give a file two names.
+    /// Links nothing if the log is in sled, if [`Options::split`] is unset, or if the file system has no hard links.
     pub fn keep(
         &self,
         log: &Log,
@@ -339,7 +340,7 @@ impl Contents {
 
     /// Begins a new volume if the newest is not empty. The caller holds `writing`.
     fn begin(&self) -> Result<Arc<Volume>, StorageError> {
-        // So that no flush goes to a volume that has ended.
+        // Held so that no flush goes to a sealed volume.
         let flushes = self.inner.flushes.lock();
         let newest = self.newest();
         if newest.held().ids.is_none() && !newest.held().sealed {
@@ -348,8 +349,8 @@ impl Contents {
         self.write(|| self.start_next_volume(Vec::new(), &flushes))
     }
 
-    /// Ends the newest volume, and lists `kept` and a new, empty volume behind it, durably. Returns the new one. The caller
-    /// holds `writing`.
+    /// Seals the newest volume, and durably appends `kept` and a new, empty volume to the list. Returns the new volume.
+    /// The caller holds `writing`.
     fn start_next_volume(&self, kept: Vec<Volume>, flushes: &Flushes) -> Result<Arc<Volume>, StorageError> {
         let previous = self.newest();
         let number = kept.last().map_or(previous.number, |volume| volume.number) + 1;
@@ -370,7 +371,7 @@ impl Contents {
         Ok(newest)
     }
 
-    /// Has these be the volumes, durably.
+    /// Durably replaces the list of volumes.
     fn list(&self, volumes: Vec<Arc<Volume>>) -> Result<(), StorageError> {
         let numbers: Vec<u64> = volumes.iter().map(|volume| volume.number).collect();
         list::write(&*self.inner.shelf.medium, &self.inner.dir, &numbers)?;
@@ -392,7 +393,7 @@ impl Contents {
         self.inner.failure.note(step())
     }
 
-    /// Bytes of contents that are alive, about: what was, when [`Contents::retain`] looked last, and all that was written since.
+    /// Approximate bytes of live contents: those live at the last [`Contents::retain`], plus all written since.
     #[must_use]
     pub fn live_bytes(&self) -> u64 {
         self.volumes().iter().map(|volume| volume.live_bytes()).sum()
@@ -400,13 +401,13 @@ impl Contents {
 
     // -------------------------------------------------------------- dropping
 
-    /// Gives back the space of contents that are not `live`: drops volumes in which nothing is, and rewrites those in
-    /// which little is, as many as hold no more than [`Options::contents_volume_bytes`] of live ones together; the
-    /// rest waits for the next call. Durable when it returns. Answers how many volumes were dropped.
+    /// Reclaims the space of contents that are not in `live`. Drops volumes with no live contents, and compacts mostly
+    /// dead ones, up to [`Options::contents_volume_bytes`] of live contents per call. Durable when it returns. Returns
+    /// the number of volumes dropped.
     ///
-    /// `live` are the ids of all live contents of entries up to `index_max`, in ascending order. Volumes with contents of
-    /// later entries are left alone, so give the index at which `live` was taken. Call it
-    /// when the image at that index is durable and the current one: a restart from an older one needs what is dropped.
+    /// `live` has the ids of all live contents of entries up to `index_max`, in ascending order. Volumes with contents
+    /// of later entries are skipped, so pass the index at which `live` was taken. Call this only once the image at that
+    /// index is durable and current: a restart from an older image needs the dropped contents.
     pub fn retain(&self, live: &[(u64, u32)], index_max: u64) -> Result<usize, StorageError> {
         let _writing = self.inner.writing.lock();
         let before = self.volumes();
@@ -453,14 +454,15 @@ impl Contents {
         self.drop_volumes(|number| dead.contains(&number))
     }
 
-    /// Drops all volumes older than `number`, durably: everything that is alive must be in it or in newer ones. Answers
-    /// how many.
+    /// Durably drops all volumes older than `number`, and returns how many. Every live content must be in that volume
+    /// or a newer one.
     pub fn drop_before(&self, number: u64) -> Result<usize, StorageError> {
         let _writing = self.inner.writing.lock();
         self.drop_volumes(|other| other < number)
     }
 
-    /// Copies what is live in some volumes, and not in a newer one, to the newest, durably.
+    /// Durably copies the live contents of `volumes` to the newest volume, except those that a newer volume already
+    /// has.
     fn rewrite(&self, volumes: &[Arc<Volume>], live: &[Id]) -> Result<(), StorageError> {
         if volumes.is_empty() {
             return Ok(());
@@ -536,7 +538,8 @@ impl Contents {
                 .cloned()
                 .collect()
         };
-        // Those that span many entries hold a few of each, and to look into one may mean to open it.
+        // Try narrow ranges first: a volume that spans many entries holds few contents of each, and may have to be
+        // opened.
         spanning.sort_by_key(|volume| volume.width());
         let mut partly = None;
         for volume in spanning {
@@ -555,8 +558,8 @@ impl Contents {
         partly.map_or(Ok(None), Err)
     }
 
-    /// Reads a content that was read lately, or is stored beside one that was. Never blocks on the disk; `None` says
-    /// nothing.
+    /// Reads a content from the cache of recently read runs. Never blocks on the disk. `None` is a cache miss; the
+    /// content may still exist.
     pub fn get_cached(&self, index: u64, number: u32) -> Option<Bytes> {
         let id = (index, number);
         let volumes = self.inner.volumes.lock();
@@ -568,8 +571,8 @@ impl Contents {
         })
     }
 
-    /// Walks the contents in order, from a name on. One that a crash cut short while it was written is left
-    /// out. Dropped volumes stay until the walk is done with them.
+    /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A
+    /// dropped volume stays on disk until the iterator is done with it.
     pub fn range(&self, from: (u64, u32)) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
         let mut walk = Walk::new(self.volumes(), from);
         std::iter::from_fn(move || {
@@ -579,10 +582,11 @@ impl Contents {
     }
 }
 
-/// How much of a volume is alive, at most.
+/// An upper bound on the live part of a volume.
 struct Share {
     held: Held,
-    /// Live contents with ids in its range, some of which may be elsewhere; but 0 says that nothing in it is alive.
+    /// The number of live ids in the volume's range. Some may be stored elsewhere, but 0 means that nothing in it is
+    /// live.
     live: u64,
 }
 
@@ -597,16 +601,16 @@ impl Share {
         Some(Share { held, live })
     }
 
-    /// Bytes that are alive, about.
+    /// Approximate live bytes.
     fn bytes(&self) -> u64 {
         let Held { count, bytes, .. } = self.held;
         bytes / count.max(1) * self.live.min(count)
     }
 }
 
-/// Walks several volumes as one: in order, each content once.
+/// Merges several volumes into one sequence in id order, without duplicates.
 struct Walk {
-    /// Not begun yet, in descending order of their lowest ids.
+    /// Volumes without a cursor yet, in descending order of their lowest ids.
     waiting: Vec<(Id, Arc<Volume>)>,
     cursors: Vec<Cursor>,
     from: Id,
@@ -629,7 +633,7 @@ impl Walk {
         }
     }
 
-    /// The next content, and the number of the volume that has it: the newest of them.
+    /// The next content, and the number of the newest volume that has it.
     fn step(&mut self) -> Result<Option<(u64, Content)>, StorageError> {
         loop {
             let mut least: Option<Id> = None;

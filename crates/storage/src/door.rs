@@ -27,12 +27,12 @@ use crate::{LogEngine, files};
 
 /// The newest format that this program reads.
 const FORMAT: u32 = 6;
-/// The oldest one. No release wrote the earlier ones: in 1 to 3, log or contents were kept in other ways,
-/// and a log of 4 was applied by other rules.
+/// The oldest format that this program reads. No release wrote earlier ones: formats 1 to 3 store the log or contents
+/// differently, and a log of format 4 was applied under other rules.
 const FORMAT_SEGMENTS: u32 = 5;
 
 const TITLE: &str = "quorate data directory";
-/// Names that do not make a directory foreign: what an interrupted creation leaves, and a file system's own.
+/// Names that do not make a directory foreign: the leftover of an interrupted creation, and the file system's own.
 const HARMLESS: [&str; 2] = ["CREATING.new", "lost+found"];
 
 /// The files of one data directory.
@@ -75,22 +75,22 @@ impl Paths {
     }
 }
 
-/// What lies behind the door.
+/// The state of a data directory at open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// Nothing yet, or what an interrupted creation left.
+    /// Empty, or left by an interrupted creation.
     Nothing,
-    /// A whole directory of ours: its node id and its engine.
+    /// A complete data directory, with its node id and engine.
     Node(u64, LogEngine),
 }
 
-/// Keeps others out as long as it lives. The kernel opens it when the process dies.
+/// An exclusive lock on the data directory, held until it is dropped. The kernel releases it when the process dies.
 pub(crate) struct Door {
     _lock: Flock<fs::File>,
 }
 
 impl Door {
-    /// Looks at the directory, locks it and looks again, now alone.
+    /// Refuses a foreign directory, takes the lock, and then reads the identity.
     pub(crate) fn open(paths: &Paths) -> Result<(Door, Found), OpenError> {
         if !paths.dir.exists() {
             files::create_dir(&paths.dir)?;
@@ -142,7 +142,7 @@ fn lock(paths: &Paths) -> Result<Flock<fs::File>, OpenError> {
     })
 }
 
-/// Writes `IDENTITY`. From here on the directory is a node's.
+/// Writes `IDENTITY`, which completes the creation of a data directory.
 pub(crate) fn write_identity(path: &Path, node: u64, engine: LogEngine) -> Result<(), StorageError> {
     let text = match engine {
         LogEngine::Segments => identity_text(FORMAT_SEGMENTS, node, None),

@@ -25,32 +25,31 @@ pub(crate) mod segments;
 #[cfg(test)]
 mod suite;
 
-/// The longest value an engine is given. sled moves pages above a quarter of a segment into separate files
-/// that it never syncs; a leaf has at most 20 items, and 20 of this size stay below that in a segment of
-/// 2 MiB.
+/// Maximum length of a value, in bytes. sled moves pages larger than a quarter of a segment into separate files that it
+/// never syncs. A leaf has at most 20 items, and 20 values of this size stay below a quarter of a 2 MiB segment.
 pub(crate) const VALUE_LEN_MAX: usize = 16 * 1024;
 
-/// One ordered map of an engine: its place in the list of names given at open.
+/// One ordered map of an engine, identified by its index in the list of names given at open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Space(pub(crate) usize);
 
 /// A key and its value.
 pub(crate) type Pair = (Bytes, Bytes);
 
-/// A walk over a space, in either direction.
+/// An iterator over a space, in either direction.
 pub(crate) type Walk<'a> = Box<dyn Iterator<Item = Result<Pair, StorageError>> + 'a>;
 
-/// A file of an engine, and values that it holds.
+/// A file of an engine, and the locations of its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ValueFile {
     /// Its number.
     pub(crate) number: u64,
-    /// How much was written to it, once it is durable and does not change any more.
+    /// Its length in bytes, once it is durable and immutable.
     pub(crate) ended: Option<u64>,
     pub(crate) values: Vec<ValuePlace>,
 }
 
-/// Where the value of a key is in its file.
+/// The location of a key's value in its file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ValuePlace {
     pub(crate) key: Bytes,
@@ -58,12 +57,12 @@ pub(crate) struct ValuePlace {
     pub(crate) len: u32,
 }
 
-/// An ordered, crash-safe map of maps. See the module for the three promises.
+/// A set of ordered, crash-safe maps. The module documentation states its three guarantees.
 pub(crate) trait Engine: Send + Sync + 'static {
     /// Writes one value of at most [`VALUE_LEN_MAX`] bytes.
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
-    /// Writes values, in ascending order of their keys, at less cost than one by one. After a crash, any of the keys
-    /// that are new may be there with an empty value, whatever is there of the others.
+    /// Writes values in ascending key order, more cheaply than one by one. After a crash, any new key may be present
+    /// with an empty value, regardless of which other keys survived.
     fn put_all(&self, space: Space, pairs: &[Pair]) -> Result<(), StorageError> {
         pairs
             .iter()
@@ -73,35 +72,35 @@ pub(crate) trait Engine: Send + Sync + 'static {
     fn remove(&self, space: Space, key: &[u8]) -> Result<(), StorageError>;
     /// Reads one value.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
-    /// Walks keys from `from` upwards.
+    /// Iterates upwards from `from`.
     fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_>;
-    /// Walks keys from `to`, inclusive, downwards.
+    /// Iterates downwards from `to`, inclusive.
     fn descend(&self, space: Space, to: &[u8]) -> Walk<'_>;
-    /// The first keys from `from` upwards, no more than so many.
+    /// Up to `count_max` keys, from `from` upwards.
     fn keys(&self, space: Space, from: &[u8], count_max: usize) -> Result<Vec<Bytes>, StorageError> {
         let walk = self.ascend(space, from).take(count_max);
         walk.map(|pair| pair.map(|(key, _)| key)).collect()
     }
     /// Makes everything written so far durable. Blocks on the disk.
     fn flush(&self) -> Result<(), StorageError>;
-    /// Does now what the next flushes would have to do besides. Blocks on the disk.
+    /// Does work ahead of time, such as preallocation, that later flushes would otherwise do. Blocks on the disk.
     fn prepare(&self) -> Result<(), StorageError> {
         Ok(())
     }
-    /// Looks for signs that a promise is about to be broken.
+    /// Fails if the engine is about to break a guarantee.
     fn check(&self) -> Result<(), StorageError> {
         Ok(())
     }
-    /// The files in which the values from a key on are, in order. None if nobody else may have them.
+    /// The files that hold the values from key `from` on, in order. Empty if the engine's files cannot be linked.
     fn files(&self, _space: Space, _from: &[u8]) -> Vec<ValueFile> {
         Vec::new()
     }
-    /// Gives a file that has ended a second name, under which it stays when the engine is done with it. False if the file
-    /// system cannot do that. The name is durable when its directory is synced.
+    /// Hard-links a finished file as `name`, so that it survives when the engine retires it. Returns false if the file
+    /// system cannot do that. The link is durable once its directory is synced.
     fn lend(&self, _file: u64, _name: &Path) -> Result<bool, StorageError> {
         Ok(false)
     }
-    /// Gives some of the disk space back that removed values took, if there is any. Says whether there may be more.
+    /// Reclaims some of the disk space of removed values. Returns whether there may be more.
     fn reclaim_some(&self) -> Result<bool, StorageError> {
         Ok(false)
     }

@@ -4,11 +4,11 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A call on an open store failed.
+/// An operation on an open store failed.
 ///
-/// A failed *write* is final: the store keeps the first such error, answers every later write with it, and
-/// tells whoever asked through [`Log::on_failure`](crate::Log::on_failure). Retrying a failed sync is never
-/// safe, because the kernel may have dropped the pages it could not write.
+/// A failed *write* is permanent: the store keeps the first such error, returns it for every later write, and notifies
+/// the observers of [`Log::on_failure`](crate::Log::on_failure). Retrying a failed sync is never safe, because the
+/// kernel may have dropped the pages it could not write.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
     /// The file system refused an operation.
@@ -16,7 +16,7 @@ pub enum StorageError {
     Io {
         /// What was being done, and to which path.
         action: String,
-        /// The system's answer.
+        /// The operating system's error.
         source: Arc<io::Error>,
     },
     /// The storage engine reported an error or panicked.
@@ -24,24 +24,24 @@ pub enum StorageError {
     Engine {
         /// The directory of the database.
         path: PathBuf,
-        /// The engine's words.
+        /// The engine's error message.
         what: String,
     },
-    /// Something read back is not what was written.
+    /// Stored data is corrupt.
     #[error("damaged data: {what}")]
     Corrupt {
-        /// What was found where.
+        /// A description of the corruption and its location.
         what: String,
     },
-    /// An append would leave a hole in the log, or overwrite part of it. The caller is at fault.
+    /// An append would leave a gap in the log or overwrite part of it. This is a bug in the caller.
     #[error("cannot append at index {found}: the next index of the log is {expected}")]
     NotContiguous {
         /// The index that would have continued the log.
         expected: u64,
-        /// The index that came.
+        /// The index that was given.
         found: u64,
     },
-    /// A value is larger than its place on disk allows.
+    /// A value exceeds the size that its format allows.
     #[error("{what} of {len} bytes exceeds the limit of {max}")]
     TooLarge {
         /// Which value.
@@ -51,10 +51,10 @@ pub enum StorageError {
         /// The limit.
         max: u64,
     },
-    /// The snapshot asked for is gone, because a newer one took its place: ask for the current one.
+    /// A newer snapshot has replaced the requested one. Request the current one.
     #[error("this snapshot was replaced by a newer one")]
     SnapshotReplaced,
-    /// The cluster id is set for good and is another one.
+    /// A different cluster id is already set.
     #[error("this node already belongs to another cluster")]
     ClusterAlreadySet,
     /// The store was closed.
@@ -85,7 +85,7 @@ pub enum OpenError {
         /// The data directory.
         dir: PathBuf,
     },
-    /// The directory holds something that is not ours.
+    /// The directory holds files that Quorate did not create.
     #[error("{} holds files that are not a Quorate data directory (found {found:?}); nothing was changed; choose an empty directory", dir.display())]
     Foreign {
         /// The data directory.
@@ -103,7 +103,7 @@ pub enum OpenError {
         /// The newest format this program reads.
         known: u32,
     },
-    /// An earlier state of this program wrote the directory, and this one has no way to read it.
+    /// The directory's format is too old for this program to read.
     #[error("{} has format {found}, this program reads {known} and later; nothing was changed. To go on with this release, move the data directory away and start the node with an empty one, one node after the other: it joins as a new node and copies everything from the others; then remove the old node id from the cluster", file.display())]
     OlderFormat {
         /// The file that says so.
@@ -113,7 +113,7 @@ pub enum OpenError {
         /// The oldest format this program reads.
         known: u32,
     },
-    /// A file of ours is damaged, missing, or older than what this node has acknowledged.
+    /// A data file is damaged, missing, or older than the writes that this node has acknowledged.
     #[error("{} is damaged: {what}. This node must not continue with it. To restore the node, move its data directory away and start it with an empty one: it joins as a new node and copies everything from the others; then remove the old node id from the cluster", file.display())]
     Damaged {
         /// The file or directory that failed its check.

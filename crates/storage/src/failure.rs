@@ -6,7 +6,7 @@ use crate::error::StorageError;
 
 type Observer = Box<dyn FnOnce(&StorageError) + Send>;
 
-/// Set once. Everything that writes looks here first.
+/// The store's fatal error, set at most once. Every write checks it first.
 #[derive(Default)]
 pub(crate) struct Failure {
     state: Mutex<State>,
@@ -58,7 +58,7 @@ impl Failure {
         observer(&error);
     }
 
-    /// Keeps the error of a write, if it is one.
+    /// Records the error of a failed write, and passes the result through.
     pub(crate) fn note<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error) = &result {
             self.set(error);

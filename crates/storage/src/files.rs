@@ -15,7 +15,7 @@ use crate::error::StorageError;
 pub struct DiskSpace {
     /// What an unprivileged process can still write.
     pub free_bytes: u64,
-    /// All of it.
+    /// The total size.
     pub total_bytes: u64,
 }
 
@@ -26,8 +26,8 @@ pub(crate) fn sync(path: &Path) -> Result<(), StorageError> {
         .map_err(StorageError::io(format!("sync {}", path.display())))
 }
 
-/// Has a file read from the disk. After a failed sync of an earlier process the page cache may hold what is not
-/// there, and the next sync, which finds nothing to write, would say that it is.
+/// Drops a file's pages from the page cache. After an earlier process's failed sync, the cache may hold data that is
+/// not on disk, and the next sync would find nothing to write and report it as durable.
 pub(crate) fn drop_cache(path: &Path) -> Result<(), StorageError> {
     #[cfg(target_os = "linux")]
     File::open(path)
@@ -114,7 +114,7 @@ pub(crate) fn rename(from: &Path, to: &Path) -> Result<(), StorageError> {
     sync_parent(to)
 }
 
-/// Puts `bytes` in place of the file at `path`: whole or not at all, and durable.
+/// Atomically and durably replaces the file at `path` with `bytes`.
 pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let draft = path.with_extension("new");
     let write = || -> std::io::Result<()> {
@@ -126,7 +126,7 @@ pub(crate) fn replace(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     rename(&draft, path)
 }
 
-/// Whether a link failed because there can be none.
+/// Whether a link failed because hard links are not possible here.
 pub(crate) fn cannot_link(error: &std::io::Error) -> bool {
     use ErrorKind::{CrossesDevices, PermissionDenied, TooManyLinks, Unsupported};
     matches!(
@@ -135,12 +135,12 @@ pub(crate) fn cannot_link(error: &std::io::Error) -> bool {
     )
 }
 
-/// Whether a file is known by one name only.
+/// Whether a file has no other hard link.
 pub(crate) fn has_one_name(file: &File) -> bool {
     file.metadata().is_ok_and(|metadata| metadata.nlink() == 1)
 }
 
-/// Of the file system that `dir` is on.
+/// The size of the file system that holds `dir`.
 #[allow(clippy::useless_conversion)] // the counts have 32 bits on macOS
 pub(crate) fn disk_space(dir: &Path) -> Result<DiskSpace, StorageError> {
     let disk = nix::sys::statvfs::statvfs(dir).map_err(|errno| {
@@ -153,7 +153,7 @@ pub(crate) fn disk_space(dir: &Path) -> Result<DiskSpace, StorageError> {
     })
 }
 
-/// Bytes that the files under `path` occupy on disk. A file of several names counts with each in part.
+/// Bytes that the files under `path` occupy on disk. A hard-linked file's size is divided among its links.
 pub(crate) fn disk_bytes(path: &Path) -> u64 {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return 0;

@@ -76,7 +76,7 @@ pub(crate) struct Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let mut files = FILES.lock();
-        // sled's threads may still be writing. What they are told must not get better now.
+        // sled's threads may still be writing, so a file whose sync failed stays watched and keeps failing.
         if files
             .get(&self.id)
             .is_some_and(|watched| watched.failed.lock().is_none())
@@ -109,7 +109,7 @@ pub enum Mode {
     Absent = 3,
 }
 
-/// How often a file was synced through us in this process: those of sled, and the segments of the log.
+/// The number of file syncs through this module in this process, for sled and for segment files.
 pub fn calls() -> u64 {
     CALLS.load(Ordering::Relaxed)
 }
@@ -127,7 +127,7 @@ pub(crate) fn is_in_place() -> bool {
     true
 }
 
-/// Syncs a file of ours, unless a test or a mutant has said otherwise. Not for files that sled writes.
+/// Syncs a segment file, unless a test or a mutant has disabled that. Not for files that sled writes.
 pub(crate) fn sync(file: &File) -> io::Result<()> {
     CALLS.fetch_add(1, Ordering::Relaxed);
     match MODE.load(Ordering::Relaxed) {
@@ -138,7 +138,7 @@ pub(crate) fn sync(file: &File) -> io::Result<()> {
     }
 }
 
-/// Watches the file of a database from now on. What was known of it before is forgotten.
+/// Starts watching a database file, and forgets any earlier failure of it.
 pub(crate) fn watch(path: &Path) -> io::Result<Watch> {
     let file = File::open(path)?;
     let metadata = file.metadata()?;
@@ -148,8 +148,8 @@ pub(crate) fn watch(path: &Path) -> io::Result<Watch> {
     Ok(Watch { id })
 }
 
-/// Opens a database, and has every directory that is listed meanwhile synced before. The answer comes with
-/// the number of such directories.
+/// Runs `open`, syncing every directory that it lists before the listing. Returns its result and the number of such
+/// directories.
 pub(crate) fn while_opening<T>(open: impl FnOnce() -> T) -> (T, u64) {
     struct Off;
     impl Drop for Off {
@@ -177,8 +177,8 @@ pub fn disable_for_test() {
     set_mode_for_test(Mode::Stock);
 }
 
-/// Syncs a file through every descriptor of this process but our own, as sled does after it cut the file
-/// shorter. Whether that fails is not told, as sled does not look at it.
+/// Syncs a file through every descriptor of this process except the hook's own, as sled does after truncating it. Like
+/// sled, it ignores errors.
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub fn sync_unwatched_for_test(path: &Path) {
@@ -235,7 +235,7 @@ pub unsafe extern "C" fn sync_file_range(
     }
 }
 
-/// Syncs a file, if it is watched in its turn. An error is a number of `errno`.
+/// Syncs a file; the syncs of a watched file are serialized. An error is an `errno` value.
 #[cfg(target_os = "linux")]
 fn sync_watched(fd: libc::c_int, fail: bool) -> Result<(), i32> {
     use std::os::fd::AsRawFd;

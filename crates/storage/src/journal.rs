@@ -42,32 +42,32 @@ use crate::door::Door;
 use crate::error::StorageError;
 use crate::files;
 
-/// Chunks that may wait for the disk; one more is lost.
+/// Maximum number of chunks queued for the disk. Further chunks are lost.
 const WAITING_MAX: usize = 32;
 
-/// Which entries a chunk follows from.
+/// The log entries that a chunk was derived from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Coverage {
     /// Index of the first of them.
     pub first: u64,
     /// Index of the last.
     pub last: u64,
-    /// Cluster time of the first thing in it, milliseconds since the Unix epoch.
+    /// Cluster time of its first event, in milliseconds since the Unix epoch.
     pub from_ms: u64,
-    /// Cluster time of the last thing in it.
+    /// Cluster time of its last event.
     pub until_ms: u64,
-    /// The lowest key of anything in it, so that a reader can leave it out. What a key is the caller decides.
+    /// The lowest key in the chunk, so that a reader can skip it. The caller defines the keys.
     pub lowest: u64,
 }
 
-/// How the journal is doing.
+/// Journal statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JournalStats {
     /// Chunks that can be read.
     pub chunks: u64,
-    /// Bytes of them, on disk or on their way.
+    /// Their bytes, on disk or queued.
     pub bytes: u64,
-    /// Holes between them.
+    /// Gaps between them.
     pub gaps: u64,
     /// Chunks that could not be written since the store was opened.
     pub lost: u64,
@@ -96,7 +96,7 @@ struct Inner {
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// What the handles and the writer thread have in common.
+/// State shared by the handles and the writer thread.
 struct Shared {
     dir: PathBuf,
     node: u64,
@@ -114,9 +114,9 @@ struct State {
     bytes: u64,
     lost: u64,
     damaged: u64,
-    /// What was lost at the last sync.
+    /// The value of `lost` at the last sync.
     lost_before: u64,
-    /// The last write failed: the next failure is no news.
+    /// The last write failed, so the next failure is not logged.
     failing: bool,
 }
 
@@ -136,14 +136,14 @@ enum Place {
 }
 
 impl Journal {
-    /// Opens the journal of a node, apart from any store. Nobody else may have it open.
+    /// Opens a node's journal without a store. It must not be open elsewhere.
     ///
-    /// If that fails it is off for this run, because nothing depends on it.
+    /// If opening fails, the journal is off for this run, because nothing depends on it.
     pub fn open(dir: &Path, node: u64, options: &Options) -> Self {
         Self::open_behind(None, dir, node, options)
     }
 
-    /// One that keeps nothing, and has no files.
+    /// A journal that stores nothing and has no files.
     #[cfg(feature = "simulation")]
     pub(crate) fn off(options: &Options) -> Self {
         let options = Options {
@@ -190,14 +190,14 @@ impl Journal {
         self.inner.orders.lock().is_some()
     }
 
-    /// The chunk size that suits the room there is, in bytes.
+    /// The chunk size in bytes that suits the journal's size limit.
     pub fn chunk_bytes(&self) -> usize {
         const CHUNK_BYTES_MAX: u64 = 256 << 10;
         usize::try_from((self.inner.shared.bytes_max / 16).min(CHUNK_BYTES_MAX)).expect("it is small")
     }
 
-    /// Appends a chunk; it can be read at once, and is on disk some time later. `false`: it is lost, because
-    /// the disk does not keep up, or failed earlier, or the chunk does not come after all others.
+    /// Appends a chunk, which is readable at once and written in the background. Returns `false` if the chunk is lost:
+    /// the disk cannot keep up or failed earlier, or the chunk does not follow all others.
     pub fn append(&self, coverage: Coverage, bytes: Bytes) -> bool {
         let shared = &self.inner.shared;
         let orders = self.inner.orders.lock();
@@ -229,8 +229,8 @@ impl Journal {
         }
     }
 
-    /// Makes everything that was appended durable, as far as the disk lets it. `true`: all that was appended
-    /// since the sync before is. Blocks on the disk.
+    /// Makes all appended chunks durable, as far as the disk allows. Returns `true` if none was lost since the previous
+    /// sync. Blocks on the disk.
     pub fn sync(&self) -> bool {
         let Some(orders) = self.inner.orders.lock().clone() else {
             return false;
@@ -240,13 +240,13 @@ impl Journal {
         orders.send(Order::Sync(done)).is_ok() && synced.recv().unwrap_or(false)
     }
 
-    /// What there is, in order. A hole between two is what is missing.
+    /// The coverage of all chunks, in order. A gap between two means that chunks are missing.
     pub fn chunks(&self) -> Vec<Coverage> {
         let state = self.inner.shared.state.lock();
         state.chunks.values().map(|chunk| chunk.coverage).collect()
     }
 
-    /// The last entry that anything here follows from.
+    /// The last log index that the journal covers.
     pub fn last(&self) -> Option<u64> {
         self.inner.shared.state.lock().last()
     }
@@ -257,14 +257,14 @@ impl Journal {
         self.inner.shared.read(first)
     }
 
-    /// Takes a chunk out that the caller could not make sense of.
+    /// Removes a chunk that the caller could not decode.
     pub fn discard(&self, first: u64) {
         self.inner
             .shared
             .damaged(first, &StorageError::corrupt("the chunk cannot be decoded"));
     }
 
-    /// How it is doing.
+    /// Current statistics.
     pub fn stats(&self) -> JournalStats {
         let state = self.inner.shared.state.lock();
         let covers = state.chunks.values().map(|chunk| chunk.coverage);
@@ -282,7 +282,7 @@ impl Journal {
         }
     }
 
-    /// Writes what waits and stops. Later appends are lost.
+    /// Writes the queued chunks and stops. Later appends are lost.
     pub(crate) fn close(&self) {
         self.inner.stop();
     }
@@ -334,7 +334,7 @@ impl Shared {
         }
     }
 
-    /// Takes stock of the directory; removes what cannot be relied upon.
+    /// Indexes the directory, and removes unsynced and invalid chunks.
     fn load(&self) -> Result<(), StorageError> {
         files::create_dir(&self.dir)?;
         for name in files::names(&self.dir)? {
@@ -364,7 +364,8 @@ impl Shared {
             }
         }
         self.prune();
-        // A process that was killed may have renamed what it had synced, and no more. What is listed must stay.
+        // A killed process may have renamed a chunk without syncing the directory. Indexed chunks must survive a power
+        // cut.
         files::sync(&self.dir)
     }
 
@@ -378,7 +379,7 @@ impl Shared {
     }
 
     fn read(&self, first: u64) -> Option<Bytes> {
-        // Its file may get its durable name, or be pruned, between the look and the read.
+        // The file may be renamed or pruned between the lookup and the read.
         for _ in 0..3 {
             let chunk = self.state.lock().chunks.get(&first)?.clone();
             if let Place::Memory(bytes) = chunk.place {
@@ -397,7 +398,7 @@ impl Shared {
         None
     }
 
-    /// Deletes the oldest chunks, until what is left is within its bounds. The newest stays.
+    /// Deletes the oldest chunks until the journal is within its size and age limits. The newest is always kept.
     fn prune(&self) {
         loop {
             let mut state = self.state.lock();
@@ -409,7 +410,7 @@ impl Shared {
                 return;
             };
             let within = state.bytes <= self.bytes_max && oldest.coverage.until_ms >= age_from;
-            // One that is not written yet is the writer's.
+            // An unwritten chunk belongs to the writer thread.
             if within || state.chunks.len() == 1 || matches!(oldest.place, Place::Memory(_)) {
                 return;
             }
@@ -424,7 +425,7 @@ impl Shared {
         }
     }
 
-    /// A chunk did not get onto the disk.
+    /// Drops a chunk that could not be written.
     fn lose(&self, first: u64, error: &StorageError) {
         let removed = {
             let mut state = self.state.lock();
@@ -438,7 +439,7 @@ impl Shared {
         self.failed("write the journal", error);
     }
 
-    /// A chunk on disk is not what was written.
+    /// Drops a corrupt chunk.
     fn damaged(&self, first: u64, error: &StorageError) {
         let mut state = self.state.lock();
         let Some(chunk) = state.remove(first) else {
@@ -452,7 +453,7 @@ impl Shared {
         let _ = fs::remove_file(path);
     }
 
-    /// Says so, unless the last attempt failed too.
+    /// Logs a failure, unless the previous attempt failed too.
     fn failed(&self, action: &str, error: &StorageError) {
         let before = std::mem::replace(&mut self.state.lock().failing, true);
         if !before {

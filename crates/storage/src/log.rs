@@ -39,27 +39,27 @@ use crate::hook;
 use crate::meta::MetaKey;
 use crate::progress::Witness;
 
-/// One entry of the log. What the bytes mean is the caller's business.
+/// One log entry. Its bytes are opaque to this crate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its place in the log.
+    /// Its log index.
     pub index: u64,
     /// The entry itself, of at most 1 GiB.
     pub bytes: Bytes,
 }
 
-/// Called once, on the writer thread, when an order is durable or has failed. Must not block.
+/// Called once, on the writer thread, when a write is durable or has failed. Must not block.
 pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// A cheap handle on the log.
 ///
-/// Orders (`append`, `truncate_from`, `purge_to`, `put_vote`, `put_committed`) take effect for readers at
-/// once and never block on the disk. One thread carries them out there, strictly in order, many with one
-/// flush; each answer comes after that flush, also in order. If the disk is slower than the orders come,
-/// what waits stays in memory: bound it by [`LogStats::unflushed_bytes`].
+/// Writes (`append`, `truncate_from`, `purge_to`, `put_vote`, `put_committed`) are visible to readers at once and never
+/// block on the disk. One thread executes them strictly in order, many per flush, and calls their callbacks in order
+/// after that flush. If writes arrive faster than the disk takes them, they queue in memory: the caller must bound them
+/// using [`LogStats::unflushed_bytes`].
 ///
-/// Indexes are contiguous. An append must continue the log; a log that never held an entry nor was purged
-/// may begin anywhere.
+/// Indexes are contiguous. An append must continue the log; a log that has never held an entry or been purged may start
+/// at any index.
 #[derive(Clone)]
 pub struct Log {
     inner: Arc<Inner>,
@@ -71,23 +71,23 @@ struct Inner {
     shared: Arc<Shared>,
 }
 
-/// Who is to carry out the orders of a log.
+/// How the log's writer is to be driven.
 pub(crate) enum Pace {
-    /// A thread of its own, as soon as they come.
+    /// By its own thread, as soon as writes arrive.
     Thread,
-    /// Whoever calls [`Steps::step`], and whoever has to wait for them.
+    /// By callers of [`Steps::step`], and by calls that wait for a write.
     #[cfg(feature = "simulation")]
     Steps(Arc<Steps>),
 }
 
-/// Who carries them out.
+/// The running driver of the writer.
 enum Driver {
     Thread(Mutex<Option<JoinHandle<()>>>),
     #[cfg(feature = "simulation")]
     Steps(Arc<Steps>),
 }
 
-/// What the handles and the writer have in common.
+/// State shared by the handles and the writer.
 struct Shared {
     state: Mutex<State>,
     wake: Condvar,
@@ -149,10 +149,10 @@ impl Log {
         })
     }
 
-    /// Adds entries to the end. They can be read when this returns, and are durable when `done` is called.
+    /// Appends entries. They are readable when this returns, and durable when `done` is called.
     ///
-    /// An append that does not continue the log is answered with [`StorageError::NotContiguous`] and changes
-    /// nothing. An empty one is a barrier: its answer comes when all before it is durable.
+    /// An append that does not continue the log fails with [`StorageError::NotContiguous`] and changes nothing. An
+    /// empty append is a barrier: `done` is called when all earlier writes are durable.
     pub fn append(&self, records: Vec<Record>, done: Done) {
         self.order(done, |state, done| state.append(records, done));
     }
@@ -162,11 +162,10 @@ impl Log {
         self.order(done, |state, done| state.truncate_from(index, done));
     }
 
-    /// Removes every entry at and before `index`, and keeps `marker` to describe that point. It may lie
-    /// beyond the end: the log then continues at `index + 1`.
+    /// Removes every entry at and before `index`, and stores `marker` to describe that point. `index` may lie beyond
+    /// the end: the log then continues at `index + 1`.
     ///
-    /// `done` means that the removal is decided for good. The space is given back bit by bit afterwards, also
-    /// across a restart.
+    /// `done` means that the marker is durable. The space is reclaimed incrementally afterwards, also across a restart.
     pub fn purge_to(&self, index: u64, marker: Bytes, done: Done) {
         self.order(done, |state, done| {
             state.purge_to(Marker { index, bytes: marker }, done);
@@ -188,8 +187,8 @@ impl Log {
         });
     }
 
-    /// Replaces the committed point. It becomes durable with the next flush that something else asks for,
-    /// never before anything ordered earlier.
+    /// Replaces the committed point. It triggers no flush: it becomes durable with the next one, and never before an
+    /// earlier write.
     pub fn put_committed(&self, committed: Bytes) {
         let mut state = self.inner.shared.state.lock();
         if state.closing.is_none() {
@@ -208,7 +207,7 @@ impl Log {
         })
     }
 
-    /// Waits until everything ordered so far is durable. Blocks on the disk.
+    /// Waits until all earlier writes are durable. Blocks on the disk.
     pub fn flush(&self) -> Result<(), StorageError> {
         self.wait(|state, done| state.append(Vec::new(), done))
     }
@@ -239,15 +238,15 @@ impl Log {
         (!live.is_empty()).then_some(live.start)
     }
 
-    /// The last entry's index; `None` if there is no entry, be it that all are purged.
+    /// The last entry's index; `None` if there is no entry, also when all were purged.
     pub fn last_index(&self) -> Option<u64> {
         let live = self.inner.shared.state.lock().live();
         (!live.is_empty()).then(|| live.end - 1)
     }
 
-    /// Reads entries of `[from, to)`, in order and without holes, starting at `from` or, if that is purged,
-    /// at the first that is not. Ends early when `bytes_max` is reached, but returns at least one entry if
-    /// there is any in the range. Blocks on the disk for what is no longer in memory.
+    /// Reads consecutive entries of `[from, to)`, starting at `from` or, if that is purged, at the first live entry.
+    /// Stops at `bytes_max`, but returns at least one entry if the range has any. Blocks on the disk for entries that
+    /// are not cached.
     pub fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Record>, StorageError> {
         loop {
             if let Some(records) = self.try_read(from, to, bytes_max)? {
@@ -256,8 +255,8 @@ impl Log {
         }
     }
 
-    /// One attempt to read: `None` if entries were purged or truncated meanwhile, so that what was read may be
-    /// neither the old nor the new state.
+    /// One attempt to read. `None` if entries were purged or truncated meanwhile, so that the result could mix the old
+    /// and the new state.
     fn try_read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Option<Vec<Record>>, StorageError> {
         let mut records = Vec::new();
         let mut room = bytes_max;
@@ -286,7 +285,7 @@ impl Log {
         Ok(Some(records))
     }
 
-    /// Reads `[from, to)` from disk, which must be there, until `room` is used up.
+    /// Reads `[from, to)`, which must be on disk, until the byte budget `room` is used up.
     fn read_disk(
         &self,
         from: u64,
@@ -333,7 +332,7 @@ impl Log {
         state.sizes.since(index.max(state.live().start))
     }
 
-    /// What the writer has done so far.
+    /// The writer's statistics.
     pub fn stats(&self) -> LogStats {
         let state = self.inner.shared.state.lock();
         LogStats {
@@ -354,29 +353,29 @@ impl Log {
         self.inner.shared.failure.observe(Box::new(observer));
     }
 
-    /// Whether calls that say so may block on a disk. Only those of a simulated store never do: what
-    /// others do on a thread that may block, its callers must do where they are.
+    /// Whether the calls documented as blocking can block on a disk. False only for a simulated store, whose callers
+    /// must run those calls inline instead of on a blocking thread.
     pub fn blocks(&self) -> bool {
         matches!(self.inner.driver, Driver::Thread(_))
     }
 
-    /// What it is kept in.
+    /// The log's storage engine.
     pub(crate) fn engine(&self) -> &dyn Engine {
         &*self.inner.engine
     }
 
-    /// What the store was opened with.
+    /// The options that the store was opened with.
     pub(crate) fn options(&self) -> &Options {
         &self.inner.shared.options
     }
 
-    /// Carries out what was ordered, makes all of it durable, and stops the writer. Later orders are refused.
+    /// Executes and flushes the queued writes, and stops the writer. Later writes are refused.
     pub(crate) fn close(&self) -> Result<(), StorageError> {
         self.inner.stop(Closing::Flush);
         self.inner.shared.failure.check()
     }
 
-    /// Gives an order, unless the log is closed.
+    /// Submits a write, unless the log is closed.
     fn order(&self, done: Done, order: impl FnOnce(&mut State, Done)) {
         let mut state = self.inner.shared.state.lock();
         if state.closing.is_some() {
@@ -400,8 +399,8 @@ impl Log {
 }
 
 impl Inner {
-    /// Tells the writer that there is something to do. Not with the lock held: that would be handed to the writer while it
-    /// still sleeps, and all tasks of the node would wait until it has a core.
+    /// Wakes the writer. Call it without the lock held: otherwise the lock is handed to the writer while it still
+    /// sleeps, and all the node's tasks wait until it is scheduled.
     fn wake(&self) {
         match &self.driver {
             Driver::Thread(_) => {

@@ -16,22 +16,22 @@ use crate::engine::{Engine, Space, ValuePlace};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 
-/// Holds databases, and small files beside them, by their path. A database that was opened or begun is itself durable, its contents from their
-/// first flush on.
+/// Stores databases and small files by path. A database exists durably once it is opened or created; its data is
+/// durable from the first flush on.
 pub(crate) trait Medium: Send + Sync + 'static {
     /// Opens a database, or creates it, with a space for each name.
     fn open(&self, path: &Path, spaces: &[&str], cache_bytes: u64) -> Result<Arc<dyn Engine>, OpenError>;
-    /// Begins a database that is written once, from front to back, with so many spaces.
+    /// Creates an append-only database with `spaces` spaces.
     fn begin_volume(&self, path: &Path, spaces: usize) -> Result<Arc<dyn Engine>, StorageError>;
-    /// Opens one of those again.
+    /// Opens an existing append-only database.
     fn open_volume(&self, path: &Path, spaces: usize, form: Form) -> Result<Arc<dyn Engine>, OpenError>;
     /// The names in a directory, sorted.
     fn names(&self, dir: &Path) -> Result<Vec<String>, StorageError>;
-    /// Removes a database that nobody has open; a missing one is fine.
+    /// Removes a database that is not open; a missing one is not an error.
     fn remove(&self, path: &Path) -> Result<(), StorageError>;
     /// Reads a small file; `None` if there is none.
     fn read(&self, path: &Path) -> Result<Option<Bytes>, StorageError>;
-    /// Puts `bytes` in place of the small file at `path`: whole or not at all, and durable.
+    /// Atomically and durably replaces the small file at `path` with `bytes`.
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), StorageError>;
     /// Makes a file, or the names in a directory, durable.
     fn sync(&self, path: &Path) -> Result<(), StorageError>;
@@ -39,13 +39,13 @@ pub(crate) trait Medium: Send + Sync + 'static {
     fn bytes(&self, dir: &Path) -> u64;
 }
 
-/// What is known of a volume that is opened.
+/// The state of a volume that is being opened.
 pub(crate) enum Form {
     /// More may be written to it.
     Open,
-    /// It was durable as a whole before, and is only read.
+    /// Sealed: fully durable and read-only.
     Ended,
-    /// It is a file that an engine [lent](Engine::lend), with these values, and is only read.
+    /// A read-only [hard link](Engine::lend) to a log segment, with the locations of its values.
     Lent { space: Space, values: Vec<ValuePlace> },
 }
 

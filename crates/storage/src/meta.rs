@@ -27,7 +27,7 @@ pub(crate) const LOG: Space = Space(1);
 const FORMAT: u8 = 1;
 const HEAD: usize = 1 + 4;
 
-/// The longest payload of a meta value; our own additions to an opaque part included.
+/// Maximum bytes of a meta value's payload, including the fields that this crate adds to an opaque part.
 pub(crate) const META_LEN_MAX: usize = VALUE_LEN_MAX - HEAD - 64;
 
 /// The keys. The strings are on disk: never change one.

@@ -19,7 +19,7 @@ use crate::progress::{Progress, Witness};
 use crate::snapshots::{self, SnapshotInfo};
 use crate::{Identity, LogEngine, Options, files, hook, sled_log};
 
-/// A directory, or a simulated disk, that passed every check, with this run noted in it.
+/// A directory or simulated disk that passed every check and has recorded the new incarnation.
 pub(crate) struct Opened {
     pub(crate) paths: Paths,
     pub(crate) medium: Arc<dyn Medium>,
@@ -28,7 +28,7 @@ pub(crate) struct Opened {
     pub(crate) log: Arc<dyn Engine>,
     pub(crate) recovered: Recovered,
     pub(crate) progress: Box<dyn Witness>,
-    /// Who carries out the orders of the log.
+    /// How the log's writer is driven.
     pub(crate) pace: Pace,
     pub(crate) image: Option<SnapshotInfo>,
     pub(crate) contents: OpenVolumes,
@@ -37,7 +37,7 @@ pub(crate) struct Opened {
     pub(crate) door: Option<Arc<Door>>,
 }
 
-/// Opens a directory, or makes a new node of an empty one.
+/// Opens a data directory, or initializes an empty one as a new node.
 pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     if !hook::is_in_place() {
         return Err(OpenError::HookInactive);
@@ -53,14 +53,14 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
 
     let (reached, contents_reached) = look_around(&paths, &*medium)?;
     let contents = OpenVolumes::open(&medium, &paths.contents, node, contents_reached, options)?;
-    // As late as can be, because sled writes to a database while it opens it.
+    // As late as possible, because sled writes to a database while it opens it.
     let mut log = open_log(&paths, log_engine, options)?;
     let (recovered, past, image) = check_log(&paths, &*log, node, reached, options)?;
     if let Some(image) = &image {
         disk::inspect(&snapshots::path_of(&paths.images, image))?;
     }
 
-    // All is well: from here on the directory is written to.
+    // All checks passed: from here on the directory is written to.
     clean_up(&paths)?;
     contents.clean_up()?;
     let identity = begin_run(&*log, &recovered, &past, created)?;
@@ -114,7 +114,7 @@ fn report_engine(dir: &Path, engine: LogEngine, wanted: Option<LogEngine>) {
     }
 }
 
-/// Notes this run in the log database that was checked: it has a number.
+/// Repairs a torn entry, and durably records the next incarnation in the checked log database.
 pub(crate) fn begin_run(
     log: &dyn Engine,
     recovered: &Recovered,
@@ -134,8 +134,7 @@ pub(crate) fn begin_run(
     Ok(identity)
 }
 
-/// Checks what can be checked before a database is opened, and returns how far log and contents are
-/// known to be durable.
+/// Runs the checks that need no open database, and returns the flush markers of the log and of the contents.
 fn look_around(paths: &Paths, medium: &dyn Medium) -> Result<(u64, u64), OpenError> {
     let reached = (
         Progress::read(&paths.progress)?,
@@ -180,11 +179,11 @@ pub(crate) fn check_log(
     Ok((recovered, past, image))
 }
 
-/// Removes what interrupted work left beside the data. The images are the business of `Snapshots`.
+/// Removes leftovers of interrupted work. `Snapshots` cleans up the images.
 fn clean_up(paths: &Paths) -> Result<(), StorageError> {
     // An earlier process may have ended between writing IDENTITY and making its name durable.
     files::sync(&paths.dir)?;
-    // Were it there when IDENTITY is lost one day, the next open would take all this for a new directory.
+    // If this marker stayed and IDENTITY were lost, the next open would treat the directory as new.
     files::remove_file(&paths.creating)?;
     sled_log::clean_up(paths)
 }
@@ -220,13 +219,13 @@ fn create(
     Ok(node)
 }
 
-/// Makes an empty log database a node's.
+/// Writes the node id to an empty log database.
 pub(crate) fn create_log(log: &dyn Engine, node: u64) -> Result<(), StorageError> {
     meta::put(log, MetaKey::Node, &node_payload(node, 0))?;
     log.flush()
 }
 
-/// A number nobody else draws: the standard library seeds its hashers from the system's random source.
+/// A random, non-zero id. The standard library seeds its hashers from the system's random source.
 pub(crate) fn random_id() -> u64 {
     loop {
         match RandomState::new().hash_one("a node") {
@@ -236,7 +235,7 @@ pub(crate) fn random_id() -> u64 {
     }
 }
 
-/// What an earlier run left in the `meta` space.
+/// The identity that an earlier run stored in the `meta` space.
 pub(crate) struct Past {
     node: u64,
     incarnation: u64,

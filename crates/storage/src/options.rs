@@ -6,10 +6,11 @@ use bytes::Bytes;
 
 use crate::Record;
 
-/// Tells the contents in an entry of the log, in order, as slices of it; or what is wrong with it.
+/// Returns the contents of a log entry, in order and as slices of it, or a description of why the entry is malformed.
 pub type Split = fn(&Record) -> Result<Vec<Bytes>, String>;
 
-/// What keeps the Raft log, the vote and the metadata. A directory keeps the engine that it was created with.
+/// The engine that stores the Raft log, the vote and the metadata. A directory keeps the engine that it was created
+/// with.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogEngine {
     /// A sled database.
@@ -45,38 +46,40 @@ pub struct Options {
     /// The engine of a new directory; `None` is sled. An existing directory keeps its engine, and a warning is logged if
     /// this names the other. Default `None`.
     pub log_engine: Option<LogEngine>,
-    /// Entries of the log kept in memory after they are on disk, so that followers and the state machine
-    /// read them without touching it. Entries that are not flushed yet come on top. Default 32 MiB.
+    /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
+    /// Unflushed entries are kept even beyond this limit. Default 32 MiB.
     pub tail_bytes: u64,
-    /// The segments engine keeps the log in files of this size and a little more. They are given back, or used again, one by one: smaller ones
-    /// sooner. Default 16 MiB.
+    /// Approximate size in bytes of a log file of the segments engine. Files are freed or reused whole, so smaller ones
+    /// free space sooner. Default 16 MiB.
     pub log_segment_bytes: u64,
     /// A log in sled is rewritten at open if its file is more than this many bytes larger than twice its live entries.
     /// Default 32 MiB.
     pub log_unused_bytes_max: u64,
-    /// Volumes of contents that are not the newest stay open while they take no more memory than this together; two of them do in
-    /// any case. Default 64 MiB.
+    /// Memory limit in bytes for open volumes of contents other than the newest. Two stay open regardless. Default 64
+    /// MiB.
     pub contents_cache_bytes: u64,
-    /// A volume of contents that holds this many bytes is followed by a new one. Smaller ones give space back sooner and
-    /// take less memory while they are open. Default 16 MiB.
+    /// A new volume of contents is started once the newest holds this many bytes. Smaller volumes free space sooner and
+    /// take less memory while open. Default 16 MiB.
     pub contents_volume_bytes: u64,
-    /// How to find contents in the entries of the log. With it, the segments engine keeps files in which most is alive,
-    /// instead of copying what is alive in them ([`Contents::keep`](crate::Contents::keep)). Default none.
+    /// Finds the contents in a log entry. With it, the segments engine hard-links mostly live files instead of copying
+    /// their contents ([`Contents::keep`](crate::Contents::keep)). Default none.
     pub split: Option<Split>,
     /// Page cache of each open snapshot image. Default 4 MiB.
     pub snapshot_cache_bytes: u64,
-    /// Ceiling for bytes written per second by a snapshot and by [`Contents::put_all`](crate::Contents::put_all),
-    /// each, so that the log keeps its latency beside them. `None` is no ceiling. Default 60 MiB/s.
+    /// Write rate limit in bytes per second, applied separately to a snapshot and to
+    /// [`Contents::put_all`](crate::Contents::put_all), to protect the log's latency. `None` is unlimited. Default 60
+    /// MiB/s.
     pub snapshot_bytes_per_second: Option<u64>,
-    /// A group commit takes what waits, until it holds this many bytes. Default 1 MiB.
+    /// A group commit takes queued writes until it holds this many bytes. Default 1 MiB.
     pub group_bytes_max: usize,
     /// A group commit takes at most this many commands. Default 1024.
     pub group_commands_max: usize,
-    /// Most bytes of the journal, the oldest chunks go; 0 keeps none, and removes what there is. Default 256 MiB.
+    /// Size limit of the journal in bytes; the oldest chunks are deleted first. 0 turns the journal off and deletes its
+    /// files. Default 256 MiB.
     pub journal_bytes: u64,
-    /// Chunks of the journal go when this much cluster time has passed since the last thing in them. Default 7 days.
+    /// A journal chunk is deleted once its last event is this old in cluster time. Default 7 days.
     pub journal_age: Duration,
-    /// Opens the store on this disk instead of in a directory, without journal and without a ceiling for snapshots.
+    /// Opens the store on this simulated disk instead of a directory, without a journal or a snapshot rate limit.
     /// Default none.
     #[cfg(feature = "simulation")]
     pub disk: Option<crate::simulation::Disk>,

@@ -19,7 +19,7 @@ pub fn panic_is_caught() -> bool {
     DEPTH.get() > 0
 }
 
-/// Runs a call into the engine; what a panic said is the error.
+/// Runs a call into the engine, and returns the message of a panic as the error.
 pub(crate) fn caught<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     DEPTH.set(DEPTH.get() + 1);
     let outcome = catch_unwind(AssertUnwindSafe(call));

@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"QRPROG1\n";
 const SLOT_BYTES: usize = 24;
 const SLOT_STRIDE: u64 = 512;
 
-/// Is told how far a database is durable, and never doubts it afterwards.
+/// A flush marker: records how far a database is durable, so that a later open can detect lost data.
 pub(crate) trait Witness: Send + 'static {
     /// Notes that the database is durable up to `sequence`. Does not wait for the disk.
     fn note(&self, sequence: u64) -> Result<(), StorageError>;
@@ -62,7 +62,7 @@ impl Progress {
             .ok_or_else(|| OpenError::damaged(path, "neither of its two records is intact"))
     }
 
-    /// Opens the file for the writer, and makes what it says durable.
+    /// Opens the file for writing, and durably records `sequence` in it.
     pub(crate) fn open(path: &Path, sequence: u64) -> Result<Self, OpenError> {
         let file = OpenOptions::new()
             .write(true)

@@ -46,7 +46,7 @@ use crate::{Options, Record, meta};
 
 pub use crate::log::Step;
 
-/// The name that messages have for it.
+/// The path of the simulated disk in error messages.
 const ROOT: &str = "simulated";
 
 /// A simulated disk. Cheap to clone: all clones are the same disk.
@@ -65,7 +65,7 @@ impl fmt::Debug for Disk {
 
 #[derive(Default)]
 struct State {
-    /// The life of the store that is, or was last, open. Handles of an earlier one are dead.
+    /// The generation of the current or last open store. Handles of an earlier generation are invalid.
     life: u64,
     /// Whether that store still has handles.
     held: bool,
@@ -81,7 +81,7 @@ struct State {
     waker: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
-/// What a witness was told, and how much of that is durable.
+/// The state of a flush marker: its last value and its durable value.
 #[derive(Clone, Copy, Default)]
 struct Noted {
     durable: u64,
@@ -96,20 +96,20 @@ struct Faults {
     sync: Option<u64>,
 }
 
-/// What became of writes that were not flushed when a disk [crashed](Disk::crash).
+/// The fate of unflushed writes when a disk [crashes](Disk::crash).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unflushed {
-    /// They had all made it, as when a process is killed that had written them.
+    /// All survive, as when a process is killed after writing them.
     Kept,
-    /// A process is killed whose engine had some of them in a buffer: of each database a prefix is left, as long as
-    /// the seed makes it. What was written beside the databases is in the page cache, and stays.
+    /// The process is killed while its engine buffers some of them: each database keeps a prefix whose length the seed
+    /// chooses. The flush markers are in the page cache and survive.
     Killed {
         /// Equal seeds give equal prefixes.
         seed: u64,
     },
     /// They are all gone.
     Lost,
-    /// Power is lost: of each database a prefix is left, as long as the seed makes it, and of all else, too.
+    /// Power is lost: each database and each flush marker keeps a prefix of its writes, whose length the seed chooses.
     Prefix {
         /// Equal seeds give equal prefixes.
         seed: u64,
@@ -129,7 +129,7 @@ pub enum Region {
     Images,
 }
 
-/// What happened to a disk since it was made.
+/// Counters of a disk since it was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskStats {
     /// Writes that were accepted.
@@ -144,7 +144,7 @@ pub struct DiskStats {
     pub faults: u64,
 }
 
-/// What the log of a disk would be found to hold if all that is not flushed were lost.
+/// The log as it would be recovered if all unflushed writes were lost.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DurableLog {
     /// The vote.
@@ -180,7 +180,7 @@ impl Disk {
 
     // --------------------------------------------------------------- crashes
 
-    /// Ends the life of the open store, if there is one, and decides what is left of unflushed writes.
+    /// Invalidates the open store, if any, and decides which unflushed writes survive.
     pub fn crash(&self, unflushed: Unflushed) {
         let mut chance = Chance(match unflushed {
             Unflushed::Killed { seed } | Unflushed::Prefix { seed } => seed,
@@ -235,8 +235,8 @@ impl Disk {
         }
     }
 
-    /// Ends the life of the open store, and makes this disk what another is without its unflushed writes: an older
-    /// [copy](Disk::copy) of itself, say.
+    /// Invalidates the open store, and replaces this disk's data with the durable data of another, such as an older
+    /// [copy](Disk::copy) of itself.
     pub fn put_back(&self, copy: &Disk) {
         // A disk may be put back onto itself.
         let copy = copy.copy();
@@ -249,14 +249,14 @@ impl Disk {
         state.progress = std::mem::take(&mut copy.progress);
     }
 
-    /// Ends the life of the open store, and removes everything: the next one is of a new node.
+    /// Invalidates the open store and erases the disk. The next store is a new node.
     pub fn wipe(&self) {
         self.put_back(&Disk::new());
     }
 
     // ---------------------------------------------------------------- faults
 
-    /// Fails each write beyond so many bytes of keys and values, until there is room again.
+    /// Limits the disk to `bytes` of keys and values. Writes beyond that fail until space is freed.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().faults.capacity = bytes;
     }
@@ -278,7 +278,7 @@ impl Disk {
         self.state.lock().faults.sync = Some(after);
     }
 
-    /// Takes back faults that have not struck, and the capacity.
+    /// Cancels pending faults and removes the capacity limit.
     pub fn heal(&self) {
         self.state.lock().faults = Faults::default();
     }
@@ -307,8 +307,8 @@ impl Disk {
         struck
     }
 
-    /// Ends the life of the open store, and cuts its log short: the newest writes of the log are gone, so many bytes
-    /// of them, though they were flushed. Says how many writes.
+    /// Invalidates the open store, and removes `bytes` of the log's newest writes although they were flushed. Returns
+    /// the number of writes removed.
     pub fn truncate(&self, bytes: u64) -> u64 {
         let mut state = self.state.lock();
         state.end_life();
@@ -320,19 +320,19 @@ impl Disk {
 
     // --------------------------------------------------------------- looking
 
-    /// What happened to it so far.
+    /// The disk's counters.
     #[must_use]
     pub fn stats(&self) -> DiskStats {
         self.state.lock().stats
     }
 
-    /// The node whose disk it is, once there was one.
+    /// The id of the node that owns the disk, once a store has been opened on it.
     #[must_use]
     pub fn node_id(&self) -> Option<u64> {
         self.state.lock().node
     }
 
-    /// Reads the log from what is flushed, be a store open or not. Costs a walk over the whole log.
+    /// Reads the flushed log, whether or not a store is open. Scans the whole log.
     pub fn durable_log(&self) -> Result<DurableLog, StorageError> {
         let memory = self.state.lock().databases.get(&paths().log).cloned();
         let Some(memory) = memory else {
@@ -348,7 +348,7 @@ impl Disk {
 
     // --------------------------------------------------------------- opening
 
-    /// Opens it, or makes a new node of an empty one.
+    /// Opens the disk, or initializes an empty one as a new node.
     pub(crate) fn open(&self, options: &Options) -> Result<Opened, OpenError> {
         let paths = paths();
         let life = Arc::new(self.begin_life(&paths)?);
@@ -455,7 +455,7 @@ impl State {
     }
 }
 
-/// Counts a fault down. True when it strikes.
+/// Counts down to a fault. Returns true when it fires.
 fn strikes(left: &mut Option<u64>) -> bool {
     match left {
         Some(0) => {
@@ -470,14 +470,14 @@ fn strikes(left: &mut Option<u64>) -> bool {
     }
 }
 
-/// From the opening of a store to its end: held by everything that can write.
+/// One generation of the store, from open to crash or close. Held by everything that can write.
 struct Life {
     state: Arc<Mutex<State>>,
     number: u64,
 }
 
 impl Life {
-    /// The disk, if this life has not ended.
+    /// The disk's state, if this generation is still current.
     fn state(&self) -> Result<parking_lot::MutexGuard<'_, State>, StorageError> {
         let state = self.state.lock();
         if state.life == self.number {
@@ -499,7 +499,7 @@ impl Drop for Life {
     }
 }
 
-/// One database, as long as a life lasts.
+/// One database, valid for one generation of the store.
 struct Database {
     life: Arc<Life>,
     memory: Arc<Memory>,
@@ -564,7 +564,7 @@ impl Engine for Database {
     }
 }
 
-/// The disk, as long as a life lasts.
+/// The disk as a backend, valid for one generation of the store.
 struct Device {
     life: Arc<Life>,
 }
@@ -649,7 +649,7 @@ impl Witness for Progress {
     }
 }
 
-/// A small generator (SplitMix64): this crate has no other use for one.
+/// A small random number generator (SplitMix64), which saves a dependency.
 struct Chance(u64);
 
 impl Chance {
@@ -665,7 +665,7 @@ impl Chance {
         self.next() % end
     }
 
-    /// How many of so many writes are kept: often none or all.
+    /// How many of `count` writes survive; often none or all.
     fn prefix(&mut self, count: usize) -> usize {
         match self.below(4) {
             0 => 0,

@@ -86,7 +86,7 @@ struct Inner {
     cache_bytes: u64,
     bytes_per_second: Option<u64>,
     state: Mutex<State>,
-    /// Held while an image is opened or replaced, which takes its time. Taken before `state`.
+    /// Held while an image is opened or replaced, which is slow. Taken before `state`.
     changing: Mutex<()>,
 }
 
@@ -181,7 +181,7 @@ impl Snapshots {
         SnapshotReader::new(self.clone(), image, info.clone())
     }
 
-    /// The image, if somebody reads it already; `None` if it has to be opened.
+    /// The image, if a reader already has it open; `None` if it has to be opened.
     fn open_image(&self, number: u64) -> Result<Option<Arc<Image>>, StorageError> {
         let mut state = self.inner.state.lock();
         state.open.retain(|_, image| image.strong_count() > 0);

@@ -19,7 +19,7 @@ use crate::opening::Opened;
 use crate::snapshots::Snapshots;
 use crate::{LogEngine, Options, opening};
 
-/// Who this node is. It lives and dies with the data: an empty directory is a new node.
+/// The node's identity. It is stored with the data, so an empty directory is a new node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Drawn at random when the directory was created; never zero.
@@ -32,14 +32,14 @@ pub struct Identity {
     pub created: bool,
 }
 
-/// What one part of a data directory occupies.
+/// The disk usage of one part of a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskUse {
     /// `log`, `contents`, `snapshots` or `journal`.
     pub name: &'static str,
     /// Bytes on disk.
     pub disk_bytes: u64,
-    /// Bytes of what is in it that are in use; `None` where nobody counts.
+    /// Bytes of live data; `None` where they are not tracked.
     pub live_bytes: Option<u64>,
 }
 
@@ -55,7 +55,7 @@ pub struct Store {
     pub contents: Contents,
     /// Images of the state machine.
     pub snapshots: Snapshots,
-    /// What happened, as far back as there is room for. The node can do without it.
+    /// The event history, as far back as its limits allow. The node can run without it.
     pub journal: Journal,
     inner: Arc<Inner>,
 }
@@ -68,15 +68,15 @@ struct Inner {
 }
 
 impl Store {
-    /// Opens the directory, or makes a new node of an empty one. Blocks on the disk: sled reads what was
-    /// written since the last open, at worst its whole files, about one to two and a half seconds per
-    /// gigabyte; then every live entry of the log is read and checked. A log in sled whose file is mostly
-    /// unused is then rewritten.
+    /// Opens the directory, or initializes an empty one as a new node. Blocks on the disk. The log engine recovers
+    /// first: the segments engine reads all its files, and sled reads everything written since the last open, at worst
+    /// its whole file, at about 1 to 2.5 seconds per gigabyte. Then every live log entry is read and checked. A log in
+    /// sled whose file is mostly unused is then rewritten.
     ///
-    /// What is foreign, of a newer format, locked, or visibly damaged is refused before anything is changed.
-    /// What only shows once sled has opened a database (a hole in the log, a wrong checksum, less than was
-    /// acknowledged) is refused too, and will be again; sled may then have overwritten the unreadable end of
-    /// its own file, as it does after every crash.
+    /// A directory that is foreign, of a newer format, locked or visibly damaged is refused before anything is changed.
+    /// Damage that shows only once the log is open (a gap, a wrong checksum, missing acknowledged writes) is refused
+    /// too, on every attempt. By then sled may have overwritten the unreadable end of its own file, as it does after
+    /// every crash.
     pub fn open(dir: &Path, options: Options) -> Result<Store, OpenError> {
         #[cfg(feature = "simulation")]
         if let Some(disk) = &options.disk {
@@ -134,7 +134,7 @@ impl Store {
         })
     }
 
-    /// Who this node is.
+    /// The node's identity.
     pub fn identity(&self) -> Identity {
         *self.inner.identity.lock()
     }
@@ -144,8 +144,8 @@ impl Store {
         self.inner.log_engine
     }
 
-    /// Makes this node a member of a cluster, for good and durably. Again with the same id is fine; another
-    /// id is refused. Blocks on the disk.
+    /// Durably sets the node's cluster id. Setting the same id again succeeds; a different id is refused. Blocks on the
+    /// disk.
     pub fn set_cluster_id(&self, cluster_id: [u8; 16]) -> Result<(), StorageError> {
         let mut identity = self.inner.identity.lock();
         match identity.cluster_id {
@@ -166,12 +166,12 @@ impl Store {
         self.set_cluster_id(cluster_id)
     }
 
-    /// Of the file system that holds the directory. Blocks on the disk.
+    /// The size and free space of the file system that holds the directory. Blocks on the disk.
     pub fn disk_space(&self) -> Result<DiskSpace, StorageError> {
         files::disk_space(&self.inner.paths.dir)
     }
 
-    /// What occupies the disk. Reads directories; call it now and then.
+    /// The disk usage of each part of the directory. Scans directories, so call it infrequently.
     pub fn disk_use(&self) -> Vec<DiskUse> {
         let paths = &self.inner.paths;
         let part = |name, path: &Path, live_bytes| DiskUse {
@@ -188,8 +188,8 @@ impl Store {
         ]
     }
 
-    /// Carries out everything ordered, flushes, and stops the writer. Other handles that are still around get
-    /// [`StorageError::Closed`] for their writes. Blocks on the disk.
+    /// Executes and flushes all queued writes, and stops the writer. Writes through remaining handles fail with
+    /// [`StorageError::Closed`]. Blocks on the disk.
     pub fn close(self) -> Result<(), StorageError> {
         self.journal.close();
         self.contents.flush()?;

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-/// Time not used is forgotten beyond this, so that a slow source is not followed by a burst.
+/// The most unused time that can be saved up, so that a slow source is not followed by a burst.
 const CREDIT: Duration = Duration::from_millis(100);
 
 /// Sleeps so that bytes are spent no faster than a rate.
 pub(crate) struct Throttle {
     bytes_per_second: Option<u64>,
-    /// When the bytes spent so far are paid for.
+    /// The time at which the rate allows all bytes spent so far.
     paid: Instant,
 }
 

@@ -14,7 +14,7 @@ use crate::error::StorageError;
 use crate::log::chunk_of;
 use crate::meta::LOG;
 
-/// A segment of which less than one byte in so many is alive is not worth keeping.
+/// A segment is linked only if at least `1 / ALIVE` of its bytes are live.
 const ALIVE: u64 = 2;
 
 /// A segment of the log that is to become a volume.
@@ -24,12 +24,12 @@ pub(super) struct Lent {
     pub(super) file: u64,
     /// The chunks of its entries.
     pub(super) chunks: Vec<ValuePlace>,
-    /// What of it is alive.
+    /// Summary of its live contents.
     pub(super) held: Held,
 }
 
-/// Divides live contents, given in ascending order, into those whose segment of the log is worth keeping, and the others.
-/// `bytes` are the live ones of each entry.
+/// Splits live contents, given in ascending order, into segments worth linking and the remaining ids. `bytes` has the
+/// live bytes of each entry.
 pub(super) fn divide(
     log: &dyn Engine,
     live: &[Id],
@@ -73,7 +73,7 @@ pub(super) fn divide(
     Ok((lent, others))
 }
 
-/// The first and the last of the entries that are in a file with all their parts, and their chunks. What follows it must be known.
+/// The first and last index of the entries that lie entirely in a file, and their chunks. `None` without a next file.
 fn whole_entries(
     file: &ValueFile,
     next: Option<&ValueFile>,

@@ -22,7 +22,7 @@ const PART: u8 = 1;
 const RUN: u8 = 2;
 const HEAD: usize = 1 + 4;
 const LEN: usize = 4;
-/// Before each content of a run: its name and length.
+/// Bytes of the id and length before each content of a run.
 const NAME: usize = 8 + 4 + LEN;
 pub(super) const PART_BYTES: usize = VALUE_LEN_MAX - HEAD - LEN;
 const KEY_LEN: usize = 8 + 4 + 2;
@@ -44,11 +44,11 @@ pub(super) fn kind_of(key: &[u8], value: &[u8]) -> Result<Kind, StorageError> {
     }
 }
 
-/// Gathers contents, in ascending order of their ids, as pairs of a database.
+/// Packs contents, in ascending id order, into key-value pairs.
 #[derive(Default)]
 pub(super) struct Packer {
     pairs: Vec<Pair>,
-    /// The run that is not full yet, with room for its head.
+    /// The unfinished run, with space for its header.
     run: BytesMut,
     /// The id of its first content.
     first: Option<Id>,
@@ -58,7 +58,7 @@ pub(super) struct Packer {
     bytes: u64,
 }
 
-/// What a [`Packer`] gathered.
+/// The output of a [`Packer`].
 pub(super) struct Packed {
     pub(super) pairs: Vec<Pair>,
     /// Lowest and highest id in it.
@@ -259,7 +259,7 @@ pub(super) fn decode_key(key: &[u8]) -> Result<(u64, u32, u16), StorageError> {
     }
 }
 
-/// What follows the head of a value, if the checksum is right.
+/// Verifies the checksum and returns the value without its header.
 fn check(key: &[u8], value: &Bytes) -> Result<Bytes, StorageError> {
     if value.len() < HEAD {
         return Err(damaged(key, "the value is truncated in its header"));

@@ -18,22 +18,23 @@ use crate::error::{OpenError, StorageError};
 use crate::medium::Medium;
 use crate::options::Split;
 
-/// So many stay open in any case: who reads in order is at the end of one and the beginning of the next.
+/// Volumes that stay open regardless of the memory limit: a sequential reader needs the end of one and the start of the
+/// next.
 const OPEN_MIN: usize = 2;
-/// Runs of so many bytes are kept in memory of each, and two in any case.
+/// Bytes of runs cached per volume. At least `RUNS_MIN` runs are cached regardless.
 const RUNS_BYTES: usize = 1 << 20;
 const RUNS_MIN: usize = 2;
-/// An open volume takes its runs, and one byte in so many of what it holds.
+/// An open volume's index is estimated at `1 / INDEX_SHARE` of the volume's bytes.
 const INDEX_SHARE: u64 = 128;
 
-/// Where the volumes of a node stand.
+/// The cache of a node's open volumes.
 pub(super) struct Shelf {
     pub(super) medium: Arc<dyn Medium>,
     pub(super) node: u64,
     pub(super) split: Option<Split>,
-    /// Those that may be closed and are open, each with the bytes it takes, the most recently used one at the back.
+    /// The open volumes that may be closed, each with its memory in bytes; the most recently used is at the back.
     open: Mutex<VecDeque<(Arc<Slot>, u64)>>,
-    /// Bytes that all of them may take; the least recently used ones go first.
+    /// Memory limit in bytes. The least recently used volumes are closed first.
     bytes_max: u64,
 }
 
@@ -41,7 +42,7 @@ pub(super) struct Shelf {
 pub(super) struct Slot {
     path: PathBuf,
     engine: Mutex<Open>,
-    /// The runs that were read last, the newest at the back: who reads in order, side by side with others, reads each once.
+    /// Recently read runs, the newest at the back, so that concurrent sequential readers each read a run only once.
     runs: Mutex<VecDeque<Arc<Run>>>,
 }
 
@@ -49,7 +50,7 @@ pub(super) struct Slot {
 struct Open {
     /// Keeps it open.
     kept: Option<Arc<dyn Engine>>,
-    /// It is open as long as anybody uses it.
+    /// Finds the engine while a reader still holds it.
     used: Option<Weak<dyn Engine>>,
 }
 
@@ -63,7 +64,7 @@ impl Open {
 }
 
 impl Slot {
-    /// The files of a volume; of one that has not ended, opened.
+    /// `engine` is the open engine of a volume that is not sealed.
     pub(super) fn new(path: PathBuf, engine: Option<Arc<dyn Engine>>) -> Arc<Slot> {
         Arc::new(Slot {
             path,
@@ -72,7 +73,7 @@ impl Slot {
         })
     }
 
-    /// What it holds, opened again if it was closed.
+    /// The volume's engine, reopened if it was closed.
     pub(super) fn engine(&self, shelf: &Shelf) -> Result<Arc<dyn Engine>, StorageError> {
         let mut open = self.engine.lock();
         if let Some(engine) = &open.kept {
@@ -89,14 +90,14 @@ impl Slot {
         Ok(engine)
     }
 
-    /// Has it closed when nobody uses it any more.
+    /// Closes the engine once its last user drops it.
     pub(super) fn close(&self) {
         let engine = self.engine.lock().kept.take();
         drop(engine);
         self.runs.lock().clear();
     }
 
-    /// Keeps a run that was read.
+    /// Caches a run.
     pub(super) fn keep(&self, run: Arc<Run>) {
         let mut runs = self.runs.lock();
         runs.push_back(run);
@@ -109,7 +110,7 @@ impl Slot {
         }
     }
 
-    /// The run that an id lies in, if it was read lately.
+    /// The cached run that spans an id, if any.
     pub(super) fn kept(&self, id: Id) -> Option<Arc<Run>> {
         let runs = self.runs.lock();
         let mut newest_first = runs.iter().rev();
@@ -128,7 +129,7 @@ impl Shelf {
         }
     }
 
-    /// Notes that a volume that holds so many bytes is used, and may be closed later; closes what is too much.
+    /// Marks a volume that holds `bytes` as most recently used, and closes volumes beyond the memory limit.
     pub(super) fn used(&self, slot: &Arc<Slot>, bytes: u64) {
         let mut closed = Vec::new();
         {

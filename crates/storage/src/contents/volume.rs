@@ -47,39 +47,39 @@ const NODE: &str = "node";
 const SEQUENCE: &str = "sequence";
 const HELD: &str = "held";
 const LAST: &str = "last";
-/// The name of a file.
+/// The file that marks a volume as sealed.
 const END: &str = "end";
 
-/// A volume. While it lives its directory does too.
+/// A volume. Its directory exists at least until this is dropped.
 pub(super) struct Volume {
     pub(super) number: u64,
     slot: Arc<Slot>,
     shelf: Arc<Shelf>,
     path: PathBuf,
-    /// It is a segment of the log.
+    /// Whether this is a linked log segment.
     lent: bool,
     remove: AtomicBool,
     held: Mutex<Held>,
-    /// Bytes that are known to be needed no more.
+    /// Bytes that are known to be dead.
     dead_bytes: AtomicU64,
 }
 
-/// What a volume holds.
+/// Summary of a volume's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Held {
-    /// Contents, and their bytes. After a crash these may be too low; nothing but thrift hangs on them.
+    /// Number and bytes of the contents. They may be too low after a crash, which affects only compaction.
     pub(super) count: u64,
     pub(super) bytes: u64,
-    /// No id in it is below the first or above the second. `None` if it is empty.
+    /// Lower and upper bound of its ids. `None` if it is empty.
     pub(super) ids: Option<(Id, Id)>,
-    /// Nothing is added any more.
+    /// A sealed volume accepts no more contents.
     pub(super) sealed: bool,
 }
 
-/// What became of a search for one content.
+/// The result of looking up one content.
 pub(super) enum Found {
     Nothing,
-    /// A crash interrupted the writing of a content that is cut into parts: this one is missing.
+    /// A crash interrupted the write of a multi-part content. The error names the missing part.
     Partly(StorageError),
     Whole(Bytes),
 }
@@ -107,7 +107,7 @@ impl Volume {
         ))
     }
 
-    /// Makes a volume of a segment of the log. Durable when it returns. `None` if the file system cannot give a file two names.
+    /// Hard-links a log segment as a volume. Durable when it returns. `None` if the file system has no hard links.
     pub(super) fn keep(
         shelf: &Arc<Shelf>,
         path: PathBuf,
@@ -126,7 +126,7 @@ impl Volume {
         Ok(Some(Self::new(shelf, path, number, None, lent.held, true)))
     }
 
-    /// Opens a volume and checks what can be checked without reading one that has ended. Changes nothing that it holds.
+    /// Opens and checks a volume, without reading the data of a sealed one. Changes no data.
     pub(super) fn open(shelf: &Arc<Shelf>, path: &Path, number: u64) -> Result<Self, OpenError> {
         let (engine, held, lent) = match read_end(shelf, path)? {
             Some((held, chunks)) => (None, held, !chunks.is_empty()),
@@ -161,7 +161,7 @@ impl Volume {
         }
     }
 
-    /// The number of the last flush of which it knows.
+    /// The sequence number of its last flush.
     pub(super) fn sequence(&self) -> Result<u64, StorageError> {
         Ok(read_number(&*self.engine()?, SEQUENCE)?.unwrap_or(0))
     }
@@ -174,7 +174,7 @@ impl Volume {
         *self.held.lock()
     }
 
-    /// Notes that so much of what it holds now is alive.
+    /// Records how many of its current bytes are live.
     pub(super) fn note_live(&self, bytes: u64) {
         let dead = self.held().bytes.saturating_sub(bytes);
         self.dead_bytes.store(dead, Ordering::Relaxed);
@@ -198,12 +198,12 @@ impl Volume {
         ids.map_or(0, |(lowest, highest)| highest.0 - lowest.0)
     }
 
-    /// Has the last holder remove the directory.
+    /// Removes the directory when the last reference is dropped.
     pub(super) fn remove_when_dropped(&self) {
         self.remove.store(true, Ordering::SeqCst);
     }
 
-    /// What it holds, which stays open as long as this is held; the newest volume always does.
+    /// The volume's engine, which stays open while the result is held. The newest volume is always open.
     fn engine(&self) -> Result<Arc<dyn Engine>, StorageError> {
         let engine = self.slot.engine(&self.shelf)?;
         let held = self.held();
@@ -213,7 +213,7 @@ impl Volume {
         Ok(engine)
     }
 
-    /// The file that says how it ended.
+    /// The path of its `end` file.
     pub(super) fn end(&self) -> PathBuf {
         self.path.join(END)
     }
@@ -227,7 +227,7 @@ impl Volume {
     pub(super) fn put(&self, packed: &Packed) -> Result<(), StorageError> {
         let (lowest, highest) = packed.ids;
         {
-            // First, so that whoever sees a content also finds it.
+            // Update the range first, so that a visible content can always be looked up.
             let mut held = self.held.lock();
             debug_assert!(held.ids.is_none_or(|(_, before)| before < lowest) && !held.sealed);
             held.ids = Some((held.ids.map_or(lowest, |(before, _)| before), highest));
@@ -251,8 +251,8 @@ impl Volume {
         engine.flush()
     }
 
-    /// Ends it, durably: nothing is added any more. It must not be empty. One that has ended is ended anew: an earlier process may have
-    /// failed before that was durable.
+    /// Durably seals the volume, which must not be empty. A sealed volume is sealed again, because an earlier process
+    /// may have failed before the seal was durable.
     pub(super) fn seal(&self) -> Result<(), StorageError> {
         let held = self.held();
         if !held.sealed {
@@ -263,7 +263,7 @@ impl Volume {
         let end = encode_end(self.shelf.node, &held, &[]);
         self.shelf.medium.replace(&self.end(), &end)?;
         self.held.lock().sealed = true;
-        // Nobody reads it soon.
+        // It is unlikely to be read soon.
         self.slot.close();
         Ok(())
     }
@@ -304,9 +304,10 @@ impl Volume {
 
     /// The contents of an entry, if this is a segment of the log that has it.
     fn entry(&self, index: u64) -> Result<Option<Run>, StorageError> {
-        let split = self.shelf.split.ok_or_else(|| {
-            StorageError::corrupt("a content volume is a linked log segment, but the store was opened without the `split` option")
-        })?;
+        let split = self
+            .shelf
+            .split
+            .ok_or_else(|| StorageError::corrupt("reading a linked log segment needs the `split` option"))?;
         let engine = self.engine()?;
         let record: Option<Record> = Entries::from(&*engine, index)?.next().transpose()?;
         let Some(record) = record.filter(|record| record.index == index) else {
@@ -317,7 +318,7 @@ impl Volume {
         Ok(Some(Run::of_entry(index, contents)))
     }
 
-    /// Looks for a content where no disk is needed.
+    /// Looks up a content in the run cache, without touching the disk.
     pub(super) fn find_cached(&self, id: Id) -> Option<Bytes> {
         self.slot.kept(id)?.find(id)
     }
@@ -336,7 +337,7 @@ impl Drop for Volume {
     }
 }
 
-/// Walks one volume in order. What is added meanwhile may come or not.
+/// Iterates over one volume in order. Contents added meanwhile may or may not appear.
 pub(super) struct Cursor {
     volume: Arc<Volume>,
     from: Id,
@@ -344,7 +345,7 @@ pub(super) struct Cursor {
     ready: VecDeque<Content>,
 }
 
-/// Where a walk goes on.
+/// Where the cursor continues.
 enum Next {
     /// At a key.
     Key(Bytes),
@@ -445,7 +446,7 @@ impl Cursor {
     }
 }
 
-/// Puts a content together, of which the first part is known.
+/// Reassembles a multi-part content, given its first part.
 fn find_parts(engine: &dyn Engine, id: Id, key: &[u8], first: &Bytes) -> Result<Found, StorageError> {
     let (len, bytes) = run::decode_part(key, first)?;
     if bytes.len() == len {
@@ -485,7 +486,8 @@ fn read_number(engine: &dyn Engine, name: &str) -> Result<Option<u64>, StorageEr
         .transpose()
 }
 
-/// Reads how a volume ended: what it holds, and the chunks in it if it is a segment of the log. `None` if it has not.
+/// Reads a volume's `end` file: its summary and, for a linked log segment, its chunks. `None` if the volume is not
+/// sealed.
 fn read_end(shelf: &Shelf, path: &Path) -> Result<Option<(Held, Vec<ValuePlace>)>, OpenError> {
     let end = path.join(END);
     let Some(bytes) = shelf.medium.read(&end)? else {
@@ -497,7 +499,7 @@ fn read_end(shelf: &Shelf, path: &Path) -> Result<Option<(Held, Vec<ValuePlace>)
     Ok(Some((held, chunks)))
 }
 
-/// Opens the files of a volume that has ended, and makes sure that they are whole and the node's own.
+/// Opens the files of a sealed volume, and checks that they are complete and belong to this node.
 pub(super) fn reopen(shelf: &Shelf, path: &Path) -> Result<Arc<dyn Engine>, OpenError> {
     let (held, chunks) =
         read_end(shelf, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
@@ -534,7 +536,7 @@ fn refuse_stranger(path: &Path, owner: u64, node: u64) -> Result<(), OpenError> 
     Err(OpenError::damaged(path, what))
 }
 
-/// What is held by a volume that has not ended.
+/// The summary of a volume that is not sealed.
 fn read_held(engine: &dyn Engine) -> Result<Held, StorageError> {
     let (count, bytes) = match read(engine, HELD)? {
         Some(mut payload) => (meta::take_u64(&mut payload)?, meta::take_u64(&mut payload)?),
@@ -548,8 +550,8 @@ fn read_held(engine: &dyn Engine) -> Result<Held, StorageError> {
     })
 }
 
-/// The lowest and the highest id that a volume can hold, by its keys. Those without a value count: what is added later
-/// must come after them.
+/// The lowest and highest id of a volume, from its keys. Keys with empty values count, because later writes must sort
+/// after them.
 fn read_ids(engine: &dyn Engine) -> Result<Option<(Id, Id)>, StorageError> {
     let first = engine.ascend(PARTS, &[]).next().transpose()?;
     let last = engine.descend(PARTS, &[0xff; 16]).next().transpose()?;
@@ -587,7 +589,7 @@ fn encode_end(node: u64, held: &Held, chunks: &[ValuePlace]) -> Bytes {
     meta::encode(END, &payload)
 }
 
-/// The node, what is held, and the chunks.
+/// Returns the node id, the summary and the chunks.
 fn decode_end(bytes: &Bytes) -> Result<(u64, Held, Vec<ValuePlace>), StorageError> {
     let mut payload = meta::decode(END, bytes)?;
     let mut read = || {

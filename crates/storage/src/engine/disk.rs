@@ -28,12 +28,12 @@ use crate::{files, hook};
 /// sled writes its file in segments of this size. It is fixed when a database is created.
 const SEGMENT_BYTES: usize = 2 << 20;
 
-/// A handle that is just being dropped elsewhere in this process may hold sled's own lock for a moment.
+/// How long to wait for sled's own lock, which a handle being dropped elsewhere in this process may hold briefly.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// One sled database.
 pub(crate) struct Disk {
-    /// There until it is dropped.
+    /// `None` only while being dropped.
     sled: Option<Sled>,
     path: PathBuf,
     _watch: hook::Watch,
@@ -90,7 +90,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Opening, with a wait for sled's lock, and with panics turned into errors.
+    /// Opens the database, waiting for sled's lock and turning panics into errors.
     fn open_patiently(path: &Path, spaces: &[&str], config: &sled::Config) -> Result<Sled, OpenError> {
         let deadline = Instant::now() + LOCK_PATIENCE;
         loop {
@@ -111,7 +111,7 @@ impl Disk {
                 {
                     std::thread::sleep(Duration::from_millis(5));
                 }
-                // sled's words for "the file ends, or says nothing sensible, where there should be data".
+                // sled reports a truncated or unreadable file with these kinds.
                 Ok(Err(sled::Error::Io(error)))
                     if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::InvalidData) =>
                 {
@@ -171,7 +171,7 @@ impl Disk {
 }
 
 impl Drop for Disk {
-    /// sled syncs once more, and panics if that fails. Nothing hangs on it: what was confirmed was flushed.
+    /// sled syncs once more, and panics if that fails. That is harmless: all acknowledged data was already flushed.
     fn drop(&mut self) {
         let sled = self.sled.take();
         if let Err(panic) = caught(|| drop(sled)) {
@@ -191,8 +191,8 @@ impl Engine for Disk {
             .map(|_previous| ())
     }
 
-    /// A leaf is written anew when it is divided, and a pair whose key is there already makes none longer. So the keys
-    /// come first, alone.
+    /// sled rewrites a leaf when it splits, and updating an existing key never splits one. So the keys are inserted
+    /// first, with empty values.
     fn put_all(&self, space: Space, pairs: &[Pair]) -> Result<(), StorageError> {
         let tree = self.space(space);
         for (key, _) in pairs {
@@ -257,7 +257,7 @@ fn first_blob(path: &Path) -> Option<PathBuf> {
         .map(|entry| entry.path())
 }
 
-/// Looks at a closed database without changing it: is everything there that sled will need?
+/// Checks that a closed database has every file that sled needs, without changing it.
 pub(crate) fn inspect(path: &Path) -> Result<(), OpenError> {
     for name in ["conf", "db", "blobs"] {
         let file = path.join(name);

@@ -11,10 +11,10 @@ use crate::error::StorageError;
 
 type Map = BTreeMap<(Space, Bytes), Bytes>;
 
-/// A write, and what it took the place of.
+/// A written key and its previous value.
 type Undo = (Space, Bytes, Option<Bytes>);
 
-/// So many bytes of the newest flushed writes can be [cut off](Memory::cut).
+/// Bytes of the newest flushed writes that can be [cut off](Memory::cut).
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Keeps what is flushed apart from the writes made since, so that a crash can drop any suffix of those.
@@ -35,13 +35,13 @@ struct State {
     bytes: u64,
     /// A sync has failed: nothing in the journal can become durable any more.
     given_up: bool,
-    /// Flushes, and writes, left before everything fails, if set.
+    /// If set, the number of flushes, and of writes, that succeed before everything fails.
     flushes_left: Option<u64>,
     writes_left: Option<u64>,
 }
 
 impl Memory {
-    /// What another start finds if the power goes now and `kept` of the unflushed writes had made it.
+    /// The state after a power cut in which the first `kept` unflushed writes survive.
     pub(crate) fn crash(&self, kept: usize) -> Memory {
         let state = self.state.lock();
         let mut left = State {
@@ -92,7 +92,7 @@ impl Memory {
     }
 }
 
-/// What a simulated disk does beyond the engine.
+/// Fault injection and accounting for the simulated disk.
 #[cfg(feature = "simulation")]
 impl Memory {
     /// Bytes that its keys and values take.
@@ -111,9 +111,8 @@ impl Memory {
         if state.given_up { 0 } else { state.journal.len() }
     }
 
-    /// Undoes the newest writes, flushed or not, until as many bytes of keys and values are gone, as if a file to
-    /// which they are appended were cut short. Says how many of the flushed ones: no more than [`TAIL_BYTES`] are
-    /// remembered.
+    /// Undoes the newest writes, flushed or not, until `bytes` of keys and values are gone, like truncating an
+    /// append-only file. Returns the number of flushed writes undone; only the last [`TAIL_BYTES`] can be.
     pub(crate) fn cut(&self, bytes: u64) -> u64 {
         let mut state = self.state.lock();
         state.journal.clear();
@@ -175,7 +174,7 @@ impl State {
         }
     }
 
-    /// Whoever reads it now sees what is flushed.
+    /// Resets the visible state to the flushed state.
     fn begin_anew(&mut self) {
         let values = self.flushed.iter();
         self.bytes = values.map(|((_, key), value)| len(key, value)).sum();
@@ -221,7 +220,7 @@ impl Engine for Memory {
 
     fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_> {
         let mut from = Bound::Included((space, Bytes::copy_from_slice(from)));
-        // One look for each step, as a reader of a disk: nothing is locked in between.
+        // One lookup per step, as on a real disk: no lock is held in between.
         Box::new(std::iter::from_fn(move || {
             let state = self.state.lock();
             let (key, value) = state.current.range((from.clone(), Bound::Unbounded)).next()?;

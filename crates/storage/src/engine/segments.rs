@@ -55,21 +55,22 @@ use super::{Engine, Pair, Space, ValueFile, ValuePlace, Walk};
 use crate::error::{OpenError, StorageError};
 use crate::{files, hook};
 
-/// A frame of so many bytes is written before it is flushed.
+/// A frame that reaches this many bytes is written to the file without waiting for a flush.
 const FRAME_BYTES: usize = 1 << 20;
-/// A file grows by so many zeros when less than half as many are left behind a frame that was smaller than that.
+/// Bytes of zeros to preallocate. The file is extended when less than half of this remains after a frame that was also
+/// smaller than half of it.
 const GROWTH: u64 = 128 << 10;
-/// Zeros of a page of the kernel's cache.
+/// One page of zeros, in the size of the kernel's page cache.
 const PAGE: &[u8] = &[0; 4096];
-/// What is alive in the oldest segment is written again if it takes less than one in so many of its bytes.
+/// The oldest segment is compacted once at most `1 / MOVED` of the segment size is live in it.
 const MOVED: u64 = 16;
-/// So many segments that were done with are kept, a few more than a snapshot frees with the default settings.
+/// Maximum number of retired segments kept for reuse: a few more than a snapshot frees with the default settings.
 const SPARES_MAX: usize = 10;
 
 /// A log of keys and values in the files of one directory.
 pub(crate) struct Segments {
     dir: PathBuf,
-    /// A segment that holds so many bytes is followed by another.
+    /// A new segment is started once the last one holds this many bytes.
     segment_bytes: u64,
     state: Mutex<State>,
 }
@@ -82,14 +83,14 @@ struct State {
     /// Where the next frame goes in the last segment, and how long its file is.
     end: u64,
     file_bytes: u64,
-    /// Bytes of the last frame that went to it, until it was seen whether the file should grow.
+    /// Bytes of the last frame written, until `grow` has checked whether to extend the file.
     frame_bytes: Option<u64>,
     /// How much of the last segment is durable.
     durable: u64,
     /// What was written since the last frame went to the file.
     frame: Frame,
     spares: Vec<PathBuf>,
-    /// Behind `end` there may be frames that a crash left. They must go before anything is written.
+    /// A crash may have left frames after `end`. They must be removed before the next write.
     torn: bool,
     failure: Option<StorageError>,
 }
@@ -98,9 +99,9 @@ struct Segment {
     number: u64,
     /// Clones are made with the lock held, by readers.
     file: Arc<File>,
-    /// Bytes of keys and values in it that are alive.
+    /// Bytes of live keys and values.
     live: u64,
-    /// How much was written to it, once nothing follows.
+    /// Its length in bytes, once it is finished.
     ended: Option<u64>,
 }
 
@@ -112,12 +113,12 @@ struct Place {
     len: u32,
 }
 
-/// What an open reads from.
+/// Whether an open may read from the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trust {
-    /// Only the disk: what an earlier process wrote may be in the page cache and nowhere else.
+    /// Read from the disk only: an earlier process's writes may exist only in the page cache.
     Disk,
-    /// The page cache as well: all that the files hold is known to have become durable.
+    /// The page cache may be used: the files are known to be durable.
     Cache,
 }
 
@@ -128,8 +129,8 @@ enum Source {
 }
 
 impl Segments {
-    /// Begins an empty log in a new directory, with so many spaces. Its name and its files are durable, what they hold is
-    /// from the first flush on.
+    /// Creates an empty log with `spaces` spaces in a new directory. The directory and its files are durable on return,
+    /// and their data from the first flush on.
     pub(crate) fn create(dir: &Path, spaces: usize, segment_bytes: u64) -> Result<Self, StorageError> {
         files::create_dir(dir)?;
         let mut state = State::new(spaces);
@@ -155,7 +156,7 @@ impl Segments {
         })
     }
 
-    /// Opens a segment that was [lent](Engine::lend), for reading: its only one, and the values of one space in it.
+    /// Opens a [linked](Engine::lend) segment for reading, as a log with one segment and the given values of one space.
     pub(crate) fn open_lent(dir: &Path, space: Space, values: Vec<ValuePlace>) -> Result<Self, OpenError> {
         let number = 1;
         let (file, file_bytes) = open_file(&path_of(dir, number), false)?;
@@ -284,7 +285,7 @@ impl Engine for Segments {
             let last = state.last();
             (Arc::clone(&last.file), last.number, state.end)
         };
-        // Readers go on meanwhile.
+        // The lock is released, so reads continue during the sync.
         let synced = sync(&file, &self.dir, number);
         let mut state = self.state.lock();
         state.guarded(|state| {
@@ -332,7 +333,7 @@ impl Engine for Segments {
     }
 
     fn lend(&self, file: u64, name: &Path) -> Result<bool, StorageError> {
-        // So that it is not given up meanwhile.
+        // Held so that the segment is not retired meanwhile.
         let state = self.state.lock();
         let mut segments = state.segments.iter();
         if !segments.any(|segment| segment.number == file && segment.ended.is_some()) {
@@ -351,7 +352,7 @@ impl Engine for Segments {
             state.guarded(|state| state.move_oldest(&self.dir, self.segment_bytes))?
         };
         if moved {
-            // What was moved must be durable in its new place before the old one goes.
+            // The moved data must be durable before the old segment is retired.
             self.flush()?;
             let mut state = self.state.lock();
             state.guarded(|state| state.give_up_oldest(&self.dir))?;
@@ -376,7 +377,7 @@ impl State {
         }
     }
 
-    /// Runs a step of writing, unless one has failed.
+    /// Runs a write step, unless an earlier one has failed.
     fn guarded<T>(
         &mut self,
         step: impl FnOnce(&mut Self) -> Result<T, StorageError>,
@@ -411,7 +412,7 @@ impl State {
         Source::File(Arc::clone(&self.segment(place.segment).file), place)
     }
 
-    /// Notes that a key has its value there now, or none.
+    /// Updates the index with a key's new location, or removes the key.
     fn index(&mut self, space: Space, key: Bytes, place: Option<Place>) {
         let key_len = key.len() as u64;
         let before = match place {
@@ -438,7 +439,7 @@ impl State {
         self.index(space, Bytes::copy_from_slice(key), place);
     }
 
-    /// Makes the last segment one to which a frame can be added.
+    /// Prepares the last segment for a new frame, starting a new segment if it is full.
     fn make_room(&mut self, dir: &Path, segment_bytes: u64) -> Result<(), StorageError> {
         if !self.frame.is_empty() {
             return Ok(());
@@ -460,7 +461,7 @@ impl State {
         Ok(())
     }
 
-    /// Removes what a crash left behind the end, so that it can never be taken for what follows.
+    /// Truncates the torn data after the end, so that it can never be mistaken for later frames.
     fn cut(&mut self, dir: &Path) -> Result<(), StorageError> {
         let last = self.last();
         let path = path_of(dir, last.number);
@@ -490,7 +491,7 @@ impl State {
         Ok(())
     }
 
-    /// Hands the frame to the file.
+    /// Writes the pending frame to the file.
     fn write_frame(&mut self) -> Result<(), StorageError> {
         if self.frame.is_empty() {
             return Ok(());
@@ -499,7 +500,7 @@ impl State {
         let bytes = self.frame.finish(number, self.end, self.durable);
         let len = bytes.len();
         let end = self.end + len as u64;
-        // Whole pages, so that none has to be read before.
+        // Write whole pages, so that the kernel need not read any first.
         let page_end = end.next_multiple_of(PAGE.len() as u64);
         bytes.resize((page_end - self.end) as usize, 0);
         let file = &self.segments.back().expect("there is always a segment").file;
@@ -510,14 +511,16 @@ impl State {
         Ok(())
     }
 
-    /// Adds zeros to the last segment, if small frames are about to reach the end of its file. Says whether it did.
+    /// Extends the last segment with zeros if small frames are about to reach the end of its file. Returns whether it
+    /// did.
     fn grow(&mut self, segment_bytes: u64) -> Result<bool, StorageError> {
         let is_small = self.frame_bytes.take().is_some_and(|bytes| bytes < GROWTH / 2);
         if !is_small || self.file_bytes >= segment_bytes.min(self.end + GROWTH / 2) {
             return Ok(false);
         }
         let last = self.last();
-        // One by one: what is written at once may be kept as one, and be written as a whole whenever a part of it changes.
+        // One page per write: the kernel may cache a larger write as one unit, and write all of it back whenever a part
+        // changes.
         for at in (self.file_bytes..self.file_bytes + GROWTH).step_by(PAGE.len()) {
             last.file
                 .write_all_at(PAGE, at)
@@ -527,7 +530,7 @@ impl State {
         Ok(true)
     }
 
-    /// Writes what is alive in the oldest segment again, if that is little. False if there is nothing to give up.
+    /// Appends the oldest segment's live data again, if there is little. Returns false if no segment can be retired.
     fn move_oldest(&mut self, dir: &Path, segment_bytes: u64) -> Result<bool, StorageError> {
         let oldest = &self.segments[0];
         let number = oldest.number;
@@ -550,14 +553,14 @@ impl State {
         Ok(true)
     }
 
-    /// Removes the oldest segment, in which nothing is alive, or makes a spare of it.
+    /// Deletes the oldest segment, which has no live data, or turns it into a spare.
     fn give_up_oldest(&mut self, dir: &Path) -> Result<(), StorageError> {
         let Some(oldest) = self.segments.pop_front() else {
             return Ok(());
         };
         debug_assert_eq!(oldest.live, 0);
         let path = path_of(dir, oldest.number);
-        // Whoever still reads it, or has it under another name, must not see it change.
+        // A file that is still being read, or is hard-linked as a volume, must not be reused.
         let is_ours = Arc::strong_count(&oldest.file) == 1 && files::has_one_name(&oldest.file);
         if is_ours && self.spares.len() < SPARES_MAX {
             let spare = dir.join(format!("{SPARE}{:016x}", oldest.number));
@@ -571,12 +574,12 @@ impl State {
     }
 }
 
-/// The name that a segment must be [lent](Engine::lend) under, to be opened by [`Segments::open_lent`] in a directory.
+/// The path to [link](Engine::lend) a segment to, so that [`Segments::open_lent`] finds it in `dir`.
 pub(crate) fn lent_path(dir: &Path) -> PathBuf {
     path_of(dir, 1)
 }
 
-/// Looks at a closed volume without changing it: is its segment there?
+/// Checks that a closed volume has its segment file, without changing it.
 pub(crate) fn inspect(dir: &Path) -> Result<(), OpenError> {
     let first = path_of(dir, 1);
     match first.is_file() {
@@ -591,7 +594,7 @@ fn path_of(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016x}"))
 }
 
-/// Opens the file of a segment, and says how long it is.
+/// Opens a segment file and returns it with its length.
 fn open_file(path: &Path, create: bool) -> Result<(File, u64), StorageError> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(create).truncate(false);

@@ -48,7 +48,7 @@ pub(super) fn header(node: u64, coverage: &Coverage, body: &[u8]) -> [u8; HEADER
     header.try_into().expect("each field was written")
 }
 
-/// What a checked header says.
+/// A verified header.
 struct Header {
     coverage: Coverage,
     body_len: u32,
@@ -100,7 +100,7 @@ pub(super) fn write(path: &Path, node: u64, coverage: &Coverage, body: &[u8]) ->
     write().map_err(StorageError::io(format!("write {}", path.display())))
 }
 
-/// Looks at the header and the length of a file: what the chunk covers, and the bytes of the file.
+/// Checks a file's header and length. Returns the chunk's coverage and the file's size in bytes.
 pub(super) fn inspect(path: &Path, node: u64) -> Result<(Coverage, u64), StorageError> {
     let (header, file_len, _) = open(path, node)?;
     if file_len != HEADER_BYTES as u64 + u64::from(header.body_len) {
@@ -109,7 +109,7 @@ pub(super) fn inspect(path: &Path, node: u64) -> Result<(Coverage, u64), Storage
     Ok((header.coverage, file_len))
 }
 
-/// Reads the body of a chunk that covers just this, and checks it.
+/// Reads and verifies the body of a chunk, whose coverage must be `expected`.
 pub(super) fn read(path: &Path, node: u64, expected: &Coverage) -> Result<Bytes, StorageError> {
     let (header, _, file) = open(path, node)?;
     if header.coverage != *expected {

@@ -9,11 +9,11 @@ use super::{Place, Shared, WAITING_MAX, chunk};
 use crate::error::StorageError;
 use crate::files;
 
-/// What there is to do, in order.
+/// An operation for the writer thread.
 pub(super) enum Order {
     /// Write the chunk with this first index.
     Write(u64),
-    /// Make all that is written durable, and answer.
+    /// Make all written chunks durable, and report the result.
     Sync(SyncSender<bool>),
 }
 
@@ -43,7 +43,7 @@ impl Writer {
                     let lost = state.lost > state.lost_before;
                     state.lost_before = state.lost;
                     drop(state);
-                    // Whoever asked may be gone.
+                    // The caller may be gone.
                     let _ = done.send(named && !lost);
                 }
             }
@@ -68,7 +68,8 @@ fn write(shared: &Shared, first: u64) {
     }
 }
 
-/// Answers whether the names are durable. In order, so that what is durable after a crash has no hole that the log could not fill.
+/// Syncs and renames the written chunks, and returns whether the directory sync succeeded. Chunks are synced in order,
+/// so that a crash leaves no gap that the log could not fill.
 fn sync(shared: &Shared) -> bool {
     let written: Vec<_> = {
         let state = shared.state.lock();

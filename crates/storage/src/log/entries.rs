@@ -10,8 +10,8 @@ use crate::engine::{Engine, Walk};
 use crate::error::StorageError;
 use crate::meta::LOG;
 
-/// Walks the entries on disk from one index upwards. The first hole, damaged chunk or incomplete entry ends
-/// the walk with an error.
+/// Iterates over the entries on disk from one index upwards. The first gap, damaged chunk or incomplete entry ends the
+/// iteration with an error.
 pub(crate) struct Entries<'a> {
     walk: Walk<'a>,
     run: VecDeque<Bytes>,
@@ -21,7 +21,7 @@ pub(crate) struct Entries<'a> {
 }
 
 impl<'a> Entries<'a> {
-    /// Starts at `from`, which must be there, unless nothing follows it either.
+    /// Starts at entry `from`, which must exist unless the log ends before it.
     pub(crate) fn from(engine: &'a dyn Engine, from: u64) -> Result<Self, StorageError> {
         let start = chunk_of(engine, from)?;
         let walk = engine.ascend(LOG, &start.encode());
@@ -41,7 +41,7 @@ impl<'a> Entries<'a> {
         self.walk.next().map(|pair| pair.and_then(decode))
     }
 
-    /// Gathers the other parts of an entry whose first part is at hand.
+    /// Reads the remaining parts of an entry, given its first part.
     fn gather(&mut self, entry_len: usize, first: &[u8]) -> Result<Bytes, StorageError> {
         let index = self.next;
         let mut entry = BytesMut::with_capacity(entry_len);

@@ -11,14 +11,14 @@ use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::meta::{self, LOG, MetaKey};
 
-/// What a log database holds.
+/// The state recovered from a log database.
 pub(crate) struct Recovered {
     pub(super) position: Position,
     pub(super) tail: Tail,
     pub(super) sizes: Sizes,
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
-    /// An entry of several parts whose write a crash cut short. It was never acknowledged.
+    /// A multi-part entry whose write a crash interrupted. It was never acknowledged.
     pub(super) torn: Option<u64>,
     /// The number of the last group commit.
     pub(crate) sequence: u64,
@@ -90,7 +90,7 @@ impl Recovered {
         records
     }
 
-    /// Bytes of the live entries, about.
+    /// Approximate bytes of the live entries.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.sizes.since(0)
     }

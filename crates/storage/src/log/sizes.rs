@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// One mark is kept for each of so many bytes; the answers are that coarse.
+/// Bytes of log between two marks, and so the precision of the estimates.
 const MARK_BYTES: u64 = 64 << 10;
 
 /// Running totals at some indexes.
@@ -46,7 +46,7 @@ impl Sizes {
         }
     }
 
-    /// Bytes of all entries from `index` on: never too few, and too many by one mark at most.
+    /// Bytes of all entries from `index` on. Never too low, and too high by at most one mark interval.
     pub(super) fn since(&self, index: u64) -> u64 {
         let after = self.marks.partition_point(|(at, _)| *at <= index);
         let mark = after

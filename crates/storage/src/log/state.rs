@@ -13,7 +13,7 @@ use crate::Record;
 use crate::error::StorageError;
 use crate::meta::{self, MetaKey};
 
-/// One order to the writer. They are carried out strictly in the order in which they were given.
+/// One write for the writer. Writes are executed strictly in submission order.
 pub(super) enum Command {
     Append {
         records: Vec<Record>,
@@ -28,13 +28,13 @@ pub(super) enum Command {
         marker: Marker,
         done: Done,
     },
-    /// A meta value. Without anyone who waits for it, it rides on the next flush.
+    /// A meta value. Without a callback it triggers no flush, and becomes durable with the next one.
     Put {
         key: MetaKey,
         payload: Bytes,
         done: Option<Done>,
     },
-    /// Nothing to do on disk: refused, or done already. The answer still keeps its place in the order.
+    /// A write that was refused or needs no disk work. Its callback is still called in order.
     Answer {
         result: Result<(), StorageError>,
         done: Done,
@@ -49,7 +49,7 @@ impl Command {
         }
     }
 
-    /// Whether someone waits for this to be durable.
+    /// Whether a caller waits for this to be durable.
     pub(super) fn wants_flush(&self) -> bool {
         !matches!(self, Command::Put { done: None, .. })
     }
@@ -86,12 +86,12 @@ pub(super) struct Position {
     pub(super) purged: Option<Marker>,
 }
 
-/// The state behind the log's lock. Held for moments only, never across a call to the engine.
+/// The state behind the log's lock, which is held only briefly and never across a call to the engine.
 ///
 /// Invariants:
-/// 1. The live log is `[begin, tail.end())`; what is before `tail.first()` is readable on disk.
+/// 1. The live log is `[begin, tail.end())`; entries before `tail.first()` are readable on disk.
 /// 2. Everything from the lowest index in `unflushed` on is in the tail.
-/// 3. `epoch` grows whenever an index can stop meaning what a reader on its way to the disk believes.
+/// 3. `epoch` grows on every purge or truncation, which can invalidate a concurrent disk read.
 pub(super) struct State {
     pub(super) position: Position,
     pub(super) tail: Tail,
@@ -112,9 +112,9 @@ pub(super) struct State {
 /// How the writer ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Closing {
-    /// Carry out what waits, and stop.
+    /// Execute the queued writes, and stop.
     Drop,
-    /// Also make durable what nobody waits for.
+    /// Also flush the writes that no caller waits for.
     Flush,
 }
 
@@ -162,7 +162,7 @@ impl State {
         }
     }
 
-    /// Adds entries to the tail and the queue, or an answer to the queue.
+    /// Adds entries to the tail and the queue, or queues the error of an invalid append.
     pub(super) fn append(&mut self, records: Vec<Record>, done: Done) {
         let command = match self.check_append(&records) {
             Err(error) => Command::Answer {
@@ -264,7 +264,7 @@ impl State {
         group
     }
 
-    /// Notes that the oldest `appends` appends are on disk, and lets the tail forget what it need not keep.
+    /// Records that the oldest `appends` appends are durable, and evicts from the tail down to `tail_bytes`.
     pub(super) fn flushed(&mut self, appends: usize, tail_bytes: u64) {
         self.unflushed.drain(..appends);
         let keep_from = self

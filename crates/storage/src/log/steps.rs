@@ -20,7 +20,7 @@ pub enum Step {
     Purged,
 }
 
-/// Carries out the orders of one log when it is called.
+/// Drives the writer of one log, one step per call.
 pub(crate) struct Steps {
     slot: Mutex<Slot>,
     waker: Box<dyn Fn() + Send + Sync>,
@@ -31,13 +31,13 @@ enum Slot {
     Empty,
     Ready(Writer),
     Writing(Writer, Written),
-    /// A step is under way, so this call comes from a callback in it.
+    /// A step is running, so this call comes from one of its callbacks.
     Taken,
 }
 
 impl Steps {
-    /// For a log that is yet to be started. `waker` is called for each order, with the log's lock held: it must
-    /// not call into the store.
+    /// For a log that is not started yet. `waker` is called for each write and must not call into the store, whose
+    /// locks may be held.
     pub(crate) fn new(waker: Box<dyn Fn() + Send + Sync>) -> Self {
         Steps {
             slot: Mutex::new(Slot::Empty),
@@ -55,7 +55,7 @@ impl Steps {
         (self.waker)();
     }
 
-    /// Does the next thing. Callbacks run in here; one that calls this gets `Idle`.
+    /// Runs the next step, including its callbacks. A callback that calls this gets `Idle`.
     pub(crate) fn step(&self) -> Step {
         // Not locked while a callback runs.
         let slot = std::mem::replace(&mut *self.slot.lock(), Slot::Taken);
@@ -72,7 +72,7 @@ impl Steps {
         step
     }
 
-    /// Carries out all that waits, for a caller that waits for it.
+    /// Runs all pending steps, for a caller that waits for a write.
     pub(super) fn hurry(&self) {
         assert!(
             !matches!(*self.slot.lock(), Slot::Taken),
@@ -81,8 +81,8 @@ impl Steps {
         while self.step() != Step::Idle {}
     }
 
-    /// Carries out what was ordered before the log was closed. Called by a callback it leaves that to the step in
-    /// which it is.
+    /// Executes the writes submitted before the log was closed. When called from a callback, it leaves that to the
+    /// running step.
     pub(super) fn end(&self) {
         while self.step() != Step::Idle {}
     }

@@ -35,13 +35,13 @@ pub(super) struct Writer {
     pub(super) sequence: u64,
     /// Chunks up to this index are still to be removed.
     pub(super) purging: Option<u64>,
-    /// Whether the engine may have space to give back.
+    /// Whether the engine may have space to reclaim.
     pub(super) reclaiming: bool,
     pub(super) packer: Packer,
     pub(super) shared: Arc<Shared>,
 }
 
-/// What there is to do next.
+/// The writer's next piece of work.
 pub(super) enum Work {
     Commit(Vec<Command>),
     TidyUp,
@@ -79,7 +79,7 @@ impl Writer {
         }
     }
 
-    /// What there is to do now, if anything.
+    /// The work that is ready, if any.
     pub(super) fn waiting(&self, state: &mut State) -> Option<Work> {
         if state.urgent > 0 || (state.closing.is_some() && !state.queue.is_empty()) {
             let options = &self.shared.options;
@@ -98,11 +98,11 @@ impl Writer {
         Written { group, outcome }
     }
 
-    /// Makes a written group durable, and answers.
+    /// Makes a written group durable, and calls its callbacks.
     pub(super) fn flush(&mut self, written: Written) {
         let Written { mut group, outcome } = written;
         if mutant!("callbacks-out-of-order") && outcome.is_ok() {
-            // The newest is told of its flush before it was flushed, and before the older ones.
+            // Acknowledges the newest write before the flush, and before the older writes.
             group
                 .pop()
                 .into_iter()
@@ -159,7 +159,7 @@ impl Writer {
         self.shared.failure.note(outcome)
     }
 
-    /// Carries out a group.
+    /// Writes a group's commands to the engine.
     fn put_group(&mut self, group: &[Command]) -> Result<(), StorageError> {
         let committed = group.iter().rposition(|c| {
             matches!(
@@ -227,13 +227,13 @@ impl Writer {
         meta::put(&*self.engine, MetaKey::Purged, &marker.encode())
     }
 
-    /// Numbers what was written.
+    /// Writes the group's sequence number.
     fn put_number(&mut self) -> Result<(), StorageError> {
         self.sequence += 1;
         meta::put(&*self.engine, MetaKey::Sequence, &self.sequence.to_le_bytes())
     }
 
-    /// Flushes what was written and numbered, and notes the number outside the database.
+    /// Flushes the group, and records its sequence number in the flush marker.
     fn seal(&mut self) -> Result<Duration, StorageError> {
         if mutant!("skip-fsync") {
             return Ok(Duration::ZERO);
@@ -252,7 +252,7 @@ impl Writer {
         Ok(took)
     }
 
-    /// Does a little of what can wait.
+    /// Does one slice of background work: preallocation, purging or reclaiming.
     pub(super) fn tidy_up(&mut self) {
         // A failure is kept by `guarded`.
         let _ = self.guarded("preallocate log space", |writer| writer.engine.prepare());
@@ -284,7 +284,7 @@ impl Writer {
         self.reclaiming = outcome.is_ok() && more;
     }
 
-    /// The last flush, of an orderly stop.
+    /// The final flush of a clean shutdown.
     pub(super) fn end(mut self, closing: Closing) {
         if closing == Closing::Drop {
             return;
@@ -340,12 +340,13 @@ fn shorten(engine: &dyn Engine, key: &Bytes, value: &Bytes, index: u64) -> Resul
     packer.finish(&mut put)
 }
 
-/// Removes at most `slice` chunks that hold nothing after `upto`, and says how many it removed.
+/// Removes at most `slice` chunks that hold nothing after `upto`, and returns how many it removed.
 fn remove_to(engine: &dyn Engine, upto: u64, slice: usize) -> Result<usize, StorageError> {
     let keys = engine.keys(LOG, &[], slice + 1)?;
     let mut removed = 0;
     for (key, next) in keys.iter().zip((1..).map(|next| keys.get(next))).take(slice) {
-        // Without reading it: it ends before the next one begins, unless that has a part of the same entry.
+        // Derive the chunk's last index from the next key, to avoid reading it. The next chunk may be a part of the
+        // same entry.
         let last = match next {
             Some(next) => {
                 let first = ChunkKey::decode(key)?.index;

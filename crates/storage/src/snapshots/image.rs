@@ -30,7 +30,7 @@ pub(super) struct Header {
     pub(super) meta: Bytes,
 }
 
-/// An open image. While it lives its directory does too.
+/// An open image. Its directory exists at least until this is dropped.
 pub(super) struct Image {
     /// `None` only while being dropped.
     engine: Option<Arc<dyn Engine>>,
@@ -58,7 +58,7 @@ impl Image {
         })
     }
 
-    /// Has the last holder remove the directory.
+    /// Removes the directory when the last reference is dropped.
     pub(super) fn remove_when_dropped(&self) {
         self.remove.store(true, Ordering::SeqCst);
     }

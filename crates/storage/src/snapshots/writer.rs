@@ -11,7 +11,7 @@ use crate::error::StorageError;
 use crate::meta::META_LEN_MAX;
 use crate::throttle::Throttle;
 
-/// So many bytes are written together, and flushed, so that a flush of the log never waits behind much.
+/// Bytes that are written and flushed together, so that a log flush never waits behind a large write.
 const FLUSH_EVERY: u64 = 256 << 10;
 
 /// An image being written. Dropped unfinished, it removes what it wrote.
@@ -94,8 +94,8 @@ impl SnapshotWriter {
             .expect("it is there until the writer is dropped")
     }
 
-    /// Completes the image, makes it durable and then the current one; the one before is removed when nobody
-    /// reads it any more. `meta` of at most about 16 KB is given back with it. Blocks on the disk.
+    /// Completes the image, makes it durable, and then makes it current. The previous image is removed after its last
+    /// reader. `meta`, at most about 16 KB, is stored with the image. Blocks on the disk.
     pub fn finish(mut self, meta: Bytes) -> Result<SnapshotInfo, StorageError> {
         // The pointer, with the meta in it, is a value of the log database.
         let max = META_LEN_MAX - 20;
@@ -129,8 +129,8 @@ impl SnapshotWriter {
         let medium = &self.snapshots.inner.medium;
         medium.sync(&self.snapshots.path_of(self.number))?;
         medium.sync(&self.snapshots.inner.dir)?;
-        // From here on the pointer may be on disk even if the answer is an error, so the image must stay. If it
-        // is not, the next open removes the image.
+        // From here on the pointer may be durable even if `install` fails, so the image must stay. If the pointer is
+        // not durable, the next open removes the image.
         self.image = None;
         self.snapshots.install(&info)?;
         Ok(info)

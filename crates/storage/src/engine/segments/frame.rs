@@ -39,14 +39,14 @@ impl Frame {
         self.bytes.len()
     }
 
-    /// Adds a record. Says where in the frame its value is.
+    /// Adds a record, and returns the offset of its value in the frame.
     pub(super) fn add(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) -> u64 {
         let kind = if value.is_some() { PUT } else { REMOVE };
         let space = u8::try_from(space.0).expect("there are few spaces");
         self.push(kind, space, key, value.unwrap_or_default())
     }
 
-    /// Says that nothing follows in this segment.
+    /// Adds the record that ends the segment.
     pub(super) fn end_segment(&mut self) {
         self.push(END, 0, &[], &[]);
     }
@@ -71,7 +71,7 @@ impl Frame {
         Bytes::copy_from_slice(&self.bytes[at..at + len as usize])
     }
 
-    /// Fills in the head. What is behind the frame's end is the caller's to add.
+    /// Fills in the header. The caller adds any padding after the frame.
     pub(super) fn finish(&mut self, segment: u64, at: u64, durable: u64) -> &mut Vec<u8> {
         let len = u32::try_from(self.bytes.len() - HEAD).expect("a frame is in memory");
         self.bytes[..4].copy_from_slice(MARK);
@@ -84,7 +84,7 @@ impl Frame {
 
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
-        // One large entry must not keep its room for good.
+        // One large entry must not keep its memory allocated permanently.
         self.bytes.shrink_to(2 * super::FRAME_BYTES);
     }
 }
@@ -96,7 +96,7 @@ pub(super) struct Found<'a> {
     pub(super) records: &'a [u8],
 }
 
-/// The frame at a place in a segment, if there is a whole one.
+/// The frame at offset `at` of a segment, if a complete and valid one is there.
 pub(super) fn at(segment: u64, bytes: &[u8], at: usize) -> Option<Found<'_>> {
     let head = bytes.get(at..at + HEAD)?;
     let len = u32::from_le_bytes(head[8..12].try_into().ok()?) as usize;
@@ -111,7 +111,7 @@ pub(super) fn at(segment: u64, bytes: &[u8], at: usize) -> Option<Found<'_>> {
     })
 }
 
-/// Where the next mark of a frame is, from a place on.
+/// The offset of the next frame marker at or after `from`.
 pub(super) fn next_mark(bytes: &[u8], from: usize) -> Option<usize> {
     let rest = bytes.get(from..)?;
     rest.windows(MARK.len())
@@ -144,7 +144,7 @@ pub(super) enum Record<'a> {
     End,
 }
 
-/// Reads the records of a frame; `None` where they make no sense.
+/// Iterates over the records of a frame; yields `None` for a malformed one.
 pub(super) fn records(records: &[u8]) -> impl Iterator<Item = Option<Record<'_>>> {
     let mut at = 0;
     std::iter::from_fn(move || {

@@ -87,7 +87,7 @@ impl State {
         Ok(())
     }
 
-    /// Carries out what a frame says whose records begin at `start`. `None` if it makes no sense.
+    /// Applies the records of a frame, which begin at offset `start`, to the index. `None` if one is malformed.
     fn replay(&mut self, segment: u64, start: usize, records: &[u8]) -> Option<()> {
         for record in frame::records(records) {
             match record? {
@@ -118,8 +118,8 @@ fn read_all(file: &File, len: u64, path: &Path) -> Result<Vec<u8>, StorageError>
     Ok(bytes)
 }
 
-/// Whether a frame behind `end` says that more than that was durable. What a crash tore does not: frames that were not
-/// flushed may be there in part.
+/// Whether a frame after `end` records that data beyond `end` was durable. Frames that a crash partly preserved do not,
+/// because they were never flushed.
 fn confirms_more(number: u64, bytes: &[u8], end: usize) -> bool {
     let mut from = end;
     while let Some(at) = frame::next_mark(bytes, from) {
