@@ -43,11 +43,12 @@ pub struct Secret<T>(pub T);
 /// Someone who can log in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Random, and never changed. It signs the user's lease tokens, and tells the user from an earlier one of that name.
+    /// Random and never changed. It signs the user's lease tokens, and distinguishes the user from an earlier one of
+    /// the same name.
     pub key: Secret<[u8; 32]>,
     /// A PHC string. None: only a token or a certificate logs in.
     pub password_hash: Option<Secret<String>>,
-    /// What the user may do beside its permissions.
+    /// Rights in addition to the user's permissions.
     pub role: Role,
     /// A vhost that is not here is closed to the user.
     pub permissions: BTreeMap<VhostName, Permissions>,
@@ -79,7 +80,7 @@ pub struct Permissions {
 /// A second way for a user to log in.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiToken {
-    /// Who it logs in.
+    /// The user that it authenticates.
     pub user: UserName,
     /// Unique among that user's tokens.
     pub name: TokenName,
@@ -87,7 +88,7 @@ pub struct ApiToken {
     pub expires_at: Option<Timestamp>,
 }
 
-/// A change of who may do what. Persisted: new variants go to the end.
+/// A change to users, permissions, tokens or quotas. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange {
     /// Adds a user who does not exist.
@@ -123,7 +124,7 @@ pub enum AccessChange {
     },
     /// Adds an API token.
     AddToken {
-        /// Who it logs in.
+        /// The user that it authenticates.
         user: UserName,
         /// The user has no token of this name.
         name: TokenName,
@@ -134,9 +135,9 @@ pub enum AccessChange {
     },
     /// Deletes an API token.
     RevokeToken {
-        /// Whose.
+        /// The token's user.
         user: UserName,
-        /// Which.
+        /// The token's name.
         name: TokenName,
     },
     /// Replaces a quota.

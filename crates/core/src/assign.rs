@@ -22,7 +22,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Holder, Lease, Queue, Record, State, Taker, Turn, check_lease, invalid};
 use crate::version::MachineVersion;
 
-/// Lease commands that wait.
+/// Waiting lease requests.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     pub(crate) by_request: BTreeMap<(ClientId, u64), Waiter>,
@@ -30,7 +30,7 @@ pub(crate) struct Waiters {
     pub(crate) by_node: BTreeSet<(NodeId, ClientId, u64)>,
 }
 
-/// One lease command that waits. Persisted in snapshots.
+/// One waiting lease request. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Waiter {
     pub(crate) request: RequestId,
@@ -52,18 +52,18 @@ pub(crate) struct Pull<'a> {
     pub(crate) node: NodeId,
 }
 
-/// The answer to one lease command, while it is filled.
+/// The response to one lease command, while it is being filled.
 #[derive(Default)]
 struct Answer {
     leased: Vec<Leased>,
-    /// No less than a protocol needs to carry them.
+    /// An upper bound on its encoded size in any protocol.
     bytes: usize,
 }
 
 impl Answer {
-    /// For the numbers of a delivery, its token, and its framing.
+    /// Bytes for a delivery's numeric fields, token and framing.
     const FIXED_BYTES: usize = 256;
-    /// For those, two queue names and three errors.
+    /// Bytes for those plus two queue names and three errors.
     const OVERHEAD_BYTES_MAX: usize = 4 * 1024;
 
     fn push(&mut self, leased: Leased) {
@@ -181,7 +181,7 @@ impl Broker {
         answer.leased
     }
 
-    /// Whether a message may join an answer. The first always may.
+    /// Whether a message fits into a response. The first always does.
     fn fits(&self, answer: &Answer, queue: QueueId, position: u64) -> bool {
         if self.version == MachineVersion::V1 || answer.leased.is_empty() {
             return true;
@@ -190,7 +190,7 @@ impl Broker {
         answer.bytes + content_bytes + Answer::OVERHEAD_BYTES_MAX <= limits::LEASE_ANSWER_BYTES_MAX
     }
 
-    /// Passes what is ready on to who can take it.
+    /// Assigns a queue's ready messages to its recipients.
     pub(crate) fn assign(&mut self, id: QueueId) {
         self.elect(id);
         let mut served = Vec::new();
@@ -221,7 +221,7 @@ impl Broker {
         self.trim(id);
     }
 
-    /// Whose turn it is, if anybody can take a message.
+    /// The next recipient, if any can take a message.
     pub(crate) fn next_taker(&self, id: QueueId) -> Option<Taker> {
         let queue = self.queues.get(&id)?;
         if queue.head.paused {
@@ -236,9 +236,9 @@ impl Broker {
         self.first_allowed(queue, queue.takers.values().copied())
     }
 
-    /// The first message that can be leased. Those before it whose life is over
-    /// end here, if their deadline did not get to it; where they are more than
-    /// one entry may end, nothing is leased until the next has ended the others.
+    /// The first message that can be leased. Expired messages ahead of it are removed here if their deadline has not
+    /// been processed yet. If they exceed the limit of one entry, nothing is leased until a later entry removes the
+    /// rest.
     fn first_ready(&mut self, queue: QueueId) -> Option<u64> {
         loop {
             let position = self.held(queue).next_ready()?;
@@ -253,7 +253,7 @@ impl Broker {
         }
     }
 
-    /// The consumer whose turn it is takes a message, and goes to the back if that ends its turn.
+    /// Delivers a message to a consumer, which moves to the back if that ends its turn.
     fn deliver(&mut self, queue: QueueId, position: u64, session: SessionId, id: ConsumerId) {
         let from = self.queues.get_mut(&queue).expect("the caller saw it");
         let held = self
@@ -287,8 +287,8 @@ impl Broker {
         });
     }
 
-    /// The waiter whose turn it is takes a message, and goes to the back if it
-    /// asked for more. If the message does not fit its answer, it leaves the line without it.
+    /// Gives a message to a waiting request, which moves to the back if it asked for more. If the message does not fit
+    /// into its response, the request leaves the rotation without it.
     fn serve(&mut self, queue: QueueId, position: u64, request: (ClientId, u64), share: &mut Answer) {
         if !self.fits(share, queue, position) {
             let turn = Turn::unranked(self.waiters.by_request[&request].turn);
@@ -344,7 +344,7 @@ impl Broker {
 
     // ------------------------------------------------------------------ waiters
 
-    /// A request that waits came again: its caller is on this node now.
+    /// Points a retried waiting request at the node that holds its caller.
     pub(crate) fn retarget(&mut self, request: RequestId, node: NodeId) {
         if let Some(mut waiter) = self.waiters.remove(request.client, request.sequence) {
             waiter.node = node;
@@ -353,7 +353,7 @@ impl Broker {
         }
     }
 
-    /// Ends a wait with what it got.
+    /// Completes a waiting request with its leases.
     pub(crate) fn answer(&mut self, client: ClientId, sequence: u64, leased: Vec<Leased>) {
         let Some(Waiter { node, request, .. }) = self.remove_waiter(client, sequence) else {
             return;
@@ -367,7 +367,7 @@ impl Broker {
         });
     }
 
-    /// Ends a wait of which the client says that it does not wait.
+    /// Removes a waiting request without a response.
     pub(crate) fn remove_waiter(&mut self, client: ClientId, sequence: u64) -> Option<Waiter> {
         let waiter = self.waiters.remove(client, sequence)?;
         self.deadlines
@@ -378,8 +378,8 @@ impl Broker {
         Some(waiter)
     }
 
-    /// Ends all waits of callers on a node that is gone. Repeated, such a
-    /// request is answered like one whose time ran out.
+    /// Cancels all waiting requests of callers on a node that is gone. A retry of such a request gets an empty
+    /// response, as after a timeout.
     pub(crate) fn give_up_waiters_of(&mut self, node: NodeId) {
         let all = (node, ClientId(0), 0)..=(node, ClientId(u64::MAX), u64::MAX);
         let waiters: Vec<_> = self.waiters.by_node.range(all).copied().collect();
@@ -392,7 +392,7 @@ impl Broker {
 }
 
 impl Queue {
-    /// What the holder of a lease gets to see.
+    /// The lease as its holder sees it.
     pub(crate) fn leased(&self, position: u64, record: &Record, lease: Lease) -> Leased {
         let attempt = record.attempt();
         Leased {

@@ -38,13 +38,13 @@ const PLACE_BYTES: usize = 4 + 4;
 /// A decoded batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
-    /// The leader's stamp.
+    /// The leader's timestamp.
     pub at: Timestamp,
     /// In the order in which they are applied.
     pub requests: Vec<Request>,
     /// By number; slices of the batch.
     pub contents: Vec<Bytes>,
-    /// Of all bytes of the batch, for the state hash.
+    /// Hash of all bytes of the batch, for the state hash.
     pub digest: u64,
 }
 
@@ -63,9 +63,9 @@ pub enum BatchError {
     /// It has no content of that number.
     #[error("the batch has {count} contents, none of number {number}")]
     NoSuchContent {
-        /// Asked for.
+        /// The requested number.
         number: u32,
-        /// There are.
+        /// The number of contents in the batch.
         count: u32,
     },
 }
@@ -229,7 +229,7 @@ impl Batch {
         })
     }
 
-    /// What [`apply`](crate::Broker::apply) wants to know of this entry.
+    /// The entry's metadata for [`apply`](crate::Broker::apply).
     #[must_use]
     pub fn meta(&self, index: u64) -> Meta {
         Meta {
@@ -307,12 +307,12 @@ impl Head {
             .collect()
     }
 
-    /// The contents stand back to back, up to the end.
+    /// Checks that the contents are contiguous and end with the batch.
     fn check_contents(&self, batch: &Bytes, contents: &[Bytes]) -> Result<(), BatchError> {
         let mut expected = self.contents_at();
         for (number, content) in contents.iter().enumerate() {
             let start = content.as_ptr() as usize - batch.as_ptr() as usize;
-            // A slice of no bytes does not say where it is.
+            // An empty slice has no meaningful address.
             if start != expected && !content.is_empty() {
                 return Err(BatchError::Malformed(format!(
                     "content {number} does not follow the one before"

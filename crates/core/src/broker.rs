@@ -27,49 +27,46 @@ use crate::table::Table;
 use crate::touched::Touched;
 use crate::version::MachineVersion;
 
-/// What the log says of an entry besides its content.
+/// The metadata of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// Where it stands in the log; above that of every entry before.
+    /// The log index; higher than that of every earlier entry.
     pub index: u64,
-    /// The leader's stamp. One in the upper half of the 64 bits counts as the
-    /// highest of the lower half.
+    /// The leader's timestamp. Values above `u64::MAX / 2` are clamped to it.
     pub at: Timestamp,
-    /// Of the entry's bytes; goes into the state hash.
+    /// Hash of the entry's bytes; part of the state hash.
     pub digest: u64,
 }
 
-/// What came of an entry.
+/// The result of applying an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     /// One for each request, in order.
     pub outcomes: Vec<Outcome>,
-    /// What is to be done, in order.
+    /// The effects to perform, in order.
     pub effects: Vec<Effect>,
-    /// Those of its requests that had been executed before, in order.
+    /// The requests that were retries of executed ones, in order.
     pub repeated: Vec<Repeated>,
     /// What happened to messages, in order. Not a part of the state hash.
     #[serde(skip)]
     pub events: Vec<Event>,
 }
 
-/// A request that had been executed before: its outcome is of then, and so is
-/// its place in the log.
+/// A retried request. Its outcome and its log position are those of the original execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repeated {
-    /// Its place among the outcomes of the entry that repeats it.
+    /// Its index among the outcomes of the entry that retries it.
     pub ordinal: u32,
-    /// Index of the entry in which it was executed. Of a lease that waited: the
-    /// entry of the Lease, not the one that answered it.
+    /// Index of the entry that executed it. For a lease request that waited, this is the entry of the Lease command,
+    /// not the one that answered it.
     pub index: u64,
     /// Cluster time of that entry.
     pub at: Timestamp,
 }
 
-/// The broker.
+/// The broker's state machine.
 ///
-/// Fields marked as index follow from the others and are rebuilt by
-/// [`restore`](Broker::restore).
+/// Fields marked as an index are derived from the others and are rebuilt by [`restore`](Broker::restore).
 #[derive(Debug, Default)]
 pub struct Broker {
     pub(crate) index: u64,
@@ -97,47 +94,44 @@ pub struct Broker {
     /// Index.
     pub(crate) deadlines: Deadlines,
 
-    /// Asked for by the entry under way, and in force after it.
+    /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
-    /// Effects of the entry under way; empty between entries.
+    /// Effects of the current entry; empty between entries.
     pub(crate) effects: Vec<Effect>,
-    /// Of the entry under way, as effects.
+    /// Retried requests of the current entry; empty between entries.
     pub(crate) repeated: Vec<Repeated>,
-    /// Of the entry under way, as effects.
+    /// Events of the current entry; empty between entries.
     pub(crate) events: Vec<Event>,
-    /// How many of the entry before there were: a guess at how many come.
+    /// The number of events of the previous entry, as a capacity hint.
     pub(crate) events_before: usize,
-    /// Messages that dead-letter exchanges brought into several queues in the
-    /// entry under way.
+    /// Copies that dead-letter exchanges have fanned out in the current entry.
     pub(crate) copies: usize,
-    /// Bytes of each owner of a byte quota, once a publish of the entry under way has needed them.
+    /// Bytes used by each owner of a byte quota, computed when a publish of the current entry first needs them.
     pub(crate) quota_bytes: Option<BTreeMap<QuotaOwner, u64>>,
-    /// Lives that ended in the entry under way before their deadline came up.
+    /// Expired messages that assignment removed in the current entry before their deadline was processed.
     pub(crate) ended_early: usize,
-    /// Queues in which something may be assigned; empty between commands.
+    /// Dirty queues, on which assignment must run; empty between commands.
     pub(crate) touched: Touched,
-    /// Those of them that are assigned before the others, in this order.
+    /// The dirty queues that are assigned first, in this order.
     pub(crate) served_first: VecDeque<QueueId>,
 }
 
 impl Broker {
-    /// A broker to which nothing has happened.
+    /// An empty broker.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Applies one entry: first the time, then its requests in order.
+    /// Applies one entry: advances time, then executes its requests in order.
     ///
-    /// `contents` has the length in bytes of each content of the entry, by
-    /// number. Message *k* of the first publish takes content *k*, and so on in
-    /// order; a publish that is refused, or was done before, still takes up its
-    /// numbers.
+    /// `contents` has the length in bytes of each content of the entry, by number. Message *k* of the first publish
+    /// takes content *k*, and so on in order; a rejected or retried publish still consumes its numbers.
     ///
     /// # Panics
     ///
-    /// If the index does not grow, or the broker finds itself broken. The node
-    /// must stop then: what it would go on to answer cannot be relied upon.
+    /// If the index does not grow, or an invariant is broken. The node must then stop, because its responses could be
+    /// wrong.
     pub fn apply(&mut self, meta: Meta, requests: &[Request], contents: &[u32]) -> Applied {
         assert!(
             meta.index > self.index || mutant!("double-apply"),
@@ -188,9 +182,8 @@ impl Broker {
         applied
     }
 
-    /// When something is to happen by itself. If that has passed there is more
-    /// to do than fitted into one entry. An entry with a later stamp does
-    /// it, be it empty.
+    /// The time of the next deadline. A time in the past means that the last entry could not process all that was due.
+    /// Any entry with a later timestamp processes it, even an empty one.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let buried = (!self.graves.queue.is_empty()).then_some(self.now);
@@ -206,7 +199,7 @@ impl Broker {
         self.index
     }
 
-    /// Cluster time: the highest stamp of any entry.
+    /// Cluster time: the highest timestamp of any entry.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         self.now
@@ -218,13 +211,13 @@ impl Broker {
         self.version
     }
 
-    /// Two brokers that applied the same entries have the same.
+    /// The state hash, which is equal on brokers that applied the same entries.
     #[must_use]
     pub fn state_hash(&self) -> u128 {
         self.hash.value()
     }
 
-    /// Whether a request would be taken for a repeat, and not be executed again.
+    /// Whether a request would be treated as a retry and not executed again.
     #[must_use]
     pub fn knows_request(&self, id: RequestId) -> bool {
         self.requests.knows(id)
@@ -398,7 +391,7 @@ impl Broker {
         }
     }
 
-    /// Cluster time goes by the log alone, and never back.
+    /// Cluster time depends only on the log, and never goes back.
     fn time_of(&self, meta: &Meta) -> Timestamp {
         let stamp = meta.at.min(Timestamp::LATEST);
         if mutant!("time-goes-back") {
@@ -410,7 +403,7 @@ impl Broker {
         self.now.max(stamp)
     }
 
-    /// Ends a command, or what was due: what follows from it is done before the next.
+    /// Runs after each command and after the deadlines, so that their consequences are applied before the next command.
     fn assign_touched(&mut self) {
         self.delete_unused_exchanges();
         if mutant!("map-order") {
@@ -423,7 +416,7 @@ impl Broker {
         }
     }
 
-    /// Does what is due, oldest first, as far as one entry may.
+    /// Processes due deadlines, oldest first, up to the limit of one entry.
     fn process_due(&mut self) {
         for _ in 0..DUE_PER_ENTRY_MAX {
             match self.deadlines.due(self.now) {
@@ -469,7 +462,7 @@ impl Broker {
     }
 }
 
-/// The contents of an entry, from the first that is still to be taken.
+/// A cursor over the contents of an entry.
 #[derive(Clone, Copy)]
 pub(crate) struct Contents<'a> {
     first: usize,
@@ -477,8 +470,7 @@ pub(crate) struct Contents<'a> {
 }
 
 impl<'a> Contents<'a> {
-    /// Takes the next `count`, or what there is of them: the number of the first,
-    /// and their lengths.
+    /// Takes up to `count` contents. Returns the number of the first and their lengths.
     pub(crate) fn next(&mut self, count: usize) -> (u32, &'a [u32]) {
         let first = self.first;
         self.first += count;

@@ -40,28 +40,28 @@ pub struct MessageView {
     pub grants: u32,
     /// When it was published.
     pub published_at: Timestamp,
-    /// None if it lives for ever.
+    /// None if it never expires.
     pub expires_at: Option<Timestamp>,
     /// Bytes of its content.
     pub content_bytes: u32,
-    /// Why its first failure in this queue was; empty if nobody said.
+    /// The reason for its first failure in this queue; empty if none was given.
     pub first_error: String,
-    /// Why its last failure was; empty if nobody said.
+    /// The reason for its last failure; empty if none was given.
     pub last_error: String,
     /// Of a message of the dead set: why, and since when.
     pub dead: Option<(DeadReason, Timestamp)>,
-    /// It waits for room in its dead-letter target.
+    /// It waits for capacity in its dead-letter target.
     pub backlog: bool,
     /// Of a message that came from another queue as a dead letter.
     pub dead_letter: Option<DeadLetter>,
-    /// The redrive that set it free: index of the entry with which that began.
+    /// If it was redriven: index of the entry that began the redrive.
     pub redrive: Option<u64>,
 }
 
 /// A current lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseView {
-    /// Its number among all.
+    /// Its broker-wide sequence number.
     pub grant: u64,
     /// Who holds it. The client of a pulled one is not kept.
     pub holder: LeasedBy,
@@ -71,7 +71,7 @@ pub struct LeaseView {
     pub until: Timestamp,
 }
 
-/// Which messages to look at: all that is set must hold.
+/// Selects messages. All conditions that are set must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
     /// Empty = any.
@@ -88,9 +88,9 @@ pub struct Filter {
     pub reason: Option<DeadReason>,
     /// One of these; empty = any.
     pub messages: Vec<MessageId>,
-    /// Set free by the redrive that began with this entry.
+    /// Redriven by the redrive that began with this entry.
     pub redrive: Option<u64>,
-    /// In the dead set, or come as a dead letter: what a redrive can take.
+    /// Only messages that can be redriven: in the dead set, or dead-lettered into this queue.
     pub dead_letters_only: bool,
 }
 
@@ -99,7 +99,7 @@ pub struct Filter {
 pub struct Browsed {
     /// By position.
     pub messages: Vec<MessageView>,
-    /// Where to go on; None if this was the end.
+    /// The position to continue from; None at the end.
     pub next: Option<u64>,
 }
 
@@ -116,9 +116,9 @@ pub struct ExchangeView {
     pub received: u64,
     /// Messages that it had no route for.
     pub unroutable: u64,
-    /// Messages not taken because of their dedup id.
+    /// Messages dropped as duplicates.
     pub duplicates: u64,
-    /// From it, in order.
+    /// The bindings from it, in order.
     pub bindings: Vec<crate::command::Binding>,
 }
 
@@ -129,7 +129,7 @@ pub enum Obstacle {
     Paused,
     /// It holds nothing that could be leased, now or later.
     Empty,
-    /// Messages are ready, and nobody asks for any.
+    /// Messages are ready, but the queue has no consumer.
     NoConsumer {
         /// Ready.
         ready: u64,
@@ -143,12 +143,12 @@ pub enum Obstacle {
     },
     /// Ready messages wait for others of their groups.
     GroupsBusy {
-        /// Groups with a ready message and no free place.
+        /// Groups that have a ready message and are at their concurrency limit.
         groups: u64,
         /// Ready messages in them.
         messages: u64,
     },
-    /// The next consumer waits until leases of the one before it are over.
+    /// The new active consumer waits for the leases of the previous one to end.
     SingleActiveBusy {
         /// Those leases.
         leases: u64,
@@ -169,7 +169,7 @@ pub enum Obstacle {
         /// The first of these leases ends here.
         until: Timestamp,
     },
-    /// Dead letters wait for room in their target.
+    /// Dead letters wait for capacity in their target.
     DeadLetterBacklog {
         /// How many.
         messages: u64,
@@ -179,11 +179,10 @@ pub enum Obstacle {
 }
 
 impl Broker {
-    /// The messages of a queue that pass a filter, by position, from a position
-    /// on: at most `count_max`, and as far as they are among the first
-    /// `scan_max` that are looked at. None if there is no such queue.
+    /// The messages of a queue that match a filter, in position order from `from`. Returns at most `count_max` messages
+    /// and scans at most `scan_max`. None if there is no such queue.
     ///
-    /// A filter by id or dedup id looks at those messages only.
+    /// A filter by id or dedup id scans only those messages.
     #[must_use]
     pub fn browse(
         &self,
@@ -283,7 +282,7 @@ impl Broker {
 }
 
 impl Filter {
-    /// The positions of all that can pass, if few can.
+    /// The candidate positions, if an index can narrow them down.
     fn candidates(&self, queue: &Queue) -> Option<BTreeSet<u64>> {
         if !self.messages.is_empty() {
             let ids = self.messages.iter();

@@ -16,7 +16,7 @@ use crate::version::MachineVersion;
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// None for what nodes propose by themselves, which is safe to repeat as it is.
+    /// None for commands that nodes propose themselves, which are idempotent.
     pub id: Option<RequestId>,
     /// What to do.
     pub command: Command,
@@ -25,25 +25,25 @@ pub struct Request {
 /// Everything that changes the state. Persisted: new variants go to the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Ensures a queue.
+    /// Declares a queue. Idempotent.
     DeclareQueue {
         /// Its name.
         name: QueueName,
-        /// Unset = default for a new queue, "whatever it is" for an existing one.
+        /// An unset field is the default for a new queue, and is not compared for an existing one.
         settings: SettingsPatch,
     },
     /// Changes the set fields of a queue's settings.
     UpdateQueue {
         /// Its name.
         name: QueueName,
-        /// Unset = as it is.
+        /// Unset fields stay unchanged.
         settings: SettingsPatch,
     },
     /// Removes the messages in certain states.
     PurgeQueue {
         /// Its name.
         name: QueueName,
-        /// Which.
+        /// The states to purge.
         states: PurgeStates,
     },
     /// Deletes a queue, its messages and its consumers.
@@ -58,7 +58,7 @@ pub enum Command {
     /// Adds messages to a queue, or to all queues to which an exchange routes
     /// them: all of them or none.
     Publish(Publish),
-    /// Leases up to `count_max` messages now, or the first that come within `wait`.
+    /// Leases up to `count_max` messages now, or the first that become ready within `wait`.
     Lease {
         /// The queue.
         queue: QueueName,
@@ -68,13 +68,12 @@ pub enum Command {
         lease: Option<Millis>,
         /// Zero = answer at once.
         wait: Millis,
-        /// The node that holds the caller, which gets the leases as an effect
-        /// if they come later.
+        /// The node that holds the caller. It receives later leases as an effect.
         node: NodeId,
     },
-    /// Settles leases, each by itself.
+    /// Settles leases, each independently.
     Settle {
-        /// What to do with which.
+        /// The leases and their verdicts.
         settlements: Vec<Settlement>,
     },
     /// Opens a session on a node, or moves an existing one there, with its
@@ -87,16 +86,14 @@ pub enum Command {
         /// Of that node.
         incarnation: Incarnation,
     },
-    /// Ends a session, if it has not been attached again since: its consumers
-    /// go, its leases are released.
+    /// Ends a session, unless it has been attached again since: removes its consumers and releases its leases.
     CloseSession {
         /// The session.
         session: SessionId,
         /// From the outcome of the attach.
         epoch: u64,
     },
-    /// Adds a consumer to a session. An existing one of that id with the same
-    /// queue is left as it is, but for its credit.
+    /// Adds a consumer to a session. If one with that id and queue exists, only its credit is updated.
     Consume {
         /// The session.
         session: SessionId,
@@ -110,7 +107,7 @@ pub enum Command {
         lease: Option<Millis>,
         /// For listings; up to 255 bytes.
         name: String,
-        /// A consumer is given nothing while one of a higher priority can take it.
+        /// A consumer receives nothing while one of a higher priority can take the message.
         priority: i32,
     },
     /// Removes a consumer. Its leases stay with the session.
@@ -129,40 +126,38 @@ pub enum Command {
         /// Most unsettled deliveries: 0 (paused) to 65,535.
         credit: u32,
     },
-    /// A node's process has started: leases that wait for callers of its
-    /// earlier lives are given up, and sessions of those lives end after
-    /// [`SESSION_GRACE`](crate::limits::SESSION_GRACE), unless they are
-    /// attached again, here or elsewhere.
+    /// A node's process has started. Waiting lease requests of its earlier incarnations are cancelled, and their
+    /// sessions end after [`SESSION_GRACE`](crate::limits::SESSION_GRACE) unless they are attached again, on any node.
     NodeUp {
         /// The node.
         node: NodeId,
-        /// Its new life.
+        /// Its new incarnation.
         incarnation: Incarnation,
     },
-    /// A node is taken for dead: sessions and waiting leases of that life end
-    /// at once. If it was not dead, its next attach is as good as any.
+    /// A node is presumed dead: the sessions and waiting lease requests of that incarnation end at once. If it is still
+    /// running, it can attach sessions again.
     NodeDown {
         /// The node.
         node: NodeId,
-        /// The life that ended.
+        /// The incarnation that ended.
         incarnation: Incarnation,
     },
-    /// Nothing but the passage of time.
+    /// Only advances time.
     Tick,
-    /// Ensures an exchange.
+    /// Declares an exchange. Idempotent.
     DeclareExchange {
         /// Its name.
         name: ExchangeName,
         /// How it routes; cannot be changed later.
         kind: ExchangeKind,
-        /// Unset = default for a new exchange, "whatever it is" for an existing one.
+        /// An unset field is the default for a new exchange, and is not compared for an existing one.
         settings: ExchangeSettingsPatch,
     },
     /// Changes the set fields of an exchange's settings.
     UpdateExchange {
         /// Its name.
         name: ExchangeName,
-        /// Unset = as it is.
+        /// Unset fields stay unchanged.
         settings: ExchangeSettingsPatch,
     },
     /// Deletes an exchange and the bindings from and to it.
@@ -172,28 +167,26 @@ pub enum Command {
         /// Refuse if a binding leads from or to it.
         if_unused: bool,
     },
-    /// Ensures a binding.
+    /// Adds a binding. Idempotent.
     Bind(Binding),
     /// Removes a binding, if it is there.
     Unbind(Binding),
-    /// Stops a queue from giving out messages, or lets it go on. Consumers stay
-    /// attached, leases go on, publishes are accepted.
+    /// Pauses or resumes delivery from a queue. Consumers stay attached, leases keep running, and publishes are
+    /// accepted.
     PauseQueue {
         /// Its name.
         name: QueueName,
-        /// False = go on.
+        /// False = resume.
         paused: bool,
     },
-    /// Settles leases and publishes messages as one: all of it is done, or the
-    /// whole is refused.
+    /// Settles leases and publishes messages atomically.
     Transact {
-        /// Each of another lease.
+        /// Each must name a different lease.
         settlements: Vec<Settlement>,
         /// In order.
         publishes: Vec<Publish>,
     },
-    /// A session has lost its connection and may be resumed: it is given nothing,
-    /// keeps what it holds, and ends after
+    /// A session has lost its connection and may be resumed. It receives no messages, keeps its leases, and ends after
     /// [`SESSION_GRACE`](crate::limits::SESSION_GRACE) unless it is attached again.
     DetachSession {
         /// The session.
@@ -201,21 +194,21 @@ pub enum Command {
         /// From the outcome of the attach.
         epoch: u64,
     },
-    /// A node is not heard of: the sessions of that life and of earlier ones are
-    /// detached, and waiting leases of its callers are given up.
+    /// A node is unresponsive: the sessions of that and earlier incarnations are detached, and the waiting lease
+    /// requests of its callers are cancelled.
     NodeSilent {
         /// The node.
         node: NodeId,
-        /// The life that fell silent.
+        /// The unresponsive incarnation.
         incarnation: Incarnation,
     },
-    /// Does something with certain messages of a queue, with each by itself.
+    /// Applies an operation to selected messages of a queue, to each independently.
     Operate {
         /// The queue that holds them.
         queue: QueueName,
         /// 1 to 4,096.
         messages: Vec<Selector>,
-        /// What.
+        /// The operation.
         operation: Operation,
     },
     /// Raises the machine version for the entries after this one. It never goes down.
@@ -234,7 +227,7 @@ pub enum Command {
     /// The first command of a leadership, and the first of its entry: the time since the
     /// previous entry is added to running leases.
     BeginLeadership,
-    /// As `Consume`, for a consumer that holds messages for as long as its session lasts, or that wants the queue alone.
+    /// Like `Consume`, for a consumer whose leases last as long as its session, or that is exclusive.
     Subscribe {
         /// The session.
         session: SessionId,
@@ -248,7 +241,7 @@ pub enum Command {
         lease: Option<Millis>,
         /// For listings; up to 255 bytes.
         name: String,
-        /// A consumer is given nothing while one of a higher priority can take it.
+        /// A consumer receives nothing while one of a higher priority can take the message.
         priority: i32,
         /// Refuse if the queue has a consumer, and refuse others while this one stays.
         exclusive: bool,
@@ -257,7 +250,7 @@ pub enum Command {
     Get {
         /// The session.
         session: SessionId,
-        /// What the lease is counted under. No consumer of this id need exist.
+        /// The consumer id that the lease is counted under. No such consumer need exist.
         consumer: ConsumerId,
         /// The queue.
         queue: QueueName,
@@ -271,7 +264,7 @@ pub enum Command {
         /// 0 to 65,535; None = no limit.
         credit: Option<u32>,
     },
-    /// Ensures a vhost.
+    /// Declares a vhost. Idempotent.
     DeclareVhost {
         /// Its name.
         name: VhostName,
@@ -299,8 +292,7 @@ impl Command {
     }
 }
 
-/// Messages that go to one place. Their contents are the next
-/// `messages.len()` contents of the batch.
+/// Messages for one target. Their contents are the next `messages.len()` contents of the batch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publish {
     /// Where to.
@@ -349,8 +341,7 @@ impl Target {
     }
 }
 
-/// What a publish says of one message. Its content (properties and body) stands
-/// in the batch.
+/// The metadata of one published message. Its content (properties and body) is in the batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMessage {
     /// Not delivered before this has passed.
@@ -358,12 +349,11 @@ pub struct NewMessage {
     /// Not delivered before this time; zero = now. If a delay is set too the
     /// later counts.
     pub deliver_at: Timestamp,
-    /// Zero = the queue's. If both are set the shorter counts. Its time starts
-    /// when the delay has passed.
+    /// Zero = the queue's TTL. If both are set, the shorter applies. The TTL starts when the delay has passed.
     pub ttl: Millis,
     /// Higher ones are leased first, up to the queue's `priority_max`.
     pub priority: u8,
-    /// What few messages have, so that the others do not pay for it.
+    /// Boxed, because few messages have these fields.
     pub labels: Option<Box<Labels>>,
 }
 
@@ -375,17 +365,17 @@ impl NewMessage {
     }
 }
 
-/// What routing, order and deduplication know of a message. Empty = none.
+/// The fields used for routing, ordering and deduplication. Empty = none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Labels {
     /// For the exchange; up to 255 bytes.
     pub routing_key: String,
     /// Messages of one group are in order, one at a time; up to 255 bytes.
     pub group: String,
-    /// A second message of this id is not taken; up to 255 bytes.
+    /// A later message with this id is dropped as a duplicate; up to 255 bytes.
     pub dedup_id: String,
-    /// By name. Whoever proposes puts them in where an exchange may look at
-    /// them: in publishes to exchanges, and to queues with a dead-letter exchange.
+    /// By name. The proposer includes them only where an exchange may match on them: in publishes to exchanges, and to
+    /// queues with a dead-letter exchange.
     pub headers: BTreeMap<String, String>,
 }
 
@@ -407,9 +397,9 @@ pub enum ExchangeKind {
 /// two bindings.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Binding {
-    /// Routes.
+    /// The exchange that routes.
     pub source: ExchangeName,
-    /// Is routed to.
+    /// Receives the matching messages.
     pub destination: Destination,
     /// The key of direct and topic exchanges; up to 255 bytes. Others only keep it.
     pub routing_key: String,
@@ -483,7 +473,7 @@ impl fmt::Display for Selector {
     }
 }
 
-/// What an operator does with a message. None touches a message that is leased.
+/// An operator's action on a message. Leased messages are always refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Removes it, in any state but leased. Of a delayed message this is the
@@ -491,7 +481,7 @@ pub enum Operation {
     Delete,
     /// Appends it to another queue, as ready and with no attempts made.
     Move {
-        /// Must exist, and have room.
+        /// Must exist and have capacity.
         to: QueueName,
     },
     /// A ready or delayed message becomes ready at that time; now if it is past.
@@ -511,7 +501,7 @@ pub enum Operation {
         /// one. None = it begins here.
         continues: Option<u64>,
     },
-    /// Puts a message that a redrive set free back to where that found it.
+    /// Restores a redriven message to its state before the redrive.
     UndoRedrive {
         /// Index of the entry with which that redrive began.
         redrive: u64,
@@ -527,7 +517,7 @@ pub struct Settlement {
     pub verdict: Verdict,
 }
 
-/// What a holder says of its lease.
+/// How a holder settles or extends its lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
     /// Done: the message leaves.

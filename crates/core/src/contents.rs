@@ -10,15 +10,14 @@ use crate::effect::Effect;
 use crate::ids::MessageId;
 use crate::queue::Record;
 
-/// An index: for each content that is or was shared, how many records refer to
-/// it, those in graves included.
+/// An index: for each content that is or was shared, the number of records that refer to it, including pending deletes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedContents {
     references: BTreeMap<MessageId, u64>,
 }
 
 impl SharedContents {
-    /// Counts a record of those that are there.
+    /// Counts an existing record.
     pub(crate) fn count(&mut self, record: &Record) {
         if record.shared {
             self.add(record.id, 1);
@@ -30,7 +29,7 @@ impl SharedContents {
         *self.references.entry(id).or_default() += references;
     }
 
-    /// A record refers to its content no more; true if it was the last.
+    /// Drops a record's reference to its content. Returns true if it was the last.
     fn release(&mut self, record: &Record) -> bool {
         if !record.shared {
             return true;
@@ -46,7 +45,7 @@ impl SharedContents {
 }
 
 impl Broker {
-    /// A record that referred to a content is gone.
+    /// Releases the content of a removed record, and emits an effect if that was the last reference.
     pub(crate) fn drop_content(&mut self, record: &Record) {
         if self.shared.release(record) {
             self.effects.push(Effect::ContentDropped { id: record.id });

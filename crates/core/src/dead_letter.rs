@@ -33,17 +33,17 @@ use crate::room::Displacing;
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
-/// When the backlog of a queue is tried again. Persisted in its head.
+/// The next retry of a queue's backlog. Persisted in its head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Retry {
     pub(crate) at: Timestamp,
-    /// With the first letter of the backlog at this position or after it.
+    /// The retry starts at the first backlog position at or after this one.
     from: u64,
-    /// Letters that were passed over in this round.
+    /// Dead letters skipped in this round.
     passed_over: u32,
 }
 
-/// Where a dead letter goes.
+/// The route of a dead letter.
 struct Way {
     /// To these queues, in the order of their ids.
     targets: Vec<QueueId>,
@@ -51,22 +51,22 @@ struct Way {
     flows: BTreeMap<ExchangeId, Flow>,
 }
 
-/// Why a dead letter goes nowhere.
+/// Why a dead letter is blocked.
 enum Stays {
-    /// Until there is room, and so do those after it.
+    /// A target is full, which also blocks the dead letters behind it.
     ForRoom,
     /// Its target does not exist, or nothing routes it. `for_all`: the same holds for those after it.
     NoTarget {
         for_all: bool,
     },
-    /// It would not fit into an empty target either: others may go.
+    /// It is too large even for an empty target; others may proceed.
     Alone,
     ForGood,
 }
 
 impl Broker {
-    /// Sends a message to where dead letters of its queue go, or leaves it in the
-    /// dead set. `displacing` says for what it makes room, if it does.
+    /// Sends a message to its queue's dead-letter target, or leaves it in the dead set. `displacing` has the evictions
+    /// in progress, if any.
     pub(crate) fn dead_letter(
         &mut self,
         queue: QueueId,
@@ -78,7 +78,7 @@ impl Broker {
             self.held(queue).head.settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
         match self.way_of_letter(queue, position, reason, displacing) {
             Ok(way) => self.send_letter(queue, position, reason, &way, displacing),
-            // Taken out before it is known to get in.
+            // Removes the message before its target has accepted it.
             Err(Stays::ForRoom | Stays::NoTarget { for_all: true })
                 if mutant!("dead-letter-in-two-steps") =>
             {
@@ -225,7 +225,7 @@ impl Broker {
         }
     }
 
-    /// One record becomes several.
+    /// Marks a record's content as shared by `records` copies.
     fn share(&mut self, record: &mut Record, records: usize) {
         if records < 2 {
             return;
@@ -238,7 +238,7 @@ impl Broker {
 
     // ------------------------------------------------------------------ backlog
 
-    /// It is time to try the first letter of a backlog, or the next.
+    /// Retries the next dead letter of a queue's backlog.
     pub(crate) fn retry_backlog(&mut self, queue: QueueId) {
         let held = self.held(queue);
         let Some(retry) = held.head.retry else {
@@ -273,8 +273,7 @@ impl Broker {
         }
     }
 
-    /// The settings of a queue have changed, or its backlog may go for another
-    /// reason.
+    /// Retries the backlog at once, for example after the queue's settings changed.
     pub(crate) fn hurry_backlog(&mut self, queue: QueueId) {
         self.retry_now(queue, 0, 0);
     }
@@ -287,7 +286,7 @@ impl Broker {
         self.set_retry(queue, self.now.after(BACKLOG_RETRY), from, 0);
     }
 
-    /// Tries then instead; not at all if there is no backlog any more.
+    /// Reschedules the retry, unless the backlog is empty.
     fn set_retry(&mut self, queue: QueueId, at: Timestamp, from: u64, passed_over: u32) {
         let head = &mut self.queues.get_mut(&queue).expect("the caller saw it").head;
         if let Some(retry) = &mut head.retry {
@@ -301,7 +300,7 @@ impl Broker {
         }
     }
 
-    /// A backlog begins to be tried with its first letter, and ends with its last.
+    /// Schedules a retry when the backlog becomes non-empty, and cancels it when the backlog empties.
     pub(crate) fn follow_backlog(&mut self, id: QueueId) {
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
         match (queue.backlog.is_empty(), queue.head.retry) {
@@ -324,7 +323,7 @@ impl Broker {
     }
 }
 
-/// What exchanges know of a message. Kept of those that may be routed once more.
+/// A message's routing key and headers. Kept only for messages that a dead-letter exchange may route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Address {
     /// None = the name of its queue.
@@ -351,14 +350,14 @@ impl Queue {
 }
 
 impl Settings {
-    /// A consumer's rejection breaks a cycle of queues, which therefore cannot run by itself.
+    /// A cycle of queues is allowed if it includes a consumer's rejection, because it then cannot loop by itself.
     fn allows_cycle(&self, reason: DeadReason) -> bool {
         self.dead_letter_history && reason == DeadReason::Rejected
     }
 }
 
 impl Record {
-    /// Makes it a dead letter of a queue, with its attempts still to be made.
+    /// Turns the record into a dead letter from `origin`, with its attempts reset.
     fn seal(&mut self, origin_id: QueueId, origin: QueueName, reason: DeadReason, index: u64, at: Timestamp) {
         let attempts = u32::from(self.failures);
         let last_error = self.last_error().to_owned();

@@ -7,32 +7,32 @@ use crate::exchange::ExchangeId;
 use crate::ids::{ClientId, QueueId, SessionId, Timestamp};
 use crate::positions::Positions;
 
-/// What falls due.
+/// The kinds of deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Due {
-    /// A lease or a delay ends, or a message's life.
+    /// A message's lease, delay or TTL expires.
     Message { queue: QueueId, position: u64 },
-    /// A lease has waited long enough.
+    /// A waiting lease request times out.
     Waiter { client: ClientId, sequence: u64 },
-    /// Nobody came back for a session.
+    /// The grace period of an orphaned session ends.
     Orphan { session: SessionId },
-    /// Dead letters of a queue may find room in their target.
+    /// A queue's dead-letter backlog is retried.
     Backlog { queue: QueueId },
-    /// No dedup id of a queue is known any more.
+    /// All ids in a queue's deduplication window have expired.
     QueueWindow { queue: QueueId },
-    /// No dedup id of an exchange is known any more.
+    /// All ids in an exchange's deduplication window have expired.
     ExchangeWindow { exchange: ExchangeId },
-    /// The [lifetime](crate::lifetime) of a queue is over.
+    /// A queue is [deleted automatically](crate::lifetime).
     Queue { queue: QueueId },
 }
 
 /// An index: rebuilt on restore, equal to what was there before.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
-    /// Those of messages, which are many. In one order with the next.
+    /// Message deadlines, which are numerous. They fire in one order with `by_time`.
     messages: Positions<(Timestamp, QueueId)>,
     by_time: BTreeSet<(Timestamp, Due)>,
-    /// Those that may be late: they come when none of the others is due.
+    /// Deadlines that may be late: they fire only when no other is due.
     windows: BTreeSet<(Timestamp, Due)>,
 }
 
@@ -53,7 +53,7 @@ impl Deadlines {
         debug_assert!(found, "{due:?} is not there");
     }
 
-    /// Moves what may have had a time, and may have one.
+    /// Moves, adds or removes a deadline.
     pub(crate) fn change(&mut self, due: Due, before: Option<Timestamp>, after: Option<Timestamp>) {
         if before == after {
             return;
@@ -71,7 +71,7 @@ impl Deadlines {
         self.firsts().map(|(at, _)| at).min()
     }
 
-    /// The first whose time has come, if any. It stays until it is removed.
+    /// The first deadline that is due, if any. It stays until it is removed.
     pub(crate) fn due(&self, now: Timestamp) -> Option<Due> {
         self.firsts().find(|(at, _)| *at <= now).map(|(_, due)| due)
     }
@@ -81,7 +81,7 @@ impl Deadlines {
         self.messages.iter().map(of_message).chain(others)
     }
 
-    /// The first that somebody may wait for, then the first that may be late.
+    /// The first deadline that clients can observe, then the first that may be late.
     fn firsts(&self) -> impl Iterator<Item = (Timestamp, Due)> {
         let awaited = [
             self.messages.first().map(of_message),
@@ -91,7 +91,7 @@ impl Deadlines {
         awaited.into_iter().chain(self.windows.first().copied())
     }
 
-    /// Of what is no message.
+    /// The set for a deadline that is not a message's.
     fn home(&mut self, due: Due) -> &mut BTreeSet<(Timestamp, Due)> {
         match due {
             Due::QueueWindow { .. } | Due::ExchangeWindow { .. } => &mut self.windows,

@@ -16,14 +16,14 @@ pub enum Effect {
         node: NodeId,
         /// The session.
         session: SessionId,
-        /// Of the attach that this is meant for.
+        /// The epoch of the attach that this is meant for.
         epoch: u64,
         /// Within the session.
         consumer: ConsumerId,
         /// The lease and its message.
         leased: Leased,
     },
-    /// Answer a Lease that was waiting; empty if its time ran out.
+    /// Answer a waiting Lease command; empty if it timed out.
     LeaseAnswered {
         /// Holds the caller.
         node: NodeId,
@@ -38,14 +38,14 @@ pub enum Effect {
         node: NodeId,
         /// The session.
         session: SessionId,
-        /// Of the attach that this is meant for.
+        /// The epoch of the attach that this is meant for.
         epoch: u64,
         /// Within the session.
         consumer: ConsumerId,
         /// The queue that is gone.
         queue: QueueName,
     },
-    /// The session ended or moved to another stream: let go of it.
+    /// The session ended or moved to another stream: detach from it.
     SessionLost {
         /// Held the session.
         node: NodeId,
@@ -61,7 +61,7 @@ pub enum Effect {
     },
 }
 
-/// A lease that was granted, and what its holder gets to see.
+/// A granted lease, as its holder sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leased {
     /// Names the lease.
@@ -78,7 +78,7 @@ pub struct Leased {
     pub leased_until: Timestamp,
     /// When it was published.
     pub published_at: Timestamp,
-    /// What the last holder said when it failed; empty if nothing.
+    /// The error of the last failed attempt; empty if none was given.
     pub last_error: String,
     /// Where it comes from, if it was dead-lettered into this queue.
     pub dead_letter: Option<DeadLetter>,
@@ -95,9 +95,9 @@ pub struct DeadLetter {
     pub reason: DeadReason,
     /// Attempts made there.
     pub attempts: u32,
-    /// Why the first of those failed; empty if nobody said.
+    /// The error of the first attempt; empty if none was given.
     pub first_error: String,
-    /// Why the last of those failed; empty if nobody said.
+    /// The error of the last attempt; empty if none was given.
     pub last_error: String,
     /// When it left the origin.
     pub at: Timestamp,
@@ -106,7 +106,7 @@ pub struct DeadLetter {
 /// Why a message was dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum DeadReason {
-    /// Its holder said so.
+    /// Its holder rejected it.
     Rejected,
     /// Its attempts are used up.
     DeliveriesMax,

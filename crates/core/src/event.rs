@@ -42,7 +42,7 @@ pub enum Change {
         /// How it left that one.
         exit: Exit,
     },
-    /// Another publish had its dedup id, and was not taken.
+    /// A later publish with its dedup id was dropped as a duplicate.
     Duplicate {
         /// The id that the other would have had.
         refused: MessageId,
@@ -51,7 +51,7 @@ pub enum Change {
     Due,
     /// A lease began.
     Leased {
-        /// Number of the lease among all.
+        /// The lease's broker-wide sequence number.
         grant: u64,
         /// From 1.
         attempt: u32,
@@ -67,16 +67,16 @@ pub enum Change {
         /// Now here.
         until: Timestamp,
     },
-    /// A lease ended, and the message comes again.
+    /// A lease ended, and the message is requeued.
     Returned {
         /// Why.
         reason: Returned,
-        /// What the holder said.
+        /// The error that the holder gave.
         error: String,
         /// Ready from here; None = at once.
         until: Option<Timestamp>,
     },
-    /// It was put off, or called in, by an operator.
+    /// An operator changed its delivery time.
     Rescheduled {
         /// Ready from here; None = at once.
         until: Option<Timestamp>,
@@ -85,7 +85,7 @@ pub enum Change {
     Died {
         /// Why.
         reason: DeadReason,
-        /// What the last holder said.
+        /// The error that the last holder gave.
         error: String,
     },
     /// A redrive made it ready again, in its place.
@@ -100,8 +100,7 @@ pub enum Change {
         exit: Exit,
         /// As a dead letter: why.
         reason: Option<DeadReason>,
-        /// As a dead letter: what the last holder said; empty if nobody said
-        /// anything.
+        /// For a dead letter: the error that the last holder gave, or empty.
         error: String,
         /// The queues it went to, if any.
         to: Vec<QueueName>,
@@ -113,7 +112,7 @@ pub enum Change {
 /// Who holds a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LeasedBy {
-    /// Who pulled it; None if the request had no id.
+    /// The client that pulled it; None if the request had no id.
     Puller(Option<ClientId>),
     /// A consumer.
     Consumer {
@@ -126,7 +125,7 @@ pub enum LeasedBy {
     },
 }
 
-/// Why a leased message comes again.
+/// Why a leased message is requeued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Returned {
     /// Its holder failed.
@@ -165,7 +164,7 @@ impl Change {
         }
     }
 
-    /// It left, and there is no more to say of it.
+    /// A `Left` event without details.
     pub(crate) fn left(exit: Exit) -> Self {
         Self::Left {
             exit,
@@ -178,7 +177,7 @@ impl Change {
 }
 
 impl Broker {
-    /// Tells of a change of a message of a queue.
+    /// Emits an event for a message of a queue.
     #[inline]
     pub(crate) fn tell(&mut self, queue: QueueId, message: MessageId, change: Change) {
         let queue_name = self.held(queue).head.name.clone();

@@ -6,8 +6,8 @@ use crate::ids::{QueueId, QueueName, Timestamp};
 use crate::queue::{Lease, Queue, State, Tally};
 
 impl Broker {
-    /// What keeps messages of a queue from being delivered; empty if nothing
-    /// does. None if there is no such queue.
+    /// The obstacles that keep a queue's messages from being delivered; empty if there are none. None if there is no
+    /// such queue.
     #[must_use]
     pub fn explain(&self, name: &QueueName) -> Option<Vec<Obstacle>> {
         let id = *self.names.get(name)?;
@@ -25,7 +25,7 @@ impl Broker {
         Some(obstacles.into_iter().flatten().collect())
     }
 
-    /// Messages are ready, and the fault is with those who could take them.
+    /// The obstacle if messages are ready but no consumer can take them.
     fn nobody_asks(&self, id: QueueId) -> Option<Obstacle> {
         let queue = self.held(id);
         let ready = queue.tallies.ready.count;
@@ -110,7 +110,7 @@ impl Queue {
         })
     }
 
-    /// Not even the smallest message is taken.
+    /// Whether even the smallest message would be rejected.
     fn refuses_all(&self) -> bool {
         let smallest = Tally { count: 1, bytes: 1 };
         self.limit_against(smallest, Tally::default()).is_some()

@@ -15,7 +15,7 @@ use crate::limits::BURIED_PER_ENTRY_MAX;
 use crate::outcome::Exit;
 use crate::queue::{Holder, Lease, Pages, Record, State, Tally};
 
-/// What is to be dropped, the oldest first. None is empty.
+/// The pending deletes, oldest first. Each has at least one record.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Graves {
     pub(crate) queue: VecDeque<Grave>,
@@ -28,7 +28,7 @@ pub(crate) struct Grave {
     pub(crate) records: Pages<Record>,
 }
 
-/// What is persisted of a grave besides its records: whose they were.
+/// The queue that a pending delete's records came from. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GraveHead {
     pub(crate) queue: QueueId,
@@ -36,14 +36,13 @@ pub(crate) struct GraveHead {
 }
 
 impl Broker {
-    /// Takes all messages in certain states, of which there are `count`, out of a
-    /// queue.
+    /// Moves the `count` messages in the selected states from a queue to the pending deletes.
     pub(crate) fn bury(&mut self, id: QueueId, count: u64, buried: impl Fn(&State) -> bool) {
         if count == 0 {
             return;
         }
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        // Those that are fewer are taken out from among the others.
+        // Move whichever is smaller: the removed records or the remaining ones.
         let few = count < queue.tallies.all().count / 2;
         let records = std::mem::take(&mut queue.records);
         if buried(&State::Ready) {
@@ -72,7 +71,7 @@ impl Broker {
         self.follow_backlog(id);
     }
 
-    /// Takes a message out of all books of its queue.
+    /// Removes a message from all indexes and counters of its queue.
     fn strike_buried(&mut self, id: QueueId, position: u64, record: &Record) {
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
         let tally = queue.tallies.of_mut(&record.state);
@@ -103,8 +102,7 @@ impl Broker {
         }
     }
 
-    /// Drops the contents of what was buried, as many as one entry may, and tells
-    /// that those messages left.
+    /// Drops the contents of pending deletes, up to the limit of one entry, and emits an event for each message.
     pub(crate) fn drop_buried(&mut self) {
         for _ in 0..BURIED_PER_ENTRY_MAX {
             let Some(Grave { head, records }) = self.graves.queue.front_mut() else {

@@ -8,18 +8,18 @@ use crate::broker::{Applied, Meta};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::version::MachineVersion;
 
-/// `h(i) = xxh3_128(h(i-1), index, digest, outcomes, effects)`. Equal on all
-/// nodes that applied the same; not equal, but for chance, on any that did not.
-/// Which requests were repeated follows from the entries.
+/// `h(i) = xxh3_128(h(i-1), index, digest, outcomes, effects)`. It is equal on nodes that applied the same entries with
+/// the same results and, barring a collision, differs otherwise. Retried requests need no hashing, because they follow
+/// from the entries.
 ///
-/// From machine version 2 on a rejection counts by its code, so a release may reword its text.
+/// From machine version 2 on, a rejection is hashed by its code, so a release may reword its text.
 #[derive(Debug, Default)]
 pub(crate) struct RollingHash {
     value: u128,
     scratch: Vec<u8>,
 }
 
-/// A scratch buffer that grows beyond this in one entry is given back.
+/// Bytes of scratch buffer that are kept between entries.
 const SCRATCH_BYTES_MAX: usize = 1 << 20;
 
 impl RollingHash {

@@ -121,7 +121,7 @@ impl History {
         }
     }
 
-    /// A redrive starts the message's life again.
+    /// Clears the history when the message is redriven.
     pub(crate) fn forget_deaths(&mut self) {
         self.deaths.clear();
         self.route = Route::default();

@@ -16,9 +16,8 @@ pub struct Timestamp(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Millis(pub u64);
 
-/// One queue, among all that ever had its name: the log index of its declare
-/// in the upper 48 bits, and the place of that command in the entry in the
-/// lower 16.
+/// Identifies a queue, even among queues that had the same name. The upper 48 bits are the log index of its declare,
+/// and the lower 16 the position of that command in the entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct QueueId(pub u64);
 
@@ -33,13 +32,11 @@ pub struct MessageId {
     pub number: u32,
 }
 
-/// A client of the API for the purpose of safe retries: a random number that
-/// the client drew. Never zero.
+/// Identifies a client for request deduplication: a random number chosen by the client. Never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
-/// A session: what a consumer's leases hang on. A random number that the
-/// client drew. Never zero.
+/// Identifies a session, which owns its consumers' leases: a random number chosen by the client. Never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionId(pub u64);
 
@@ -52,7 +49,7 @@ pub struct ConsumerId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// One life of a node's process. A restarted node has a higher one.
+/// One run of a node's process. A restarted node has a higher incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation(pub u64);
 
@@ -99,7 +96,7 @@ pub enum ParseError {
     Malformed {
         /// What was expected.
         what: &'static str,
-        /// What came, or how it begins.
+        /// The input, or its beginning.
         text: String,
     },
 }
@@ -121,8 +118,7 @@ impl ConsumerId {
 impl Timestamp {
     /// Later than every time that is ever reached.
     pub const NEVER: Self = Self(u64::MAX);
-    /// Cluster time stops here, so that what follows it by any span that can be
-    /// set is still before [`NEVER`](Self::NEVER).
+    /// The latest cluster time. Adding any allowed duration to it still gives a time before [`NEVER`](Self::NEVER).
     pub(crate) const LATEST: Self = Self(u64::MAX / 2);
 
     /// This time and a span later, saturating.
@@ -144,14 +140,14 @@ impl Timestamp {
 }
 
 impl MessageId {
-    /// No message comes behind it.
+    /// Greater than every message id.
     pub(crate) const MAX: Self = Self {
         index: u64::MAX,
         number: u32::MAX,
     };
 }
 
-/// What goes into an error: input has no bound, an answer has.
+/// Truncates unbounded input for use in an error.
 fn shortened(text: &str) -> String {
     const CHARS_MAX: usize = 64;
     let mut short: String = text.chars().take(CHARS_MAX).collect();

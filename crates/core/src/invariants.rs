@@ -13,7 +13,7 @@ use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::positions::Positions;
 use crate::queue::{Head, Holder, Lease, Lookup, Queue, Record, State, Taker, Tallies, Tally, Turn};
 
-/// One broken invariant, for a person.
+/// A human-readable description of one broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation(String);
 
@@ -23,7 +23,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// All that is broken; empty if the broker is in order.
+/// Returns all violations; empty if the broker is consistent.
 #[must_use]
 pub fn check(broker: &Broker) -> Vec<Violation> {
     let mut checker = Checker {
@@ -69,15 +69,15 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
 struct Checker<'a> {
     broker: &'a Broker,
     violations: Vec<Violation>,
-    /// Those that must be there.
+    /// The expected deadlines.
     deadlines: Vec<(Timestamp, Due)>,
     /// Consumers and takers by queue.
     wanting: BTreeMap<QueueId, Wanting>,
-    /// Leases by what they hang on.
+    /// Leases by session.
     held: BTreeMap<SessionId, Positions<(ConsumerId, QueueId)>>,
 }
 
-/// Who wants the messages of a queue, as sessions and waiters say.
+/// A queue's expected consumers and recipients, recomputed from sessions and waiting requests.
 #[derive(Default)]
 struct Wanting {
     consumers: BTreeSet<(SessionId, ConsumerId)>,
@@ -167,7 +167,7 @@ impl Checker<'_> {
         self.check_assigned(id, queue);
     }
 
-    /// Takes note of what must be known of a record elsewhere.
+    /// Checks a record, and collects its expected deadline and lease.
     fn check_record(&mut self, queue: &Queue, position: u64, record: &Record) {
         let Head { name, id, .. } = &queue.head;
         self.ensure(queue.groups.knows(record.group), || {
@@ -252,7 +252,7 @@ impl Checker<'_> {
         });
     }
 
-    /// Invariant 8: consumers and takers of a queue are those that say so themselves.
+    /// Invariant 8: a queue's consumers and recipients agree with the sessions and waiting requests.
     fn check_takers(&mut self, id: QueueId, queue: &Queue) {
         let name = &queue.head.name;
         let Wanting {

@@ -58,8 +58,8 @@ impl Broker {
         }
     }
 
-    /// A message is free again, in its old position, now or after a delay. If
-    /// its life has passed meanwhile, it ends.
+    /// Requeues a message at its original position, at once or after a delay. If its TTL has passed meanwhile, it
+    /// expires.
     pub(crate) fn put_back(&mut self, queue: QueueId, position: u64, reason: Returned, delay: Millis) {
         self.return_with_error(queue, position, reason, "", delay);
     }
@@ -84,9 +84,9 @@ impl Broker {
         self.tell(queue, message, Change::Returned { reason, error, until });
     }
 
-    /// A message's life is over.
+    /// Dead-letters or removes a message whose TTL has passed.
     pub(crate) fn expire(&mut self, queue: QueueId, position: u64) {
-        // Who could take the one behind it may wait.
+        // A recipient may be waiting for the next message.
         self.touched.insert(queue);
         if self.held(queue).head.settings.sends_dead_letters() {
             self.dead_letter(queue, position, DeadReason::Expired, &mut Displacing::default());
@@ -95,7 +95,7 @@ impl Broker {
         }
     }
 
-    /// When a life ends that begins at a time, in a queue.
+    /// The expiry time of a message whose TTL starts at `begin`: the shorter of its own TTL and the queue's applies.
     pub(crate) fn life_end(&self, queue: QueueId, begin: Timestamp, ttl: Millis) -> Timestamp {
         let ttls = [ttl, self.held(queue).head.settings.message_ttl];
         let ttl = ttls.into_iter().filter(|ttl| *ttl != Millis(0)).min();
@@ -124,7 +124,7 @@ impl Broker {
         }
     }
 
-    /// A message leaves a queue, and is counted and told of as one that did.
+    /// Removes a message from a queue, counts the removal and emits its event.
     pub(crate) fn leave(&mut self, queue: QueueId, position: u64, exit: Exit, left: Change) -> Record {
         let record = self.take(queue, position);
         let from = self.held_mut(queue);
@@ -137,8 +137,7 @@ impl Broker {
 
     // ------------------------------------------------ records and their indexes
 
-    /// Enters a record behind all others of the queue, in a group of that name;
-    /// in none if it is empty. Says where.
+    /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position.
     pub(crate) fn insert(&mut self, id: QueueId, mut record: Record, group: &str) -> u64 {
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);
@@ -147,8 +146,7 @@ impl Broker {
         position
     }
 
-    /// The group of a message; empty if it has none. To be asked before the
-    /// message leaves.
+    /// The group of a message; empty if it has none. Call it before the message is removed.
     pub(crate) fn group_name(&self, queue: QueueId, position: u64) -> Arc<str> {
         let group = self.record(queue, position).group;
         self.held(queue).groups.name(group)

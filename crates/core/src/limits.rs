@@ -8,16 +8,16 @@ use crate::ids::Millis;
 pub const LEASE_MIN: Millis = Millis(100);
 /// Longest lease: 12 hours.
 pub const LEASE_MAX: Millis = Millis(12 * 60 * 60 * 1_000);
-/// Longest delay, life or backoff: ten years.
+/// Longest delay, TTL or backoff: ten years.
 pub const SPAN_MAX: Millis = Millis(3_653 * 24 * 60 * 60 * 1_000);
-/// A lease that lasts until its session ends. It has an end in cluster time like any other, which is never reached.
+/// The duration of a lease that lasts until its session ends. It has a deadline like any other, which is never reached.
 pub const SESSION_LEASE: Millis = SPAN_MAX;
-/// Longest wait of a lease that finds nothing.
+/// Longest time that a lease request may wait for a message.
 pub const WAIT_MAX: Millis = Millis(60_000);
 
 /// Most failed leases that a queue's settings can ask for.
 pub const DELIVERIES_MAX: u32 = 1_000;
-/// Highest priority that a queue tells apart by default, and the highest of a message under machine version 1.
+/// Highest priority that a queue distinguishes by default, and the highest of a message under machine version 1.
 pub const PRIORITY_MAX: u8 = 9;
 /// Most messages of one group that are leased at one time.
 pub const GROUP_CONCURRENCY_MAX: u32 = 1_000;
@@ -32,18 +32,16 @@ pub const PUBLISH_MESSAGES_MAX: usize = 4_096;
 /// Most bytes of one content: a body of 16 MiB, headers of 64 KiB, and 4 KiB
 /// for how the two are framed.
 pub const CONTENT_BYTES_MAX: u32 = 16 * 1024 * 1024 + 64 * 1024 + 4 * 1024;
-/// Most dedup ids that a queue or an exchange can be told to remember.
+/// Highest configurable number of ids in a deduplication window.
 pub const DEDUP_COUNT_MAX: u32 = 1_000_000;
-/// Dedup ids of which none is known any more are forgotten when cluster time is a
-/// multiple of this.
+/// A fully expired deduplication window is cleared at the next multiple of this in cluster time.
 pub const DEDUP_SWEEP: Millis = Millis(10_000);
-/// How many of them are forgotten as one thing that falls due, so that an entry
-/// forgets at most [`DUE_PER_ENTRY_MAX`] times as many.
+/// Expired dedup ids removed per deadline, so an entry removes at most [`DUE_PER_ENTRY_MAX`] times as many.
 pub const DEDUP_FORGOTTEN_AT_ONCE: usize = 4;
 /// Most messages in one lease command.
 pub const LEASE_COUNT_MAX: u32 = 1_000;
-/// Most bytes of the answer to one lease command, unless it has a single message: 4 MiB, which
-/// is what gRPC libraries accept by default. From machine version 2 on.
+/// Most bytes of the response to one lease command, unless it has a single message: 4 MiB, the default limit of gRPC
+/// libraries. From machine version 2 on.
 pub const LEASE_ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Most messages that one command operates on.
 pub const OPERATE_MESSAGES_MAX: usize = 4_096;
@@ -94,15 +92,16 @@ pub const SESSIONS_MAX: usize = 100_000;
 pub const CONSUMERS_PER_SESSION_MAX: usize = 4_096;
 /// Most consumers on one queue.
 pub const CONSUMERS_PER_QUEUE_MAX: usize = 10_000;
-/// Up to so many consumers of a queue always take one message in a turn.
+/// A queue with at most this many consumers always delivers one message per turn.
 pub const FEW_CONSUMERS: usize = 16;
 /// Most messages that a consumer takes in one turn.
 pub const QUANTUM_MAX: u32 = 32;
-/// A turn ends when it has one in so many of the messages that its queue has delivered in this entry.
+/// A turn ends when it has taken `1 / BURST_PER_TURN` of the messages that its queue has delivered in this entry.
 pub const BURST_PER_TURN: u32 = 4;
-/// A consumer that acks all it holds in less than this may take twice as many in a turn; one that holds a message for so long, one.
+/// A consumer that acks all its messages in less than this may double its quantum. Holding a message for this long
+/// resets the quantum to one.
 pub const QUICK_ACK: Millis = Millis(100);
-/// Most lease commands that wait at one time.
+/// Most lease requests that wait at one time.
 pub const WAITERS_MAX: usize = 100_000;
 /// Most nodes that were ever seen.
 pub const NODES_MAX: usize = 10_000;
@@ -119,42 +118,39 @@ pub const CLIENT_TTL: Millis = Millis(10 * 60 * 1_000);
 /// Silent clients are forgotten when cluster time is a multiple of this.
 pub const CLIENT_SWEEP: Millis = Millis(10_000);
 
-/// A session whose node was restarted ends after this, unless it is attached
-/// again.
+/// An orphaned session, whose connection or node is gone, ends after this unless it is attached again.
 pub const SESSION_GRACE: Millis = Millis(10_000);
-/// Most things that fall due are done in one entry. The others stay due, so
-/// that [`next_deadline`](crate::Broker::next_deadline) asks for one more. As many
-/// lives that are over end where a lease comes across them.
+/// Most deadlines processed in one entry. The rest stay due, so [`next_deadline`](crate::Broker::next_deadline)
+/// requests another entry. The same limit applies separately to the expired messages that assignment removes.
 pub const DUE_PER_ENTRY_MAX: usize = 4_096;
-/// A queue whose limits were lowered drops at most so many messages more than
-/// enter it at a time, until it is within them.
+/// Most messages that a queue over its lowered limits evicts at a time, beyond the number that enter it.
 pub const EXCESS_DROPPED_MAX: u64 = 16_384;
-/// Most contents of purged messages and deleted queues that are dropped in one
-/// entry. As long as there are more,
-/// [`next_deadline`](crate::Broker::next_deadline) asks for one more.
+/// Most contents of purged messages and deleted queues that are dropped in one entry. While more remain,
+/// [`next_deadline`](crate::Broker::next_deadline) requests another entry.
 pub const BURIED_PER_ENTRY_MAX: usize = 16_384;
-/// Most queues that may be making room for one another in one command. The
-/// message displaced from the last of them stays there, in its dead set.
+/// Most queues in one chain of evictions, where each evicted message is dead-lettered into the next full queue. The
+/// message evicted from the last of them stays in that queue's dead set.
 pub const DISPLACEMENTS_MAX: usize = 16;
 /// Most queues that a message can leave as a dead letter. After that it stays in
 /// the dead set of the one it is in.
 pub const DEATHS_MAX: usize = 64;
 /// Dead letters that wait for their target are tried again after this: 1 second.
 pub const BACKLOG_RETRY: Millis = Millis(1_000);
-/// Most letters of one queue's backlog that are passed over in one round, because
-/// they wait alone. The next round goes on behind them.
+/// Most unroutable or oversized dead letters that one round of a queue's backlog retry skips. The next round continues
+/// after them.
 pub const PASSED_OVER_MAX: u32 = 64;
-/// When dead-letter exchanges have copied so many letters to several queues in one
-/// entry, the others wait as backlog. From machine version 2 on, the work of routing counts as copies too.
+/// Once dead-letter exchanges have fanned out this many copies in one entry, further dead letters wait as backlog. From
+/// machine version 2 on, the work of routing counts as copies too.
 pub const COPIES_PER_ENTRY: usize = 65_536;
 /// Most bytes of headers that a message keeps in memory for its dead-letter exchange, each header counted with
 /// [`KEPT_HEADER_OVERHEAD`] more. From machine version 2 on.
 pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
-/// About what a header takes in memory beside its name and value.
+/// Approximate bytes of memory that a header takes in addition to its name and value.
 pub const KEPT_HEADER_OVERHEAD: usize = 48;
-/// A kept header value that is longer is replaced by its digest.
+/// A kept header value longer than this many bytes is replaced by its digest.
 pub const KEPT_VALUE_BYTES_MAX: usize = 64;
-/// A message whose consumer's connection breaks is delivered alone once it has failed this often, or has one attempt left.
+/// A message whose consumer's connection breaks is delivered alone once it has failed this often, or has one attempt
+/// left.
 pub const FAILURES_BEFORE_ISOLATION: u32 = 2;
 /// How many starts of leaderships the state remembers.
 pub const LEADERSHIPS_KEPT: usize = 64;

@@ -24,7 +24,7 @@ use crate::outcome::{Exit, MessageState, Outcome, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
 use crate::room::{Account, Displacing};
 
-/// What a redrive found: all that it changed of a message. Persisted in snapshots.
+/// A message's state before a redrive, kept for undo. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Redrive {
     /// Index of the entry with which it began.
@@ -72,7 +72,7 @@ impl Broker {
         })
     }
 
-    /// What is wrong with it is wrong for all messages.
+    /// Validates the parts of an operation that apply to all its messages.
     fn check_operation(&self, queue: QueueId, operation: &Operation) -> Result<(), Rejection> {
         match operation {
             Operation::Move { to } if self.queue_id(to)? == queue => {
@@ -93,7 +93,7 @@ impl Broker {
         }
     }
 
-    /// It is not too far ahead.
+    /// Checks that a delivery time is not too far ahead.
     pub(crate) fn check_deliver_at(&self, at: Timestamp) -> Result<(), Rejection> {
         if at > self.now.after(SPAN_MAX) {
             let problem = format!("at most {} ms (10 years) from now, not {}", SPAN_MAX.0, at.0);
@@ -148,7 +148,7 @@ impl Broker {
         })
     }
 
-    /// What is left of a message's life is left of it when it becomes ready.
+    /// Changes a message's delivery time. Its remaining TTL starts again when it becomes ready.
     fn reschedule(
         &mut self,
         queue: QueueId,
@@ -160,7 +160,7 @@ impl Broker {
         let record = self.record(queue, position);
         let id = record.id;
         let life_begins = match record.state {
-            // It was scheduled; the delay of a retry is a part of its life.
+            // The TTL of a scheduled message has not started yet; a retry delay counts toward the TTL.
             State::Delayed { until } if record.grants == 0 => until,
             State::Delayed { .. } | State::Ready => now,
             State::Leased(_) | State::Dead { .. } => {
@@ -179,7 +179,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Says where the message is now.
+    /// Returns the queue that holds the message afterwards.
     fn redrive(
         &mut self,
         queue: QueueId,
@@ -257,8 +257,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Moves a message to the end of another queue, with no attempts made, and with
-    /// a change of what is known of it.
+    /// Moves a message to the end of another queue, resets its attempts, and applies `change` to its extra fields.
     fn transfer(
         &mut self,
         queue: QueueId,
@@ -348,7 +347,7 @@ impl Redrive {
         }
     }
 
-    /// Makes a message again what it was.
+    /// Restores a message to its state before the redrive.
     fn put_back(&self, record: &mut Record) {
         record.state = self.state.clone();
         record.failures = self.failures;
@@ -366,7 +365,7 @@ impl Record {
         self.extra.as_ref()?.redrive.as_deref()
     }
 
-    /// It dies again: from here on nothing is to be undone.
+    /// Discards the undo state when the message is dead-lettered again.
     pub(crate) fn forget_redrive(&mut self) {
         if let Some(extra) = &mut self.extra {
             extra.redrive = None;

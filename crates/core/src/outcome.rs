@@ -8,17 +8,17 @@ use crate::command::Selector;
 use crate::effect::Leased;
 use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp, UserName, VhostName};
 
-/// The answer to one command.
+/// The result of one command.
 pub type Outcome = Result<Reply, Rejection>;
 
-/// A command was done.
+/// The result of a successful command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Nothing to tell.
+    /// Success without data.
     Done,
     /// Of DeclareQueue.
     Declared {
-        /// False: it was there, and agrees.
+        /// False if it already existed with the same settings.
         created: bool,
     },
     /// Of PurgeQueue.
@@ -33,8 +33,7 @@ pub enum Reply {
     },
     /// Of Publish.
     Published(Published),
-    /// Of Lease: what was free. Empty if nothing was and `wait` was zero, or
-    /// if nothing came in time.
+    /// Of Lease: the granted leases. Empty if no message was ready and `wait` was zero, or if the wait timed out.
     Leased(Vec<Leased>),
     /// Of Lease with a wait: nothing was free, and the leases will come as
     /// [`Effect::LeaseAnswered`](crate::effect::Effect::LeaseAnswered).
@@ -45,7 +44,7 @@ pub enum Reply {
     Attached {
         /// Grows with each attach of this session.
         epoch: u64,
-        /// The session existed. Its leases come again as effects.
+        /// The session existed. Its leases are redelivered as effects.
         resumed: bool,
     },
     /// Of DeclareExchange, DeclareVhost and Bind: false = it was there.
@@ -62,8 +61,7 @@ pub enum Reply {
     Operated {
         /// In the order of the messages: the id of each.
         results: Vec<Result<MessageId, Rejection>>,
-        /// Of a redrive: the queues where it set messages free, each once, in the
-        /// order of their ids.
+        /// Of a redrive: the queues that hold the redriven messages, each once, in the order of their ids.
         queues: Vec<QueueName>,
     },
 }
@@ -76,10 +74,9 @@ pub struct Published {
     pub first: MessageId,
     /// How many.
     pub count: u32,
-    /// Those that no binding led anywhere, by their place in the publish: they
-    /// are gone.
+    /// The unroutable messages, by index in the publish. They were dropped.
     pub unroutable: Vec<u32>,
-    /// Those whose dedup id was known, in order: they were not taken again.
+    /// The messages that were dropped as duplicates, in order.
     pub duplicates: Vec<Duplicate>,
 }
 
@@ -88,21 +85,21 @@ pub struct Published {
 pub struct Duplicate {
     /// Its place in the publish, from 0.
     pub place: u32,
-    /// Id of the one that was taken.
+    /// Id of the original message.
     pub first: MessageId,
-    /// What became of that one until now. Of one that an exchange routed to
-    /// several queues: in the queue of the lowest id.
+    /// The current state of the original message. If an exchange routed it to several queues, its state in the queue
+    /// with the lowest id.
     pub state: MessageState,
 }
 
-/// Where a message is in its life.
+/// The state of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum MessageState {
     /// Can be leased.
     Ready,
     /// Becomes ready later.
     Delayed,
-    /// Somebody holds it.
+    /// A consumer or a pulling client holds it.
     Leased,
     /// In the dead set.
     Dead,
@@ -110,16 +107,16 @@ pub enum MessageState {
     Gone(Exit),
 }
 
-/// How a message left a queue. There is no other way.
+/// Why a message was removed from a queue. The list is exhaustive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Exit {
     /// Its holder was done with it.
     Acked,
-    /// Its life was over.
+    /// Its TTL passed.
     Expired,
     /// As a dead letter, to other queues.
     DeadLettered,
-    /// To make room.
+    /// Evicted by a queue limit, or discarded as a dead letter without a target.
     Dropped,
     /// By a user: purged, cancelled, or with its queue.
     Deleted,
@@ -164,7 +161,7 @@ pub enum Rejection {
         /// How many.
         consumers: u64,
     },
-    /// No room, and the overflow policy is reject.
+    /// A limit of the queue or a byte quota would be exceeded.
     #[error("queue {queue} is full: {limit}")]
     QueueFull {
         /// The queue.

@@ -35,7 +35,7 @@ impl Broker {
         }
     }
 
-    /// The first of these takers that isolation lets have the next message of a queue.
+    /// The first of these recipients that isolation allows to receive the queue's next message.
     pub(crate) fn first_allowed(
         &self,
         queue: &Queue,
@@ -44,7 +44,7 @@ impl Broker {
         let is_isolated = |position| queue.isolated.contains(&position);
         let next_is_isolated = queue.next_ready().is_some_and(is_isolated);
         takers.find(|taker| {
-            // A pulled lease hangs on no connection.
+            // A pulled lease is tied to no connection.
             let Taker::Consumer(session, consumer) = *taker else {
                 return true;
             };

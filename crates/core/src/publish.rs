@@ -21,7 +21,7 @@ use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid
 use crate::room::{Account, Displacing};
 use crate::version::MachineVersion;
 
-/// A publish of which it is known what becomes of every message.
+/// A validated publish, with the destination of every message.
 #[derive(Debug)]
 pub(crate) struct Plan<'a> {
     pub(crate) messages: &'a [NewMessage],
@@ -40,7 +40,7 @@ pub(crate) struct Plan<'a> {
     flows: BTreeMap<ExchangeId, Flow>,
     /// In order; these go nowhere.
     pub(crate) duplicates: Vec<Duplicate>,
-    /// What windows say of that.
+    /// The deduplication results.
     pub(crate) sightings: Sightings,
 }
 
@@ -75,7 +75,7 @@ impl Broker {
         Ok(Reply::Published(published))
     }
 
-    /// What would become of a publish, if what `account` says came before it.
+    /// Plans a publish on top of the reservations in `account`.
     pub(crate) fn plan_publish<'a>(
         &self,
         publish: &'a Publish,
@@ -104,7 +104,7 @@ impl Broker {
                 self.route_all(&mut plan, name, false)?;
             }
         }
-        // What is a duplicate needs no room.
+        // Duplicates need no capacity.
         self.deduplicate(&mut plan, &mut account.drafts);
         plan.needs()
             .try_for_each(|(queue, more)| self.check_room(queue, more, account))?;
@@ -148,8 +148,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Does what was planned. `displacing` has the room that was promised to this
-    /// plan among others, if there are others.
+    /// Executes a plan. `displacing` has the capacity reserved for this and any other pending plans.
     pub(crate) fn carry_out(&mut self, plan: &Plan<'_>, displacing: &mut Displacing) -> Published {
         match &plan.routes {
             Routes::One(queue) => {
@@ -286,7 +285,7 @@ fn check_labels(labels: &Labels) -> Result<(), Rejection> {
 }
 
 impl Plan<'_> {
-    /// What will enter each queue that anything enters, in the order of their ids.
+    /// The messages and bytes that each target queue will receive, in the order of queue ids.
     pub(crate) fn needs(&self) -> impl Iterator<Item = (QueueId, Tally)> + '_ {
         let (one, many) = match &self.routes {
             Routes::One(queue) => {
@@ -322,8 +321,8 @@ impl Plan<'_> {
         }
     }
 
-    /// Certain queues do not take certain messages after all. Those that none
-    /// takes are among the duplicates.
+    /// Removes the routes of copies that their queues found to be duplicates. A message with no route left is in
+    /// `duplicates`.
     pub(crate) fn withdraw(&mut self, not_taken: &BTreeSet<(QueueId, u32)>) {
         if let Routes::Many(routes) = &mut self.routes {
             routes.retain(|route| !not_taken.contains(route));
@@ -383,7 +382,7 @@ impl Copies {
         self.counts.get(place as usize).is_some_and(|count| *count > 1)
     }
 
-    /// How exchanges would find the message once more; None if its queue says it all.
+    /// The routing key and headers to keep for dead-lettering. None if the queue's name is enough.
     fn address(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Option<Arc<Address>> {
         let labels = plan.messages[place as usize].labels.as_deref();
         let (key, headers) =

@@ -13,16 +13,16 @@ use crate::limits::{BURST_PER_TURN, QUANTUM_MAX, QUICK_ACK};
 /// Of one consumer. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Quantum {
-    /// Most messages of a turn; it has one in any case.
+    /// Most messages per turn. A turn always has at least one.
     earned: u32,
-    /// Messages of the turn that is not over.
+    /// Messages taken in the current turn.
     taken: u32,
-    /// Messages of the last turn that is.
+    /// Messages taken in the last finished turn.
     last: u32,
 }
 
 impl Quantum {
-    /// The consumer takes message number `burst` of a burst, and has credit for more or not. True if it is still its turn.
+    /// Records that the consumer takes message number `burst` of a burst. Returns true if its turn continues.
     pub(crate) fn take(&mut self, burst: u32, has_credit: bool) -> bool {
         self.taken = self.taken.saturating_add(1);
         let goes_on = has_credit && self.taken < self.earned.min(burst / BURST_PER_TURN);
@@ -32,19 +32,19 @@ impl Quantum {
         goes_on
     }
 
-    /// The consumer acks a message after so long, and holds no other or does.
+    /// Records an ack of a message that was held for `held`. `is_idle`: the consumer has no other in flight.
     pub(crate) fn acked(&mut self, held: Millis, is_idle: bool) {
         if held >= QUICK_ACK {
             *self = Self::default();
         } else if is_idle {
-            // What follows does not wait behind what it has taken so far, and shows nothing more.
+            // Later messages do not queue behind those taken so far, so they are no evidence for a larger quantum.
             self.taken = 0;
             self.earned = self.earned.max(self.last.saturating_mul(2)).min(QUANTUM_MAX);
         }
     }
 }
 
-/// The deliveries of one queue in one entry. Means nothing after that entry, so it is in no snapshot.
+/// Counts the deliveries of one queue in one entry. It is meaningless afterwards, so snapshots omit it.
 #[derive(Debug, Default)]
 pub(crate) struct Burst {
     index: u64,

@@ -94,7 +94,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Counts the bytes of each owner of a byte quota, once in an entry. What leaves later in that entry still counts.
+    /// Counts the bytes of each owner of a byte quota, once per entry. Messages removed later in that entry still
+    /// count.
     pub(crate) fn measure_quotas(&mut self) {
         if self.quota_bytes.is_some() || self.quotas().is_empty() {
             return;
@@ -114,7 +115,7 @@ impl Broker {
         self.quota_bytes = Some(used);
     }
 
-    /// The byte quotas allow what these queues are to get, beside what `account` has.
+    /// Checks that the byte quotas allow `needs` in addition to the reservations in `account`.
     pub(crate) fn check_byte_quotas(
         &self,
         needs: impl Iterator<Item = (QueueId, Tally)>,

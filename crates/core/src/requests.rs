@@ -42,8 +42,7 @@ pub(crate) struct Client {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Executed {
     pub(crate) outcome: Outcome,
-    /// Of the entry in which it was; an answer that comes later changes
-    /// neither this nor the time.
+    /// Index of the entry that executed it. A later response changes neither this nor the time.
     pub(crate) index: u64,
     /// Cluster time of that entry.
     pub(crate) at: Timestamp,
@@ -61,17 +60,17 @@ pub(crate) struct ClientHead {
 
 /// What to do with a request.
 pub(crate) enum Admission {
-    /// Do it, and remember the outcome.
+    /// Execute it and store the outcome.
     New,
-    /// It was done.
+    /// It is a retry of an executed request.
     Repeated(Executed),
-    /// Neither do it nor remember anything.
+    /// Reject it and store nothing.
     Refused(Rejection),
 }
 
 impl Requests {
-    /// Looks a request up, and takes note that its client lives. Says which
-    /// waiting requests nobody waits for any more.
+    /// Looks up a request and marks its client as active. Also returns the waiting requests that clients have
+    /// abandoned.
     pub(crate) fn admit(&mut self, id: RequestId, now: Timestamp) -> (Admission, Vec<(ClientId, u64)>) {
         let mut given_up = Vec::new();
         (self.look_up(id, now, &mut given_up), given_up)
@@ -118,7 +117,7 @@ impl Requests {
         Arc::make_mut(client).remember(id.sequence, executed);
     }
 
-    /// A waiting request has its answer.
+    /// Replaces the outcome of a waiting request with its response.
     pub(crate) fn replace(&mut self, client: ClientId, sequence: u64, outcome: Outcome) {
         let Some(client) = self.clients.get_mut(&client) else {
             return;
@@ -128,15 +127,15 @@ impl Requests {
         }
     }
 
-    /// When the longest silent client is to be forgotten. Many at a time, so that
-    /// a quiet cluster is not kept busy with it.
+    /// When the least recently active client is evicted. Rounded up, so that an idle cluster evicts many clients per
+    /// entry.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         let (_, id) = self.by_use.first_key_value()?;
         let silent = self.clients[id].head.last_used_at.after(CLIENT_TTL);
         Some(silent.rounded_up(CLIENT_SWEEP))
     }
 
-    /// Forgets a client, and says which of its requests were waiting.
+    /// Evicts the least recently active client, and returns its waiting requests.
     pub(crate) fn forget_longest_silent(&mut self) -> Vec<(ClientId, u64)> {
         let Some((_, id)) = self.by_use.pop_first() else {
             return Vec::new();
@@ -175,7 +174,7 @@ impl Requests {
         }
     }
 
-    /// The order of use has each client once, as it says itself.
+    /// Whether the LRU index agrees with the clients.
     pub(crate) fn is_consistent(&self) -> bool {
         self.by_use.len() == self.clients.len()
             && self.clients.iter().all(|(id, client)| {
@@ -220,7 +219,7 @@ impl Client {
             return;
         }
         self.head.floor = floor;
-        // Room for a window like the last one stays, that of a burst long ago does not.
+        // Keep capacity for a window like the current one, but not for an old burst.
         self.outcomes
             .shrink_to(4 * self.outcomes.len().next_power_of_two());
         let below = self

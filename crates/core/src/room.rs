@@ -11,14 +11,14 @@ use crate::limits::EXCESS_DROPPED_MAX;
 use crate::outcome::{Exit, Rejection};
 use crate::queue::Tally;
 
-/// What will come into queues and leave them, by plans that are not carried out.
+/// The reservations of plans that are not executed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Account {
     /// Messages that will enter.
     pub(crate) more: BTreeMap<QueueId, Tally>,
     /// Messages that will leave before those enter; they are leased until then.
     pub(crate) freed: BTreeMap<QueueId, Tally>,
-    /// Dedup ids that will be known. Planning a publish takes note of its own.
+    /// Pending dedup ids. Planning a publish adds its own.
     pub(crate) drafts: Drafts,
 }
 
@@ -30,23 +30,23 @@ impl Account {
     }
 }
 
-/// Messages that make room for others, and for what.
+/// The evictions in progress, and the capacity that they must respect.
 #[derive(Debug, Default)]
 pub(crate) struct Displacing {
-    /// The queues that are dropping messages, each for the one before it.
+    /// The chain of evicting queues; each evicts to accept a dead letter from the previous one.
     pub(crate) queues: Vec<QueueId>,
-    /// Room that was promised to publishes under way: no dead letter takes it.
+    /// Capacity reserved for pending publishes, which no dead letter may take.
     pub(crate) promised: BTreeMap<QueueId, Tally>,
 }
 
 impl Displacing {
-    /// This will come.
+    /// Reserves capacity.
     pub(crate) fn promise(&mut self, queue: QueueId, tally: Tally) {
         let promised = self.promised.entry(queue).or_default();
         *promised = promised.plus(tally);
     }
 
-    /// What was promised comes now.
+    /// Releases a reservation whose messages are entering the queue.
     pub(crate) fn redeem(&mut self, queue: QueueId, tally: Tally) {
         if let Some(promised) = self.promised.get_mut(&queue) {
             *promised = promised.minus(tally);
@@ -55,7 +55,7 @@ impl Displacing {
 }
 
 impl Broker {
-    /// There is room for more, or will be when ready messages were dropped.
+    /// Checks that a queue has capacity for `more`, or will have after evicting ready messages.
     pub(crate) fn check_room(&self, queue: QueueId, more: Tally, account: &Account) -> Result<(), Rejection> {
         let claimed = account.more.get(&queue).copied().unwrap_or_default();
         let freed = account.freed.get(&queue).copied().unwrap_or_default();
@@ -69,9 +69,8 @@ impl Broker {
         }
     }
 
-    /// Drops ready messages from the head until there is room for more, if that
-    /// is the queue's policy. A queue that holds more than it may, since its limits
-    /// were lowered, comes down to them by [`EXCESS_DROPPED_MAX`] at a time.
+    /// Under the drop-head policy, evicts ready messages from the head until `more` fits. A queue that exceeds its
+    /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
     pub(crate) fn make_room(&mut self, queue: QueueId, more: Tally, displacing: &mut Displacing) {
         if self.held(queue).head.settings.overflow != Overflow::DropHead {
             return;

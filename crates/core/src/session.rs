@@ -31,7 +31,7 @@ pub(crate) struct Sessions {
 pub(crate) struct Session {
     pub(crate) head: SessionHead,
     pub(crate) consumers: BTreeMap<ConsumerId, Consumer>,
-    /// Index: the leases that hang on it, also those of consumers that are gone.
+    /// Index: the session's leases, including those of cancelled consumers.
     pub(crate) leases: Positions<(ConsumerId, QueueId)>,
     /// By group.
     pub(crate) shared_credits: BTreeMap<u16, SharedCredit>,
@@ -45,11 +45,11 @@ pub(crate) struct SessionHead {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) epoch: u64,
-    /// It has no connection; it ends here if nobody attaches it.
+    /// Set while it has no connection: it ends at this time unless it is attached again.
     pub(crate) orphaned_until: Option<Timestamp>,
 }
 
-/// What a new consumer asks for, besides its queue.
+/// The options of a new consumer.
 pub(crate) struct Asked<'a> {
     pub(crate) credit: u32,
     pub(crate) lease: Option<Millis>,
@@ -89,7 +89,7 @@ impl Session {
         }
     }
 
-    /// Its node's life is not over.
+    /// Whether it has a connection.
     pub(crate) fn is_attached(&self) -> bool {
         self.head.orphaned_until.is_none()
     }
@@ -148,7 +148,7 @@ impl Broker {
         if id.0 == 0 {
             return Err(invalid("session", "a random number, never zero".to_owned()));
         }
-        // The caller's process is gone: it must not take the session along.
+        // The attach comes from an earlier incarnation of the node, which must not take over the session.
         if self.nodes.get(&node).is_some_and(|known| *known > incarnation) {
             return Err(Rejection::SessionNotFound);
         }
@@ -178,7 +178,7 @@ impl Broker {
         })
     }
 
-    /// Gives a session to another connection, and all its leases once more.
+    /// Moves a session to another connection, and redelivers all its leases.
     fn move_session(&mut self, id: SessionId, head: SessionHead) {
         let session = self.sessions.by_id.get_mut(&id).expect("the caller saw it");
         let before = std::mem::replace(&mut session.head, head);
@@ -234,8 +234,7 @@ impl Broker {
         session.is_some_and(|session| session.head.epoch == epoch)
     }
 
-    /// A session has no connection for the moment. If it has none already, its
-    /// grace goes on.
+    /// Marks a session as disconnected and starts its grace period, unless that is already running.
     fn orphan(&mut self, id: SessionId) {
         let until = self.now.after(limits::SESSION_GRACE);
         let session = self.sessions.by_id.get_mut(&id).expect("the caller saw it");
@@ -246,7 +245,7 @@ impl Broker {
         }
     }
 
-    /// Its consumers and the queues that it owns go, and its leases are released.
+    /// Removes a session with its consumers and the queues that it owns, and releases its leases.
     pub(crate) fn end_session(&mut self, id: SessionId) {
         self.remove_session(id, |broker, queue, position, _| {
             broker.put_back(queue, position, Returned::SessionEnded, Millis(0));
@@ -264,7 +263,7 @@ impl Broker {
         } = session.head;
         let consumers: Vec<ConsumerId> = session.consumers.keys().copied().collect();
         let leases: Vec<_> = session.leases.iter().collect();
-        // The consumers first, so that none of them is given what another releases.
+        // Remove the consumers first, so that none receives a message that another releases.
         for consumer in consumers {
             self.remove_consumer(id, consumer);
         }
@@ -312,8 +311,8 @@ impl Broker {
         self.end_life(node, incarnation, Self::end_session)
     }
 
-    /// Nobody waits on that life of a node any more, and its sessions end in some
-    /// way.
+    /// Cancels the waiting requests of a node's incarnation, and applies `end` to its sessions and those of earlier
+    /// incarnations.
     fn end_life(&mut self, node: NodeId, incarnation: Incarnation, end: fn(&mut Self, SessionId)) -> Outcome {
         if self.nodes.get(&node).is_none_or(|known| *known <= incarnation) {
             self.give_up_waiters_of(node);
@@ -425,8 +424,8 @@ impl Broker {
         }
     }
 
-    /// Whether a consumer stands among the takers of its queue: if its session
-    /// is attached and it has free credit.
+    /// Updates a consumer's place among its queue's recipients. It is one if its session is attached and it has free
+    /// credit.
     pub(crate) fn refresh_taker(&mut self, session: SessionId, id: ConsumerId) {
         let Some(held) = self.sessions.by_id.get(&session) else {
             return;
@@ -475,7 +474,7 @@ impl Broker {
         }
     }
 
-    /// A lease begins to hang on a session.
+    /// Adds a lease to a session.
     pub(crate) fn hold(&mut self, session: SessionId, consumer: ConsumerId, queue: QueueId, position: u64) {
         let held = self
             .sessions
@@ -492,7 +491,7 @@ impl Broker {
         self.refresh_taker(session, consumer);
     }
 
-    /// A lease hangs on a session no more.
+    /// Removes a lease from a session.
     pub(crate) fn let_go(&mut self, session: SessionId, consumer: ConsumerId, queue: QueueId, position: u64) {
         let held = self
             .sessions

@@ -83,8 +83,7 @@ settings! {
         7 bytes_max "max_bytes": u64 = 0,
         /// When either is reached.
         8 overflow "overflow": Overflow = Overflow::Reject,
-        /// Life of a message that is not leased; zero = for ever. Holds for what is
-        /// published after it was set.
+        /// TTL of a message that is not leased; zero = none. Applies to messages published after it was set.
         9 message_ttl "message_ttl_ms": Millis = Millis(0),
         /// Delay before the first retry.
         10 backoff_initial "backoff_initial_ms": Millis = Millis(0),
@@ -102,7 +101,7 @@ settings! {
         15 single_active_consumer "single_active_consumer": bool = false,
         /// A dedup id is remembered for this long; zero = not at all.
         16 dedup_window "dedup_window_ms": Millis = Millis(5 * 60 * 1_000),
-        /// At most so many dedup ids are remembered.
+        /// Most dedup ids that are remembered.
         17 dedup_count_max "dedup_max_ids": u32 = 100_000,
         /// Most ready messages. Unlike `length_max`, it leaves out leased and delayed ones, and zero is a limit.
         18 ready_max "max_ready": Option<u64> = None,
@@ -112,7 +111,8 @@ settings! {
         20 priority_max "max_priority": u8 = PRIORITY_MAX,
         /// A dead letter that has no target is dropped, unless its attempts are used up.
         21 discard_dead_letters "discard_dead_letters": bool = false,
-        /// Its dead letters carry their [history](crate::history), and one that is rejected may go back to queues that it has left.
+        /// Its dead letters carry their [history](crate::history), and one that is rejected may go back to queues that
+        /// it has left.
         22 dead_letter_history "dead_letter_history": bool = false,
         /// Its client declared it as not durable. It is replicated all the same.
         23 transient "transient": bool = false,
@@ -122,8 +122,8 @@ settings! {
         25 owner "owner": Option<SessionId> = None,
         /// It is deleted when it was not used for this long; zero = never.
         26 idle_ttl "idle_ttl_ms": Millis = Millis(0),
-        /// What its client declared it with. A declare that sets this is compared by it, `transient` and `auto_delete` alone,
-        /// so that it still succeeds after an operator has changed other settings.
+        /// The arguments that its client declared it with. A declare that sets this is compared only by it, `transient`
+        /// and `auto_delete`, so that it still succeeds after an operator has changed other settings.
         27 arguments "arguments": BTreeMap<String, String> = BTreeMap::new(),
         /// The user whose quota it counts for. A later declare by another user does not conflict.
         28 declared_by "declared_by": Option<UserName> = None,
@@ -133,11 +133,11 @@ settings! {
 settings! {
     /// Settings of an exchange; see `ExchangeSettings` in the public API for bounds.
     ExchangeSettings, ExchangeSettingsPatch {
-        /// Takes what this one has no route for.
+        /// Receives the messages that this exchange cannot route.
         1 alternate "alternate_exchange": Option<ExchangeName> = None,
         /// A dedup id is remembered for this long; zero = not at all (default).
         2 dedup_window "dedup_window_ms": Millis = Millis(0),
-        /// At most so many dedup ids are remembered.
+        /// Most dedup ids that are remembered.
         3 dedup_count_max "dedup_max_ids": u32 = 100_000,
         /// Its client declared it as not durable. It is replicated all the same.
         4 transient "transient": bool = false,

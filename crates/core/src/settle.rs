@@ -13,7 +13,7 @@ use crate::queue::{State, check_lease, check_span, invalid};
 use crate::room::Displacing;
 
 impl Broker {
-    /// Each settlement is done or refused by itself.
+    /// Each settlement succeeds or is rejected independently.
     pub(crate) fn settle(&mut self, settlements: &[Settlement]) -> Outcome {
         if settlements.is_empty() || settlements.len() > SETTLEMENTS_MAX {
             let problem = format!("1 to {SETTLEMENTS_MAX}, not {}", settlements.len());
@@ -33,7 +33,7 @@ impl Broker {
         Ok(self.carry_out_verdict(queue, position, verdict))
     }
 
-    /// Of a verdict that was checked, on a lease that is current.
+    /// Executes a validated verdict on a current lease.
     pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
         let mut leased_until = None;
         match verdict {
@@ -53,8 +53,8 @@ impl Broker {
         Settled { leased_until }
     }
 
-    /// Where the message is that this token holds. A lease whose time is up
-    /// holds nothing, even if its end was not processed yet.
+    /// The queue and position of the message that a token holds. An expired lease is stale even if its deadline has not
+    /// been processed yet.
     pub(crate) fn current(&self, token: Token) -> Result<(QueueId, u64), Rejection> {
         let queue = self.queues.get(&token.queue).ok_or(Rejection::StaleLease)?;
         let record = queue.records.get(token.position).ok_or(Rejection::StaleLease)?;

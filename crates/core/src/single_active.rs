@@ -27,8 +27,7 @@ impl Broker {
         held.tallies.leased.count - own
     }
 
-    /// A consumer that is there, of a session that is attached, can become active
-    /// at the end of the command.
+    /// Puts a consumer of an attached session on standby. It can become active at the end of the command.
     pub(crate) fn stand_by(&mut self, session: SessionId, id: ConsumerId) {
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         let (queue, turn) = (consumer.queue, consumer.turn());
@@ -41,7 +40,7 @@ impl Broker {
         }
     }
 
-    /// A consumer that is still there can be active no longer.
+    /// Removes a consumer from the active or standby role.
     pub(crate) fn step_down(&mut self, session: SessionId, id: ConsumerId) {
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         let (queue, turn) = (consumer.queue, consumer.turn());
@@ -53,8 +52,7 @@ impl Broker {
         }
     }
 
-    /// If no consumer is active, the first of those that stand by is from now on.
-    /// Part of the assignment at the end of each command.
+    /// If no consumer is active, activates the first standby. Part of the assignment at the end of each command.
     pub(crate) fn elect(&mut self, queue: QueueId) {
         let Some(held) = self.queues.get_mut(&queue) else {
             return;
@@ -64,8 +62,8 @@ impl Broker {
         }
     }
 
-    /// A lease ran out. If it was the active consumer's, the next becomes active,
-    /// if there is one; who let it run out goes to the back.
+    /// Handles an expired lease. If it was the active consumer's and a standby exists, the standby becomes active and
+    /// the previous consumer moves to the back.
     pub(crate) fn lease_ran_out(&mut self, queue: QueueId, holder: Holder) {
         let Holder::Consumer { session, consumer } = holder else {
             return;

@@ -43,7 +43,7 @@ use crate::version::{MachineVersion, UnsupportedVersion};
 /// Pieces of a snapshot have at most this many bytes.
 pub const PIECE_BYTES_MAX: usize = 16 * 1024;
 
-/// A frame that says it is longer is not one: nothing comes near.
+/// Maximum frame length in bytes. Real frames are far shorter, so a longer one is corrupt.
 const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The state of a broker at one index.
@@ -98,25 +98,24 @@ struct SavedSession {
 /// Why a snapshot cannot be restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// Its bytes could not be had.
+    /// Reading its bytes failed.
     #[error("read the snapshot")]
     Source(#[source] Box<dyn Error + Send + Sync>),
     /// It was written by a version that this one does not know.
     #[error(transparent)]
     Version(#[from] UnsupportedVersion),
-    /// It ends before its end.
+    /// It is truncated.
     #[error("the snapshot is cut short")]
     Truncated,
     /// Bytes are not what was written.
     #[error("the snapshot is corrupt: {0}")]
     Corrupt(String),
-    /// It is as it was written, and makes no sense.
+    /// It decodes, but describes an inconsistent state.
     #[error("the snapshot contradicts itself: {0}")]
     Inconsistent(String),
 }
 
-/// What a snapshot says, piece by piece, in this order. Persisted: new kinds are
-/// added last, and any other change needs a new version.
+/// The frames of a snapshot. Persisted: new kinds are added last, and any other change needs a new version.
 #[derive(Serialize, Deserialize)]
 enum Frame<'a> {
     Root(Cow<'a, Root>),
@@ -249,7 +248,7 @@ impl Broker {
         }
     }
 
-    /// From experience: what a thing of each kind takes when it is written.
+    /// Estimates the encoded size from typical sizes per item.
     fn approximate_bytes(&self) -> u64 {
         let messages: u64 = self.queues.values().map(|queue| queue.tallies.all().count).sum();
         let rest = self.queues.len()
@@ -263,12 +262,12 @@ impl Broker {
         256 + messages * 24 + dedup_ids as u64 * 40 + rest as u64 * 64
     }
 
-    /// The broker that a snapshot was taken of: it goes on exactly as that one
-    /// would have. Takes the bytes that [`Snapshot::write`] gave, cut anyhow.
+    /// Restores a broker that behaves exactly like the one that the snapshot was taken of. Takes the bytes from
+    /// [`Snapshot::write`], in pieces of any size.
     ///
     /// # Errors
     ///
-    /// If the bytes cannot be had, are not what was written, or make no sense.
+    /// If the bytes cannot be read, are corrupt, or describe an inconsistent state.
     pub fn restore<B, E>(pieces: impl Iterator<Item = Result<B, E>>) -> Result<Self, RestoreError>
     where
         B: AsRef<[u8]>,
@@ -429,7 +428,7 @@ impl Snapshot {
             .map(|(_, record)| (record.id, record.content_bytes))
     }
 
-    /// How many messages its queues hold: there are no more [`contents`](Self::contents).
+    /// The number of messages in its queues, an upper bound on the number of [`contents`](Self::contents).
     #[must_use]
     pub fn message_count(&self) -> usize {
         self.queues.iter().map(|queue| queue.records.count()).sum()
@@ -567,7 +566,7 @@ where
     }
 }
 
-/// To what the pages belong that come.
+/// The owner of the pages that follow.
 #[derive(Clone, Copy, Default)]
 enum Owner {
     #[default]
@@ -586,7 +585,7 @@ struct Restoring {
     clients: BTreeMap<ClientId, Arc<Client>>,
     owner: Owner,
     last_client: Option<ClientId>,
-    /// Of messages that several records stand for: these have one as before.
+    /// The routing information of messages with several copies, so that the copies share it again.
     addresses: BTreeMap<MessageId, Arc<Address>>,
 }
 
@@ -716,7 +715,7 @@ impl Restoring {
         ))
     }
 
-    /// Each copy of a message was written with an address of its own.
+    /// Each copy of a message was written with its own routing information; this shares it again.
     fn share_addresses(&mut self, page: &mut Page<Record>) {
         for record in page.items_mut().filter(|record| record.shared) {
             let id = record.id;
@@ -764,7 +763,7 @@ impl Restoring {
     }
 }
 
-/// What mutants forget of a message. All others nothing.
+/// The fields that snapshot mutants lose. Does nothing without a mutant.
 fn forget_part(record: &mut Record) {
     let never = State::Delayed {
         until: Timestamp::NEVER,
@@ -782,7 +781,7 @@ fn forget_part(record: &mut Record) {
     }
 }
 
-/// As if the leases that go on were all that ever were.
+/// The highest grant among the current leases, which a mutant uses as the grant counter.
 fn highest_live_grant(broker: &Broker) -> u64 {
     let records = broker.queues.values().flat_map(|queue| queue.records.iter());
     let grants = records.filter_map(|(_, record)| match record.state {
@@ -792,7 +791,7 @@ fn highest_live_grant(broker: &Broker) -> u64 {
     grants.max().unwrap_or(0)
 }
 
-/// What is referred to by id is there, so that indexes can be built.
+/// Checks that every referenced id exists, so that the indexes can be built.
 fn check_references(broker: &Broker) -> Result<(), RestoreError> {
     let dangling = |what: String| Err(RestoreError::Inconsistent(format!("{what} is not there")));
     for (id, session) in broker.sessions.by_id.iter() {
@@ -896,7 +895,7 @@ fn build_indexes(broker: &mut Broker) {
             .iter()
             .for_each(|(_, record)| broker.shared.count(record));
     }
-    // What could be assigned was assigned before the snapshot was taken.
+    // Assignment had finished before the snapshot was taken.
     broker.touched = Touched::default();
     broker.served_first.clear();
 }

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 use std::ops::Index;
 
-/// Behaves as a `BTreeMap<K, V>`: nothing shows where a value is kept, or which was used last.
+/// Behaves like a `BTreeMap<K, V>`: neither the storage order nor the cache is observable.
 #[derive(Debug)]
 pub(crate) struct Table<K, V> {
     /// In no order.
     rows: Vec<(K, V)>,
     /// Where each is among the rows.
     by_key: BTreeMap<K, usize>,
-    /// The row that is looked at first. A guess: any number will do.
+    /// The row to check first. Only a hint: any value is correct.
     recent: usize,
 }
 

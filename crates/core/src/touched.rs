@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use crate::ids::QueueId;
 
-/// A set that gives out its lowest first. Nearly every command touches one queue, several times, and that takes no tree.
+/// A set that pops its lowest id first. Nearly every command touches one queue, several times, and that case needs no
+/// tree.
 #[derive(Debug, Default)]
 pub(crate) struct Touched {
     /// None only if there are no others.

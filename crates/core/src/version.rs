@@ -70,7 +70,8 @@ pub struct UnsupportedVersion(pub MachineVersion);
 impl Command {
     /// The first version that has this command. A node that supports only older ones cannot decode it.
     ///
-    /// Names are not looked at: one in another vhost than `/` is proposed only if that vhost exists, which takes version 2.
+    /// Names are not looked at: one in another vhost than `/` is proposed only if that vhost exists, which takes
+    /// version 2.
     #[must_use]
     pub fn machine_version(&self) -> MachineVersion {
         let v1_if = |fits: bool| {

@@ -26,7 +26,7 @@ pub struct QueueView {
     pub settings: Settings,
     /// What it holds, and what went through it.
     pub counts: QueueCounts,
-    /// It gives out nothing.
+    /// Delivery is paused.
     pub paused: bool,
     /// With a single active consumer: the name of the active one, or if it has
     /// none its session and id as `SESSION.ID`.
@@ -47,7 +47,7 @@ pub struct QueueCounts {
     pub ready: u64,
     /// Messages whose delay has not passed.
     pub delayed: u64,
-    /// Messages that somebody holds.
+    /// Messages that are leased.
     pub leased: u64,
     /// Messages in the queue's dead set.
     pub dead: u64,
@@ -61,11 +61,11 @@ pub struct QueueCounts {
     pub published: u64,
     /// Messages acked.
     pub acked: u64,
-    /// Messages whose life ended here.
+    /// Messages that expired in this queue.
     pub expired: u64,
     /// Messages that went to another queue as dead letters.
     pub dead_lettered: u64,
-    /// Messages dropped to make room.
+    /// Messages evicted by a limit, or discarded as dead letters without a target.
     pub dropped: u64,
     /// Messages that a user removed: purged, or one by one.
     pub deleted: u64,
@@ -75,12 +75,11 @@ pub struct QueueCounts {
     pub redelivered: u64,
     /// Groups that have messages, in any state.
     pub groups: u64,
-    /// Publishes that were not taken because of their dedup id.
+    /// Messages dropped as duplicates.
     pub duplicates: u64,
 }
 
-/// Who could take a message of a queue now, but for what a pause or a single
-/// active consumer forbids.
+/// The recipients that could take a message of a queue now, ignoring a pause or a single active consumer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
     /// Consumers with free credit, in sessions that are attached.
@@ -98,7 +97,7 @@ pub struct ExchangeCounts {
     pub received: u64,
     /// Messages that it had no route for.
     pub unroutable: u64,
-    /// Messages not taken because of their dedup id.
+    /// Messages dropped as duplicates.
     pub duplicates: u64,
 }
 
@@ -130,15 +129,15 @@ pub struct SessionView {
     pub id: SessionId,
     /// The node that holds its connection, or held it last.
     pub node: NodeId,
-    /// The life of that node.
+    /// The incarnation of that node.
     pub incarnation: Incarnation,
     /// Of its last attach.
     pub epoch: u64,
-    /// Set if that life is over: the session ends here unless it is attached.
+    /// Set while it has no connection: the session ends at this time unless it is attached again.
     pub orphaned_until: Option<Timestamp>,
     /// Its consumers, by id.
     pub consumers: Vec<ConsumerView>,
-    /// Leases that hang on it.
+    /// Leases that it owns.
     pub leases: u64,
 }
 
@@ -176,7 +175,7 @@ impl Broker {
         self.names.get(name).copied()
     }
 
-    /// Who could take a message of a queue; walks through them.
+    /// Counts the recipients of a queue, in linear time.
     #[must_use]
     pub fn demand(&self, name: &QueueName) -> Option<Demand> {
         let takers = &self.held(*self.names.get(name)?).takers;
@@ -276,8 +275,8 @@ impl Broker {
         self.queues.get(&id).map(|queue| &queue.head.name)
     }
 
-    /// Bytes of the contents of all messages, dead ones included. One that is in several queues counts once in each. Walks
-    /// through the queues.
+    /// Bytes of the contents of all messages, dead ones included. One that is in several queues counts once in each.
+    /// Walks through the queues.
     #[must_use]
     pub fn content_bytes(&self) -> u64 {
         let queues = self.queues.values();
@@ -405,8 +404,7 @@ impl Broker {
         self.sessions.on_node(node)
     }
 
-    /// The nodes whose silence matters, and their last known lives: those with
-    /// sessions or with leases that wait.
+    /// The nodes that have sessions or waiting lease requests, with their last known incarnations.
     #[must_use]
     pub fn nodes_with_sessions(&self) -> Vec<(NodeId, Incarnation)> {
         let holds = |node: NodeId| {
@@ -416,7 +414,7 @@ impl Broker {
         self.nodes().filter(|(node, _)| holds(*node)).collect()
     }
 
-    /// Every node that was ever up, and its last known life.
+    /// Every node that was ever up, with its last known incarnation.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, Incarnation)> + '_ {
         self.nodes.iter().map(|(node, incarnation)| (*node, *incarnation))
     }

@@ -1,15 +1,16 @@
 //! Estimates the cost of applying a command, for commands whose size does not predict it.
 //!
-//! A leader uses this to keep entries short. It changes no outcome. The unit is a *step*, about one lookup in a small map.
+//! A leader uses this to keep entries short. It changes no outcome. The unit is a *step*, about one lookup in a small
+//! map.
 
 use crate::broker::Broker;
 use crate::command::{Command, Publish};
 use crate::exchange::Routed;
 use crate::limits::ROUTES_PER_PUBLISH_MAX;
 
-/// For a message that enters a queue, or is leased.
+/// Steps for a message that enters a queue or is leased.
 pub(crate) const STEPS_PER_COPY: usize = 32;
-/// For an exchange that a message passes, and for each binding that it follows.
+/// Steps for each exchange that a message passes, and for each binding that it follows.
 pub(crate) const STEPS_PER_BINDING: usize = 4;
 
 impl Broker {

@@ -13,8 +13,8 @@
 //! check 9ecee3f3
 //! ```
 //!
-//! Format 5 has no `engine` line and means the segments engine. Directories of that engine are also created in format 5, so
-//! that a release that reads only format 5 can open them.
+//! Format 5 has no `engine` line and means the segments engine. Directories of that engine are also created in format
+//! 5, so that a release that reads only format 5 can open them.
 
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};

@@ -7,8 +7,8 @@
 //!
 //! # Two log engines
 //!
-//! Entries, vote and metadata are in one database of either [`LogEngine`]; everything above the `Engine` trait is the same
-//! for both. A directory records its engine in `IDENTITY` and keeps it.
+//! Entries, vote and metadata are in one database of either [`LogEngine`]; everything above the `Engine` trait is the
+//! same for both. A directory records its engine in `IDENTITY` and keeps it.
 //!
 //! | | sled | segments |
 //! |---|---|---|

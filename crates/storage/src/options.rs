@@ -43,8 +43,8 @@ impl LogEngine {
 /// Settings of one store. They may differ from start to start.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The engine of a new directory; `None` is sled. An existing directory keeps its engine, and a warning is logged if
-    /// this names the other. Default `None`.
+    /// The engine of a new directory; `None` is sled. An existing directory keeps its engine, and a warning is logged
+    /// if this names the other. Default `None`.
     pub log_engine: Option<LogEngine>,
     /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
     /// Unflushed entries are kept even beyond this limit. Default 32 MiB.

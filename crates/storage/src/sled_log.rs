@@ -38,7 +38,8 @@ pub(crate) fn create(path: &Path) -> Result<Disk, OpenError> {
     Disk::open(path, &meta::SPACE_NAMES, CACHE_BYTES)
 }
 
-/// Opens the log database of an existing directory. What can be checked without sled is checked before anything changes.
+/// Opens the log database of an existing directory. What can be checked without sled is checked before anything
+/// changes.
 pub(crate) fn open(paths: &Paths) -> Result<Disk, OpenError> {
     let interrupted = !paths.log.exists() && paths.log_old.exists();
     disk::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
@@ -57,8 +58,8 @@ pub(crate) fn clean_up(paths: &Paths) -> Result<(), StorageError> {
     files::sync(&paths.data)
 }
 
-/// Rewrites the database if most of its file is unused, and returns the one to go on with. That is `log` itself if the copy
-/// cannot be made. `log` must be flushed, and be the only handle.
+/// Rewrites the database if most of its file is unused, and returns the one to go on with. That is `log` itself if the
+/// copy cannot be made. `log` must be flushed, and be the only handle.
 pub(crate) fn shrink(
     log: Arc<dyn Engine>,
     paths: &Paths,

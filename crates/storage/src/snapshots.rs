@@ -141,8 +141,8 @@ impl Snapshots {
         })
     }
 
-    /// Begins a new image. Its bytes per second are [limited](crate::Options::snapshot_bytes_per_second). Several may be
-    /// written at the same time; the last one finished is the current one.
+    /// Begins a new image. Its bytes per second are [limited](crate::Options::snapshot_bytes_per_second). Several may
+    /// be written at the same time; the last one finished is the current one.
     pub fn create(&self) -> Result<SnapshotWriter, StorageError> {
         self.inner.log.failed().map_or(Ok(()), Err)?;
         let number = {

@@ -65,8 +65,8 @@ fn split(record: &Record) -> Result<Vec<Bytes>, String> {
     Ok(contents)
 }
 
-/// Does what a snapshot does with what is alive in the log from an entry on: keeps it, or puts it. Then purges the log. Says how
-/// many were put.
+/// Does what a snapshot does with what is alive in the log from an entry on: keeps it, or puts it. Then purges the log.
+/// Says how many were put.
 fn cover(store: &Store, live: &[Content]) -> usize {
     store.log.flush().unwrap();
     let mut bytes = BTreeMap::new();
@@ -379,7 +379,8 @@ fn after_a_new_beginning_older_volumes_can_go() {
     assert_eq!(all(&store), written[5..]);
 }
 
-/// The name of an `end` was in the page cache only, after a failed sync. The next process built on it, and a power loss took it.
+/// The name of an `end` was in the page cache only, after a failed sync. The next process built on it, and a power loss
+/// took it.
 #[test]
 fn an_end_that_an_earlier_process_wrote_is_written_again() {
     let (dir, store) = open();

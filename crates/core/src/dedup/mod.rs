@@ -24,24 +24,23 @@ use crate::queue::{Queue, Record};
 use window::Draft;
 pub(crate) use window::{Known, Remembered, Span, Window};
 
-/// The dedup ids that plans are going to bring into windows.
+/// The dedup ids that planned publishes will add to windows.
 #[derive(Debug, Default)]
 pub(crate) struct Drafts {
     queues: BTreeMap<QueueId, Draft>,
     exchanges: BTreeMap<ExchangeId, Draft>,
 }
 
-/// What windows know of the messages of a plan, and will.
+/// The deduplication results for the messages of a plan.
 #[derive(Debug, Default)]
 pub(crate) struct Sightings {
     /// The exchange of the plan, if it remembers ids.
     pub(crate) exchange: Option<ExchangeId>,
-    /// Messages that this exchange knows, by their places.
+    /// Messages that the exchange found to be duplicates, by index in the publish.
     known_to_exchange: Vec<(u32, Known)>,
-    /// Messages that a queue knows.
+    /// Messages that a queue found to be duplicates.
     known_to_queues: Vec<(u32, QueueId, Known)>,
-    /// Messages that the exchange is to remember, and the first queue that takes
-    /// each.
+    /// Messages that the exchange must remember, each with the first queue that accepts it.
     new: Vec<(u32, QueueId)>,
 }
 
@@ -53,8 +52,7 @@ impl NewMessage {
 }
 
 impl Broker {
-    /// Takes out of a plan what is known, and enters its other ids into the
-    /// drafts.
+    /// Removes duplicates from a plan, and adds its other ids to the pending ids.
     pub(crate) fn deduplicate(&self, plan: &mut Plan<'_>, drafts: &mut Drafts) {
         let mut messages = (0..).zip(plan.messages);
         if messages.all(|(_, message)| message.dedup_id().is_none()) {
@@ -98,7 +96,7 @@ impl Broker {
         plan.withdraw(&not_taken);
     }
 
-    /// A message is going to be taken by these queues.
+    /// Records a message's id as pending for the queues that will accept it.
     fn draft(
         &self,
         plan: &mut Plan<'_>,
@@ -147,8 +145,7 @@ impl Broker {
         self.known(&queue.dedup, span, dedup_id, drafts.queues.get(&id))
     }
 
-    /// The first message of an id, if a window knows it after what a draft says
-    /// will have come.
+    /// The original message with this id, if the id is in the window once the pending ids are added.
     fn known(&self, window: &Window, span: Span, dedup_id: &str, draft: Option<&Draft>) -> Option<Known> {
         if span.time == Millis(0) {
             return None;
@@ -169,7 +166,7 @@ impl Broker {
         })
     }
 
-    /// Where the first message of an id is in its life.
+    /// The current state of the original message with an id.
     fn state_of(&self, remembered: &Remembered) -> MessageState {
         let record = self.queues.get(&remembered.queue).and_then(|queue| {
             let position = queue.with_id(remembered.first).last()?;
@@ -181,7 +178,7 @@ impl Broker {
         }
     }
 
-    /// A message is about to enter a queue by a publish.
+    /// Adds a published message's dedup id to its queue's window.
     pub(crate) fn remember_in_queue(&mut self, id: QueueId, record: &Record) {
         let Some(dedup_id) = record.dedup_id() else {
             return;
@@ -193,7 +190,7 @@ impl Broker {
         });
     }
 
-    /// Changes the window of a queue, or how long it is. Its deadline follows.
+    /// Changes a queue's window or its settings, and updates its deadline.
     pub(crate) fn change_queue_window(&mut self, id: QueueId, change: impl FnOnce(&mut Queue)) {
         let queue = self.held_mut(id);
         let before = queue.window_end();
@@ -213,8 +210,7 @@ impl Broker {
             .change(Due::ExchangeWindow { exchange: id }, before, after);
     }
 
-    /// A plan was carried out: what its exchange is to remember it does, and what
-    /// was not taken is counted and told of.
+    /// After a plan is executed: adds the new ids to the exchange's window, and counts and reports the duplicates.
     pub(crate) fn record_sightings(&mut self, plan: &Plan<'_>) {
         let sightings = &plan.sightings;
         for (place, queue, known) in &sightings.known_to_queues {
@@ -245,7 +241,7 @@ impl Broker {
 }
 
 impl Exchanges {
-    /// A message left a queue: the exchange that remembers it is told.
+    /// Records a message's removal in the window of the exchange that remembers it.
     pub(crate) fn message_left(&mut self, queue: QueueId, record: &Record, exit: Exit) {
         let name = record.extra.as_ref().and_then(|extra| extra.exchange.as_ref());
         if let Some(id) = name.and_then(|name| self.names.get(name).copied()) {

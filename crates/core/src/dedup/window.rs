@@ -13,18 +13,18 @@ use crate::limits::{DEDUP_COUNT_MAX, DEDUP_FORGOTTEN_AT_ONCE, DEDUP_SWEEP};
 use crate::outcome::{Exit, MessageState, Rejection};
 use crate::queue::{Page, Pages, Record, check_span, invalid};
 
-/// The dedup ids that came last. `remembered` is its state.
+/// The most recent dedup ids. `remembered` is the persisted state.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
-    /// In the order in which they came, without gaps but at the front.
+    /// In arrival order. Entries are removed only from the front.
     remembered: Pages<Remembered>,
-    /// The next one gets this number. Follows from the last one.
+    /// The number of the next entry. Derived from the last one.
     next: u64,
     /// Index: the last of each id.
     by_id: BTreeMap<Arc<str>, u64>,
 }
 
-/// A message of which a second is not taken. Persisted in snapshots.
+/// One entry of a window: a dedup id and its original message. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Remembered {
     dedup_id: Arc<str>,
@@ -36,15 +36,15 @@ pub(crate) struct Remembered {
     pub(crate) exit: Option<Exit>,
 }
 
-/// How long a window is.
+/// The limits of a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
-    /// Zero: it knows nothing.
+    /// Zero turns deduplication off.
     pub(crate) time: Millis,
     pub(crate) count_max: u32,
 }
 
-/// The dedup ids that plans are going to bring into one window.
+/// The dedup ids that planned publishes will add to one window.
 #[derive(Debug, Default)]
 pub(crate) struct Draft {
     by_id: BTreeMap<Arc<str>, Drafted>,
@@ -57,21 +57,21 @@ struct Drafted {
     known: Known,
 }
 
-/// The first message of an id that is known.
+/// The original message of a duplicate id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) first: MessageId,
     pub(crate) state: MessageState,
-    /// Where it is that.
+    /// The queue that `state` refers to.
     pub(crate) queue: QueueId,
 }
 
-/// Of what is remembered too long, at most so much is cleared away for one that
-/// comes. More than one, so that a window whose settings were lowered shrinks.
+/// Maximum number of expired entries removed per new id. More than one, so that a window shrinks after its limits are
+/// lowered.
 const CLEARED_MAX: usize = 4;
 
 impl Window {
-    /// What is remembered of an id, when so many more will have come.
+    /// The entry for an id, if it is still in the window after `more` further ids are added.
     pub(crate) fn get(&self, dedup_id: &str, span: Span, now: Timestamp, more: u64) -> Option<&Remembered> {
         let number = *self.by_id.get(dedup_id)?;
         let last = number + u64::from(span.count_max) >= self.next + more;
@@ -79,7 +79,7 @@ impl Window {
         (last && now < found.at.after(span.time)).then_some(found)
     }
 
-    /// An id comes, unless the window has no length.
+    /// Adds an id, unless deduplication is off.
     pub(crate) fn remember(&mut self, remembered: Remembered, span: Span) {
         if span.time == Millis(0) {
             return;
@@ -96,21 +96,21 @@ impl Window {
         }
     }
 
-    /// When none of its ids is known any more, if it has any. With most ids that
-    /// come it stays the same: it is a multiple of [`DEDUP_SWEEP`].
+    /// The time by which all its ids have expired, if it has any. It is rounded up to a multiple of [`DEDUP_SWEEP`], so
+    /// most new ids do not change it.
     pub(crate) fn end(&self, span: Span) -> Option<Timestamp> {
         let newest = self.remembered.get(self.next.checked_sub(1)?)?;
         Some(newest.at.after(span.time).rounded_up(DEDUP_SWEEP))
     }
 
-    /// It has come to its end: forgets the oldest ids, as many as is done at once.
+    /// Removes one batch of the oldest ids, once the whole window has expired.
     pub(crate) fn forget_some(&mut self) {
         for _ in 0..DEDUP_FORGOTTEN_AT_ONCE {
             self.forget_oldest();
         }
     }
 
-    /// The oldest is not too old, nor one too many.
+    /// Whether the oldest entry is within both the age and the count limit.
     fn knows_oldest(&self, span: Span, now: Timestamp) -> bool {
         self.remembered.iter().next().is_some_and(|(number, oldest)| {
             let many = number + u64::from(span.count_max) < self.next;
@@ -126,7 +126,7 @@ impl Window {
         if self.by_id.get(&oldest.dedup_id) == Some(&number) {
             self.by_id.remove(&oldest.dedup_id);
         }
-        // As after a restore: it is as if nothing had come.
+        // Reset the numbering, so that an emptied window equals a restored one.
         if self.by_id.is_empty() {
             self.next = 0;
         }
@@ -147,7 +147,7 @@ impl Window {
         *self = Self::default();
     }
 
-    /// How many ids it may know.
+    /// An upper bound on the number of ids in the window.
     pub(crate) fn ids(&self) -> usize {
         self.by_id.len()
     }
@@ -157,8 +157,7 @@ impl Window {
         &self.remembered
     }
 
-    /// Takes a page as it was written; false if it is malformed, or not the
-    /// next one.
+    /// Adds a page from a snapshot. Returns false if it is malformed or out of order.
     pub(crate) fn restore(&mut self, number: u64, page: Page<Remembered>) -> bool {
         if !self.remembered.restore(number, page) {
             return false;
@@ -170,7 +169,7 @@ impl Window {
         true
     }
 
-    /// Its index says what it remembers.
+    /// Whether the index agrees with the entries.
     pub(crate) fn is_consistent(&self) -> bool {
         let by_id = self.remembered.iter();
         let by_id: BTreeMap<_, _> = by_id
@@ -207,7 +206,7 @@ impl Remembered {
 }
 
 impl Draft {
-    /// An id comes into the window, as far as this draft goes.
+    /// Adds a pending id.
     pub(crate) fn note(&mut self, dedup_id: &str, known: Known) {
         let number = self.count;
         self.by_id.insert(dedup_id.into(), Drafted { number, known });

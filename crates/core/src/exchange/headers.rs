@@ -22,7 +22,7 @@ pub(crate) struct Headers<'a> {
 }
 
 impl Headers<'_> {
-    /// A binding without a match fits all: it asks for nothing.
+    /// Whether the headers match. A binding without a header match accepts every message.
     pub(super) fn fit(self, wanted: Option<&HeaderMatch>) -> bool {
         let Some(HeaderMatch { any, headers: wanted }) = wanted else {
             return true;
@@ -43,7 +43,7 @@ impl Headers<'_> {
 }
 
 impl Exchanges {
-    /// What a message keeps of its headers: first those that some binding asks for, then the shortest.
+    /// The headers that a message keeps in memory: first those that some binding matches on, then the shortest.
     pub(crate) fn kept_headers(&self, headers: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let bytes = |name: &str, value: &str| name.len() + value.len() + KEPT_HEADER_OVERHEAD;
         let mut headers: Vec<_> = headers

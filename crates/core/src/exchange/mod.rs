@@ -37,13 +37,13 @@ pub(crate) struct Exchanges {
     pub(crate) by_id: BTreeMap<ExchangeId, Exchange>,
     /// Index.
     pub(crate) names: BTreeMap<ExchangeName, ExchangeId>,
-    /// Index: the bindings by what they lead to, and from where they do.
+    /// Index: the bindings and their source exchanges, by destination.
     pub(crate) sources: BTreeMap<Node, BTreeSet<(ExchangeId, Arc<Binding>)>>,
     /// Index: how many bindings there are.
     pub(crate) bindings: usize,
     /// Index: how many bindings ask for a header of each name.
     pub(crate) header_names: BTreeMap<String, usize>,
-    /// The `auto_delete` exchanges that the command under way has left without a binding.
+    /// The `auto_delete` exchanges that the current command has left without a binding.
     pub(crate) unused: Vec<ExchangeId>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Exchange {
     pub(crate) head: Head,
     /// Snapshots have the same set; it is copied before it changes.
     pub(crate) bindings: Arc<BTreeSet<Arc<Binding>>>,
-    /// What was published to it last.
+    /// The deduplication window.
     pub(crate) dedup: Window,
     /// Index.
     pub(crate) router: Router,
@@ -70,7 +70,7 @@ pub(crate) struct Head {
     pub(crate) received: u64,
     /// Those of them that none of its bindings fitted.
     pub(crate) unroutable: u64,
-    /// Those that were not taken because it knew their dedup ids.
+    /// Those that it dropped as duplicates.
     pub(crate) duplicates: u64,
 }
 
@@ -85,7 +85,7 @@ impl Exchange {
         }
     }
 
-    /// When none of its dedup ids is known any more, if it has any.
+    /// The time by which all its dedup ids have expired, if it has any.
     pub(crate) fn window_end(&self) -> Option<Timestamp> {
         self.dedup.end(self.head.settings.dedup())
     }
@@ -116,8 +116,7 @@ impl Exchanges {
         named & self.by_id.insert(*id, exchange).is_none()
     }
 
-    /// Enters a binding between two that are there into the state and all
-    /// indexes; false if it was there.
+    /// Adds a binding between existing ends to the state and all indexes. Returns false if it already exists.
     pub(crate) fn bind(&mut self, source: ExchangeId, node: Node, binding: Arc<Binding>) -> bool {
         let exchange = self.held_mut(source);
         if exchange.bindings.contains(&binding) {
@@ -162,7 +161,7 @@ impl Exchanges {
         self.bindings -= 1;
     }
 
-    /// What is bound is about to go.
+    /// Removes all bindings to a queue or exchange that is being deleted.
     pub(crate) fn unbind_all_to(&mut self, node: Node) {
         for (source, binding) in self.sources.get(&node).cloned().unwrap_or_default() {
             self.unbind(source, node, &binding);
@@ -284,7 +283,7 @@ impl Broker {
         Ok(Reply::Created(true))
     }
 
-    /// Nothing to do is done too: where an end is missing, there is no binding.
+    /// Idempotent: also succeeds if the binding or one of its ends does not exist.
     pub(crate) fn unbind(&mut self, binding: &Binding) -> Outcome {
         let ends = (
             self.exchanges.id(&binding.source),

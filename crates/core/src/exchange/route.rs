@@ -26,7 +26,7 @@ pub(crate) struct Flow {
     pub(crate) unroutable: u64,
 }
 
-/// What was found of one message, or of several that were routed one after the other.
+/// The result of routing one message, or several in sequence.
 #[derive(Debug, Default)]
 pub(crate) struct Routed {
     /// Of the last message; each once, in the order of their ids.
@@ -38,10 +38,8 @@ pub(crate) struct Routed {
 }
 
 impl Broker {
-    /// Finds the queues of one message: all to which bindings lead that fit it,
-    /// through as many exchanges as it takes. An exchange of which no binding
-    /// fits passes it to its alternate exchange. Each exchange sees the message
-    /// once, so it does not run in circles.
+    /// Finds a message's queues by following all matching bindings, through any number of exchanges. An exchange with
+    /// no matching binding passes the message to its alternate exchange. Each exchange is visited once, so cycles end.
     pub(crate) fn route(
         &self,
         exchange: ExchangeId,
@@ -121,7 +119,7 @@ impl Broker {
         !routed.queues.is_empty()
     }
 
-    /// Messages came through exchanges.
+    /// Adds the flows to the exchanges' counters.
     pub(crate) fn count_flows(&mut self, flows: &BTreeMap<ExchangeId, Flow>) {
         for (id, flow) in flows {
             let head = &mut self.exchanges.held_mut(*id).head;

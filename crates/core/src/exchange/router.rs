@@ -15,10 +15,10 @@ pub(crate) enum Node {
     Exchange(ExchangeId),
 }
 
-/// A binding, and what it leads to.
+/// A binding and its destination.
 pub(crate) type Lead = (Node, Arc<Binding>);
 
-/// The bindings of an exchange, as its kind looks for them. An index.
+/// An index of an exchange's bindings, in the structure that suits its kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Router {
     Direct(BTreeMap<String, BTreeSet<Lead>>),
@@ -71,8 +71,8 @@ impl Router {
         }
     }
 
-    /// Visits what the fitting bindings lead to, some of it more than once. Returns the [steps](crate::work) that it
-    /// took to find them.
+    /// Visits the destinations of the matching bindings, possibly more than once. Returns the [steps](crate::work)
+    /// taken.
     pub(crate) fn visit(&self, key: &str, headers: Headers<'_>, mut visit: impl FnMut(Node)) -> usize {
         match self {
             Self::Direct(by_key) => {

@@ -53,8 +53,8 @@ impl<T: Ord> Node<T> {
         }
     }
 
-    /// `places` are those of the key up to which the way to here can match. Each
-    /// node is seen at most once, however many ways through the key lead to it.
+    /// `places` are the offsets in the key up to which the path to this node can match. Each node is visited at most
+    /// once, however many matches lead to it.
     fn visit(&self, key: &[&str], places: &Places, visit: &mut impl FnMut(&T)) -> usize {
         let mut compared = key.len() + 1;
         if places.has(key.len()) {
@@ -67,7 +67,7 @@ impl<T: Ord> Node<T> {
             after_any.add(place + 1);
         }
         for (word, places) in after_word {
-            // A key may have words that are wildcards in a pattern: not here.
+            // A literal `*` or `#` in a key must not match a wildcard node as a plain word.
             if word != "*" && word != "#" {
                 compared += self.visit_next(word, key, &places, visit);
             }

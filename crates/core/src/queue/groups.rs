@@ -23,8 +23,8 @@ use super::record::{Record, State};
 use super::{Head, Queue};
 use crate::command::Settings;
 
-/// How far a turn puts off a group of weight 1. Divided by the highest weight it
-/// is still exact to a thousandth; 64 bits last for 10^13 turns.
+/// The virtual time that one turn costs a group of weight 1. Divided by the highest weight it is still exact to a
+/// thousandth; 64 bits last for 10^13 turns.
 const STRIDE: u64 = 1 << 20;
 
 /// The groups of a queue that have messages. `heads` is state; the rest follows
@@ -37,7 +37,7 @@ pub(crate) struct Groups {
     /// Numbers below the highest that no group has.
     free: BTreeSet<u32>,
     books: BTreeMap<u32, Book>,
-    /// Those that can give out a message, by turn.
+    /// Groups that can deliver a message, by turn.
     open: BTreeSet<GroupTurn>,
     /// Those that have a ready message and are busy, by its position.
     blocked: BTreeSet<(u64, u32)>,
@@ -53,7 +53,7 @@ pub(crate) struct GroupHead {
     pass: u64,
 }
 
-/// When a group gives out its next message; lower comes first.
+/// The sort key of a group's next turn; lower comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct GroupTurn {
     /// Of its first message.
@@ -62,7 +62,7 @@ pub(crate) struct GroupTurn {
     number: u32,
 }
 
-/// What a group has.
+/// The index of one group's messages.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Book {
     /// Messages in any state.
@@ -74,7 +74,7 @@ struct Book {
     standing: Standing,
 }
 
-/// Where a group stands among the others.
+/// A group's rank among the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Standing {
     /// It has nothing ready.
@@ -121,7 +121,7 @@ impl Groups {
         groups
     }
 
-    /// Each has messages and a name of its own.
+    /// Whether every group has messages and a unique name.
     pub(crate) fn are_sound(&self) -> bool {
         let numbers = self.heads.iter().map(|(number, _)| number);
         let named = self.numbers.len() == self.books.len();
@@ -177,7 +177,7 @@ impl Groups {
         self.books.entry(number).or_default().members += 1;
     }
 
-    /// A message left, and is in no book any more. The last one takes the group along.
+    /// Counts a removed message, which must already be unindexed. The group is deleted with its last message.
     pub(crate) fn leave(&mut self, number: u32) {
         if number == 0 {
             return;
@@ -198,7 +198,7 @@ impl Groups {
         }
     }
 
-    /// Enters a message into the books of its state.
+    /// Adds a message to its group's index.
     pub(super) fn enlist(&mut self, position: u64, record: &Record, head: &Head) {
         self.update(record.group, &head.settings, |book| {
             if is_busy_with(record) {
@@ -210,7 +210,7 @@ impl Groups {
         });
     }
 
-    /// Takes a message out of the books of its state.
+    /// Removes a message from its group's index.
     pub(crate) fn strike(&mut self, position: u64, record: &Record, head: &Head) {
         self.update(record.group, &head.settings, |book| {
             if is_busy_with(record) {
@@ -221,7 +221,7 @@ impl Groups {
         });
     }
 
-    /// Changes a group's book, and finds its place among the others anew.
+    /// Changes a group's index and recomputes its rank.
     fn update(&mut self, number: u32, settings: &Settings, change: impl FnOnce(&mut Book)) {
         let book = self.book_mut(number);
         let waited = book.waiting();
@@ -230,7 +230,7 @@ impl Groups {
         self.waiting = self.waiting - waited + self.books[&number].waiting();
     }
 
-    /// Where a group stands after its book, or the settings, changed.
+    /// Recomputes a group's rank after its index or the settings changed.
     fn settle(&mut self, number: u32, settings: &Settings) {
         let book = &self.books[&number];
         let standing = match book.ready.first_key_value() {
@@ -259,7 +259,7 @@ impl Groups {
         self.book_mut(number).standing = standing;
     }
 
-    /// Whatever follows from the settings is found anew.
+    /// Recomputes everything that depends on the settings.
     pub(super) fn reorder(&mut self, records: &Pages<Record>, settings: &Settings) {
         for number in self.books.keys().copied().collect::<Vec<_>>() {
             self.update(number, settings, |book| {
@@ -285,7 +285,7 @@ impl Groups {
 }
 
 impl Queue {
-    /// The message that is given out next, if there is one that can be.
+    /// The next message to deliver, if any can be delivered.
     pub(crate) fn next_ready(&self) -> Option<u64> {
         let ungrouped = self.order.first_ready();
         let Some(turn) = self.groups.open.first() else {
@@ -297,8 +297,7 @@ impl Queue {
         }
     }
 
-    /// The ready message that makes room for another, if there is one: the next,
-    /// or else the first that waits for others of its group.
+    /// The ready message to evict first, if any: the next to deliver, or else the first that waits for its group.
     pub(crate) fn first_droppable(&self) -> Option<u64> {
         let blocked = || self.groups.blocked.first().map(|(position, _)| *position);
         self.next_ready().or_else(blocked)
@@ -312,7 +311,7 @@ impl Queue {
         }
     }
 
-    /// The next message is given out: its group has had its turn.
+    /// Charges a turn to the group of a message that is being delivered.
     pub(crate) fn take_turn(&mut self, position: u64) {
         if self.groups.is_empty() {
             return;
@@ -339,20 +338,18 @@ impl Queue {
         );
     }
 
-    /// A message enters a group; none has the empty name. Says which number it
-    /// has in this queue.
+    /// Adds a message to a group, or to none if the name is empty. Returns the group's number in this queue.
     pub(crate) fn join_group(&mut self, name: &str) -> u32 {
         self.groups.join(name, &self.head)
     }
 
-    /// Whose the messages are, after the records and the heads of groups were
-    /// restored: every group of a record has a head. In the books of their
-    /// states they are not yet.
+    /// Recounts group membership after the records and group heads were restored. Every record's group must have a
+    /// head. The messages are not indexed by state yet.
     pub(crate) fn count_groups(&mut self) {
         self.groups = Groups::counted(&self.groups.heads, &self.records);
     }
 
-    /// The groups as records and heads say, to compare with.
+    /// The groups recomputed from records and heads, for the invariant check.
     pub(crate) fn recounted_groups(&self) -> Groups {
         let mut groups = Groups::counted(&self.groups.heads, &self.records);
         if groups.is_empty() {

@@ -13,8 +13,7 @@ use super::record::Record;
 use crate::command::Selector;
 use crate::ids::MessageId;
 
-/// The messages of a queue that need to be listed to be found. An index: follows
-/// from the records.
+/// An index of the messages that the binary search by id cannot find, and of dedup ids.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Lookup {
     /// Those that did not come by a publish, with their positions.
@@ -74,8 +73,7 @@ impl Queue {
 
     /// Where the copies of a message are, by position.
     pub(crate) fn with_id(&self, id: MessageId) -> impl Iterator<Item = u64> {
-        // A message can have come back to the queue that it was published to
-        // only behind where it was.
+        // A message that returned to the queue it was published to is always behind its original position.
         let published = published_as(&self.records, self.head.next_position, id);
         published.into_iter().chain(self.lookup.arrived(id))
     }
@@ -87,7 +85,7 @@ impl Queue {
     }
 }
 
-/// Where a record is that came by the publish of that id. All are below `end`.
+/// Binary search for the record that was published with this id. All positions are below `end`.
 fn published_as(records: &Pages<Record>, end: u64, id: MessageId) -> Option<u64> {
     let (mut low, mut high) = (0, end);
     while low < high {
@@ -97,7 +95,7 @@ fn published_as(records: &Pages<Record>, end: u64, id: MessageId) -> Option<u64>
             _ => high = middle,
         }
     }
-    // Within one entry a record that came otherwise says nothing of its place.
+    // Within one entry, the id of a record that was not published here says nothing about the order.
     records
         .iter_from(low)
         .take_while(|(_, record)| record.entered() == id.index)
@@ -105,7 +103,7 @@ fn published_as(records: &Pages<Record>, end: u64, id: MessageId) -> Option<u64>
         .map(|(position, _)| position)
 }
 
-/// All that were published under that id or a later one stand behind it.
+/// Whether all records published with this id or a later one come after `record`.
 fn is_before(record: &Record, id: MessageId) -> bool {
     match record.arrived() {
         Some(index) => index < id.index,

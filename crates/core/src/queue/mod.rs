@@ -41,7 +41,7 @@ pub(crate) struct Queue {
     pub(crate) records: Pages<Record>,
     pub(crate) order: Order,
     pub(crate) groups: Groups,
-    /// What was published to it last.
+    /// The deduplication window.
     pub(crate) dedup: Window,
     /// Positions of the messages that are [delivered alone](crate::poison). None is dead.
     pub(crate) isolated: BTreeSet<u64>,
@@ -49,8 +49,7 @@ pub(crate) struct Queue {
     /// Positions of the dead letters that wait for their target.
     pub(crate) backlog: BTreeSet<u64>,
     pub(crate) tallies: Tallies,
-    /// Who could take a message now, but for what a pause or a single active
-    /// consumer forbids, in order of service.
+    /// The recipients that could take a message now, ignoring a pause or a single active consumer, in service order.
     pub(crate) takers: BTreeMap<Turn, Taker>,
     /// All consumers, also those that have no free credit.
     pub(crate) consumers: BTreeSet<(SessionId, ConsumerId)>,
@@ -67,10 +66,10 @@ pub(crate) struct Head {
     pub(crate) settings: Arc<Settings>,
     /// The next message that enters gets this position.
     pub(crate) next_position: u64,
-    /// Who takes a message gets this turn for the next.
+    /// The counter from which recipients get their next turn.
     pub(crate) next_turn: u64,
     pub(crate) totals: Totals,
-    /// Nothing is given out.
+    /// No messages are delivered.
     pub(crate) paused: bool,
     /// With a single active consumer: which it is.
     pub(crate) active: Option<(SessionId, ConsumerId)>,
@@ -100,7 +99,7 @@ pub(crate) struct Totals {
     pub(crate) duplicates: u64,
 }
 
-/// When it is somebody's turn to take a message; lower comes first.
+/// The sort key of a recipient's turn; lower comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Turn {
     pub(crate) priority: Reverse<i32>,
@@ -123,10 +122,10 @@ pub(crate) struct Tally {
     pub(crate) bytes: u64,
 }
 
-/// Who can take a message.
+/// A recipient of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Taker {
-    /// A lease that waits: the client and the sequence of its request.
+    /// A waiting lease request: its client and sequence number.
     Waiter(ClientId, u64),
     /// A consumer with free credit, in a session that is attached.
     Consumer(SessionId, ConsumerId),
@@ -151,7 +150,7 @@ impl Queue {
         }
     }
 
-    /// When none of its dedup ids is known any more, if it has any.
+    /// The time by which all its dedup ids have expired, if it has any.
     pub(crate) fn window_end(&self) -> Option<Timestamp> {
         self.dedup.end(self.head.settings.dedup())
     }
@@ -162,7 +161,7 @@ impl Queue {
         self.head.next_turn
     }
 
-    /// Enters a record behind all others and says where. The caller indexes it.
+    /// Appends a record and returns its position. The caller indexes it.
     pub(crate) fn append(&mut self, record: Record) -> u64 {
         let position = self.head.next_position;
         self.head.next_position += 1;
@@ -172,9 +171,8 @@ impl Queue {
         position
     }
 
-    /// The limit that does not allow `more` besides what is there without what
-    /// will be `freed`, if any, as text for a person. Ready messages do not count
-    /// where they can make room.
+    /// Describes the limit that adding `more` would exceed after `freed` has left, if any. Ready messages do not count
+    /// if they can be evicted.
     pub(crate) fn limit_against(&self, more: Tally, freed: Tally) -> Option<String> {
         let Settings {
             length_max,
@@ -215,13 +213,13 @@ impl Queue {
         }
     }
 
-    /// A record does not even fit if it is the only one.
+    /// Whether a record would exceed the byte limit even in an empty queue.
     pub(crate) fn is_too_small_for(&self, record: &Record) -> bool {
         let bytes_max = self.head.settings.bytes_max;
         bytes_max != 0 && Tally::of(record).bytes > bytes_max
     }
 
-    /// With `more` it would hold more than it may.
+    /// Whether adding `more` would exceed the length or byte limit.
     pub(crate) fn is_short_of_room(&self, more: Tally) -> bool {
         let Settings {
             length_max,

@@ -31,7 +31,7 @@ pub(crate) struct Order {
     pub(crate) leased: BTreeMap<u64, u64>,
 }
 
-/// Where a ready message stands among those of its queue; lower comes first.
+/// The sort key of a ready message; lower comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Place {
     /// Falls as the priority rises.
@@ -53,8 +53,8 @@ impl Place {
         Self { rank, position }
     }
 
-    /// Falls as the priority rises, and is equal for all messages of which none
-    /// is to be preferred: those of one priority, with ageing after it has risen.
+    /// The effective priority level; it falls as the priority rises. It is equal for messages of the same priority,
+    /// including priority gained by ageing.
     pub(super) fn level(&self, settings: &Settings) -> u64 {
         self.rank / settings.priority_ageing.0.max(1)
     }
@@ -104,7 +104,7 @@ impl Order {
 }
 
 impl Queue {
-    /// Enters a record into the books of its state.
+    /// Adds a record to the counters and indexes of its state.
     pub(crate) fn enlist(&mut self, position: u64) -> &Record {
         let record = self.records.get(position).expect("the caller saw it");
         let tally = self.tallies.of_mut(&record.state);
@@ -116,7 +116,7 @@ impl Queue {
         record
     }
 
-    /// Takes a record out of the books of its state.
+    /// Removes a record from the counters and indexes of its state.
     pub(crate) fn strike(&mut self, position: u64) -> &Record {
         let record = self.records.get(position).expect("the caller saw it");
         let tally = self.tallies.of_mut(&record.state);
@@ -154,8 +154,7 @@ impl Queue {
         recounted == self.order
     }
 
-    /// When the message that is given out next was published; if none can be,
-    /// the ready one that would make room.
+    /// The publish time of the next message to deliver or, if none can be delivered, of the first to evict.
     pub(crate) fn oldest_ready(&self) -> Option<Timestamp> {
         let position = self.first_droppable()?;
         Some(self.records.get(position)?.published_at)

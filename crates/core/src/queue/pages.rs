@@ -39,7 +39,7 @@ impl<T: Clone> Pages<T> {
         self.shelves[self.find(shelf).ok()?].1.get(page)?.get(position)
     }
 
-    /// Copies what a snapshot holds too, if there is such an item.
+    /// If the item exists, first copies any page that a snapshot shares.
     pub(crate) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
         let (shelf, page) = numbers(position);
         let at = self.find(shelf).ok()?;
@@ -53,7 +53,7 @@ impl<T: Clone> Pages<T> {
         let (shelf, page) = numbers(position);
         let shelf = self.shelf_mut(shelf);
         if shelf.get(page).is_none() {
-            // Behind a page that has filled up, this one is likely to.
+            // A page is likely to fill as far as the previous one.
             let room = shelf.items.back().map_or(0, |before| before.items.len());
             let items = VecDeque::with_capacity(room.next_power_of_two());
             shelf.insert(page, Arc::new(Page { present: 0, items }));
@@ -117,8 +117,7 @@ impl<T: Clone> Pages<T> {
         })
     }
 
-    /// Takes a page as it was written; false if it is malformed, or not the
-    /// next one.
+    /// Adds a page from a snapshot. Returns false if it is malformed or out of order.
     pub(crate) fn restore(&mut self, number: u64, page: Page<T>) -> bool {
         let last = self
             .shelves
@@ -132,7 +131,8 @@ impl<T: Clone> Pages<T> {
         follows && sound
     }
 
-    /// Where a shelf is, or would be. Counted from the back it is found at once however many there are, unless some behind it are gone.
+    /// The index of a `Shelf`, or its insertion point. Counting from the back finds it in constant time unless there
+    /// are gaps after it.
     #[inline]
     fn find(&self, shelf: u64) -> Result<usize, usize> {
         let counted = self.shelves.back().and_then(|(last, _)| {
@@ -160,7 +160,7 @@ impl<T: Clone> Pages<T> {
     }
 }
 
-/// Of its shelf, and of its page among all pages.
+/// The `Shelf` number and the global page number of a position.
 fn numbers(position: u64) -> (u64, u64) {
     (position / ITEMS / ITEMS, position / ITEMS)
 }

@@ -18,7 +18,7 @@ pub(crate) struct Record {
     pub(crate) content_bytes: u32,
     /// Its group in this queue; none has 0.
     pub(crate) group: u32,
-    /// Leases in this queue that ended in failure, as far as that can count.
+    /// Leases in this queue that ended in failure; saturating.
     pub(crate) failures: u16,
     /// As it was published.
     pub(crate) priority: u8,
@@ -27,14 +27,14 @@ pub(crate) struct Record {
     /// Leases granted in this queue, the current one included.
     pub(crate) grants: u32,
     pub(crate) published_at: Timestamp,
-    /// [`Timestamp::NEVER`] if it lives for ever.
+    /// [`Timestamp::NEVER`] if it never expires.
     pub(crate) expires_at: Timestamp,
     pub(crate) state: State,
-    /// What few messages have, so that the others do not pay for it.
+    /// Boxed, because few messages have these fields.
     pub(crate) extra: Option<Box<Extra>>,
 }
 
-/// Where a message is in its life.
+/// The state of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum State {
     Ready,
@@ -60,12 +60,12 @@ pub(crate) struct Lease {
     pub(crate) holder: Holder,
 }
 
-/// On what a lease hangs, besides its time.
+/// The owner of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holder {
-    /// On nothing: it was pulled.
+    /// A pulled lease, which belongs to no session.
     Puller,
-    /// On a session, which got it through one of its consumers.
+    /// A session, through one of its consumers.
     Consumer {
         session: SessionId,
         consumer: ConsumerId,
@@ -83,8 +83,7 @@ impl From<LeasedBy> for Holder {
     }
 }
 
-/// The rare part of a record: what is said of it by few publishers, and what
-/// befell it.
+/// The rarely used fields of a record: optional publish fields, and the history of failures.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Extra {
     /// Index of the entry by which it came into this queue, if not by a publish.
@@ -100,9 +99,10 @@ pub(crate) struct Extra {
     pub(crate) last_error: String,
     /// How it came into this queue, if as a dead letter.
     pub(crate) dead_letter: Option<DeadLetter>,
-    /// Every queue that it left as a dead letter, oldest first. A rejection in a queue with `dead_letter_history` clears it.
+    /// Every queue that it left as a dead letter, oldest first. A rejection in a queue with `dead_letter_history`
+    /// clears it.
     pub(crate) deaths: Vec<QueueId>,
-    /// Since the redrive that set it free; none after it dies again.
+    /// The undo state of its last redrive; cleared when it is dead-lettered again.
     pub(crate) redrive: Option<Box<Redrive>>,
     /// Persisted by itself, since machine version 1 has the shape without it.
     #[serde(skip)]
@@ -116,8 +116,7 @@ impl Lease {
 }
 
 impl Record {
-    /// When something happens to this message by itself; a record stands in
-    /// the broker's deadlines exactly once if there is such a time.
+    /// The message's deadline, if it has one. The broker's deadlines then contain the record exactly once.
     pub(crate) fn due(&self) -> Option<Timestamp> {
         let due = match self.state {
             State::Ready => self.expires_at,
@@ -128,7 +127,7 @@ impl Record {
         (due != Timestamp::NEVER).then_some(due)
     }
 
-    /// Its life is over. Says nothing of leased and dead messages, which stay.
+    /// Whether its TTL has passed. Leased and dead messages stay regardless.
     pub(crate) fn is_expired(&self, now: Timestamp) -> bool {
         self.expires_at <= now
     }

@@ -140,7 +140,7 @@ pub(crate) fn check_lease(field: &str, lease: Option<Millis>) -> Result<(), Reje
     }
 }
 
-/// A delay or a life is within its bound.
+/// Checks the bound of a delay or a TTL.
 pub(crate) fn check_span(field: &str, span: Millis) -> Result<(), Rejection> {
     if span > limits::SPAN_MAX {
         let problem = format!("at most {} ms (10 years), not {}", limits::SPAN_MAX.0, span.0);

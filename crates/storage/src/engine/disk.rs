@@ -286,8 +286,8 @@ pub(crate) fn inspect(path: &Path) -> Result<(), OpenError> {
     inspect_segment_headers(&path.join("db"))
 }
 
-/// sled skips a segment whose header is damaged and applies the later ones, which leaves a gap in the order of writes. A
-/// header is a checksum and 16 bytes, or zeros in a free segment; it lies within one sector, so no crash tears it.
+/// sled skips a segment whose header is damaged and applies the later ones, which leaves a gap in the order of writes.
+/// A header is a checksum and 16 bytes, or zeros in a free segment; it lies within one sector, so no crash tears it.
 fn inspect_segment_headers(path: &Path) -> Result<(), OpenError> {
     let unreadable = || StorageError::io(format!("read {}", path.display()));
     let file = fs::File::open(path).map_err(unreadable())?;

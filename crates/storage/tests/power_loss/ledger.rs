@@ -88,8 +88,8 @@ impl Ledger {
     }
 }
 
-/// Removes a last line that a kill cut short, and returns it. SIGKILL can end a `write` at a page boundary, and the next
-/// process would append its first fact to that line, where no reader finds it.
+/// Removes a last line that a kill cut short, and returns it. SIGKILL can end a `write` at a page boundary, and the
+/// next process would append its first fact to that line, where no reader finds it.
 pub(crate) fn drop_torn_line(path: &Path) -> Option<String> {
     let mut text = std::fs::read_to_string(path).ok()?;
     let torn = text.split_off(text.rfind('\n').map_or(0, |end| end + 1));

@@ -217,7 +217,8 @@ fn open_without_space_for_a_rewrite() {
     assert!(store.log.read(0, u64::MAX, usize::MAX).expect("read the log") == live);
 }
 
-/// Leaves `file` as a process does that ends between renaming it and syncing the directory; then opens the store and appends.
+/// Leaves `file` as a process does that ends between renaming it and syncing the directory; then opens the store and
+/// appends.
 fn append_after_an_unsynced_rename(file: &Path) {
     let data = PathBuf::from(std::env::var_os(quorate_disk_shim::DATA_VARIABLE).expect("a disk"));
     let options = Options {
