@@ -33,7 +33,7 @@ fn all(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// On the rounds, without what makes the state ready for them.
+/// Time spent in the rounds, without their setup.
 fn spent(round: &mut dyn Round, rounds: u64) -> Duration {
     let mut spent = Duration::ZERO;
     for _ in 0..rounds {

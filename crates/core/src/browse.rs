@@ -28,7 +28,7 @@ pub struct MessageView {
     pub ready_at: Option<Timestamp>,
     /// Of a leased message.
     pub lease: Option<LeaseView>,
-    /// 0 to 9.
+    /// 0 to 9 under machine version 1, and up to 255 from version 2 on.
     pub priority: u8,
     /// Empty if it has none.
     pub group: String,

@@ -549,8 +549,7 @@ pub enum Overflow {
     /// Refuse the publish.
     #[default]
     Reject,
-    /// Drop ready messages from the head, dead-lettering them if a dead-letter
-    /// queue is set.
+    /// Drop ready messages from the head, dead-lettering them if the queue has a dead-letter target.
     DropHead,
 }
 

@@ -110,7 +110,7 @@ pub enum DeadReason {
     Rejected,
     /// Its attempts are used up.
     DeliveriesMax,
-    /// Its TTL ran out, and its queue has a dead-letter queue.
+    /// Its TTL ran out, and its queue has a dead-letter target.
     Expired,
     /// Its queue was full with drop-head.
     DroppedByLimit,

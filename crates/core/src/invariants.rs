@@ -71,7 +71,7 @@ struct Checker<'a> {
     violations: Vec<Violation>,
     /// The expected deadlines.
     deadlines: Vec<(Timestamp, Due)>,
-    /// Consumers and takers by queue.
+    /// Expected consumers and recipients, by queue.
     wanting: BTreeMap<QueueId, Wanting>,
     /// Leases by session.
     held: BTreeMap<SessionId, Positions<(ConsumerId, QueueId)>>,

@@ -127,7 +127,7 @@ enum Frame<'a> {
     },
     /// Records that belong to no queue any more.
     Grave(Cow<'a, GraveHead>),
-    /// Of the queue or grave before it.
+    /// A page of the records of the preceding queue or pending delete.
     Page {
         number: u64,
         page: Cow<'a, Page<Record>>,

@@ -697,7 +697,7 @@ fn history() -> Vec<Bytes> {
     ]
 }
 
-/// A message that its exchange and its queue remember, and whose life ends soon.
+/// A message with a short TTL, whose dedup id is in the windows of its exchange and its queue.
 fn remembered() -> Vec<Request> {
     let queue = QueueName::new("again").unwrap();
     let exchange = ExchangeName::new("once").unwrap();

@@ -127,7 +127,7 @@ fn a_purge_takes_what_it_names_from_among_any_number_of_others() {
             at,
             publish(NewMessage::default(), count as usize),
         ));
-        // So many of them die, spread over the queue.
+        // Dead-letter the given number of messages, spread over the queue.
         let mut settlements = Vec::new();
         for _ in 0..2 {
             settlements.extend(leased(&apply(&mut broker, at, lease(1_000))));

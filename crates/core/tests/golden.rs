@@ -111,7 +111,7 @@ fn names(directory: &Path) -> Vec<String> {
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Scripts tell times from here.
+/// Times in scripts are relative to this.
 const START: Timestamp = Timestamp(1_700_000_000_000);
 
 struct Script {
@@ -121,7 +121,7 @@ struct Script {
     labels: BTreeMap<MessageId, String>,
     tokens: BTreeMap<u64, Token>,
     epochs: BTreeMap<SessionId, u64>,
-    /// All that was told, with the index and time of its entry.
+    /// All events, each with the index and time of its entry.
     events: Vec<(u64, Timestamp, Event)>,
     /// Between `begin` and `commit`.
     entry: Option<Entry>,
@@ -372,7 +372,7 @@ impl Script {
         text
     }
 
-    /// One line for one message, with what is not as usual.
+    /// One line per message, showing only the fields that differ from their defaults.
     fn message(&self, message: &MessageView) -> String {
         let mut text = format!(
             "{} {} {}",
@@ -531,7 +531,7 @@ impl Script {
         Ok(named.chain(dedup_id).collect())
     }
 
-    /// The last message of a label; of none, what is written like an id.
+    /// The last message with a label; an unknown label is parsed as an id.
     fn id(&self, label: &str) -> MessageId {
         let labelled = self.labels.iter().rev().find(|(_, known)| *known == label);
         let unknown = MessageId {
@@ -1094,7 +1094,7 @@ fn parse_span(text: &str) -> Result<Millis> {
     Ok(Millis(digits.parse::<u64>()? * unit))
 }
 
-/// One command of all that they ask for.
+/// Combines the requests into one transaction.
 fn transaction(requests: Vec<Request>) -> Result<Command> {
     let mut settlements = Vec::new();
     let mut publishes = Vec::new();

@@ -43,8 +43,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Workers fail, are late and settle what they hold no more; each group is
-    /// done in order all the same, one message at a time, and none is lost.
+    /// Workers fail, time out and settle stale leases. Each group is still processed in order, one message at a time,
+    /// and no message is lost.
     #[test]
     fn each_group_is_done_in_order_one_at_a_time(steps in prop::collection::vec(step(), 1..400)) {
         const GROUPS: usize = 20;
@@ -89,8 +89,8 @@ proptest! {
         }
     }
 
-    /// As long as two groups have messages that can be given out, what they were
-    /// given per weight differs by less than one turn of each.
+    /// While two groups both have deliverable messages, their deliveries per weight differ by less than one turn of
+    /// each.
     #[test]
     fn shares_are_those_of_the_weights(
         weights in prop::collection::vec(1..20_u32, 2..6),

@@ -110,7 +110,7 @@ impl Pool {
         pool
     }
 
-    /// So many messages come at once, and are settled after so long. The longest turn.
+    /// Publishes `count` messages at once and settles them after `ms` milliseconds. Returns the longest turn.
     fn work(&mut self, count: usize, ms: u64) -> usize {
         let publish = Publish::to_queue(jobs(), vec![NewMessage::default(); count]);
         let delivered = self.after(0, Command::Publish(publish));

@@ -47,11 +47,11 @@
 //!
 //! | write | durable |
 //! |---|---|
-//! | append, truncate, vote, purge marker, snapshot pointer, cluster id | before it is acknowledged; queued writes share one flush |
+//! | append, truncate, vote, purge marker, snapshot pointer, cluster id | before its ack; queued writes share one flush |
 //! | committed point | with the next such flush, after all earlier writes |
 //! | removal of purged entries | some time after the marker; resumed after a restart |
 //! | contents | at [`Contents::flush`] |
-//! | dropping a volume of contents | before [`Contents::retain`] returns; its directory is removed after its last reader |
+//! | dropping a volume of contents | before [`Contents::retain`] returns; its files go after the last reader |
 //! | image | before [`SnapshotWriter::finish`] returns, and before its pointer |
 //! | incarnation | before [`Store::open`] returns |
 //! | chunk of the journal | at [`Journal::sync`] |

@@ -25,7 +25,7 @@ fn options() -> Options {
     }
 }
 
-/// Volumes of so many bytes.
+/// Options with volumes of `bytes` bytes.
 fn volumes_of(bytes: u64) -> Options {
     Options {
         contents_volume_bytes: bytes,
@@ -65,8 +65,7 @@ fn split(record: &Record) -> Result<Vec<Bytes>, String> {
     Ok(contents)
 }
 
-/// Does what a snapshot does with what is alive in the log from an entry on: keeps it, or puts it. Then purges the log.
-/// Says how many were put.
+/// Links or copies the live contents as a snapshot does, then purges the log. Returns how many were copied.
 fn cover(store: &Store, live: &[Content]) -> usize {
     store.log.flush().unwrap();
     let mut bytes = BTreeMap::new();
@@ -379,8 +378,8 @@ fn after_a_new_beginning_older_volumes_can_go() {
     assert_eq!(all(&store), written[5..]);
 }
 
-/// The name of an `end` was in the page cache only, after a failed sync. The next process built on it, and a power loss
-/// took it.
+/// After a failed sync, the name of an `end` file may exist only in the page cache. The next process must not rely on
+/// it, because a power loss can remove it.
 #[test]
 fn an_end_that_an_earlier_process_wrote_is_written_again() {
     let (dir, store) = open();
@@ -416,7 +415,8 @@ impl Rng {
     }
 }
 
-/// Whatever is put, dropped, retained and opened again: what is alive is there, and nothing else than was put.
+/// After any sequence of puts, drops, retains and reopens, every live content is present, and nothing that was never
+/// put.
 #[test]
 fn beside_a_model() {
     let seeds = match std::env::var("QUORATE_CONTENTS_SEED") {

@@ -307,8 +307,8 @@ fn damage(original: &[u8], attempt: usize, of: usize) -> Vec<u8> {
     bytes
 }
 
-/// Flipped bits and cut ends in the log database: either nothing of value was hit, and everything is there,
-/// or opening is refused. Nothing is ever silently lost. `QUORATE_DAMAGE_TRIES` makes the run longer.
+/// Flips bits in the log database and truncates it. Either no data was affected and all of it is there, or opening is
+/// refused: nothing is lost silently. `QUORATE_DAMAGE_TRIES` makes the run longer.
 fn damage_inside_the_log_is_never_silent(engine: LogEngine) {
     let dir = filled(engine);
     let db = Path::new(log_file(engine));

@@ -46,7 +46,7 @@ const TENANTS: usize = 1_000;
 /// The node that holds sessions and callers.
 const NODE: NodeId = NodeId(1);
 
-/// A way through the core.
+/// One hot path.
 pub(crate) struct Path {
     /// Its name.
     pub(crate) name: &'static str,
@@ -61,7 +61,7 @@ pub(crate) trait Round {
     fn ready(&mut self);
     /// Is measured.
     fn run(&mut self);
-    /// Panics unless the round did what it is there for. Not measured.
+    /// Panics unless the round did its intended work. Not measured.
     fn check(&self);
 }
 
@@ -86,7 +86,7 @@ impl Path {
         }
     }
 
-    /// The path, where queues that have a backlog have one of that many messages.
+    /// Sets up the path. Queues with a backlog get `backlog` messages.
     pub(crate) fn begin(&self, backlog: usize) -> Box<dyn Round> {
         (self.begin)(backlog)
     }
@@ -219,7 +219,7 @@ impl Round for LeaseAndAck {
     }
 }
 
-/// A worker acks all up to one, as AMQP can say it.
+/// A worker acks a range of deliveries, like AMQP's multiple ack.
 struct AckRange {
     bed: Bed,
     request: Vec<Request>,
@@ -534,8 +534,8 @@ impl Bed {
         )));
     }
 
-    /// An entry's worth of publishes of all clients in turn, one message each, as requests that may be
-    /// repeated. Clients know the answers to all but what they asked in the entry before.
+    /// One entry of single-message publishes with request ids, from all clients in turn. Each client has received all
+    /// its responses except those of the previous entry.
     fn publishes(&mut self, message: impl Fn(usize) -> NewMessage) -> Vec<Request> {
         let of_each = ENTRY as u64 / CLIENTS;
         let oldest = self.sequence.saturating_sub(of_each) + 1;
@@ -569,7 +569,7 @@ impl Bed {
         }
     }
 
-    /// Says how many it acked.
+    /// Returns how many it acked.
     fn ack(&mut self, leased: &[Leased]) -> usize {
         settled(&self.done(acks(leased)))
     }

@@ -8,18 +8,18 @@ use quorate_core::ids::{MessageId, QueueId};
 use quorate_core::outcome::{Exit, MessageState};
 use quorate_core::{Broker, QueueCounts, QueueView};
 
-/// What a reader of all events knows.
+/// The state that follows from all events.
 #[derive(Default)]
 pub(crate) struct Journal {
-    /// The copies of each message in each queue, and their states as far as they
-    /// are known: of which of several copies an event is, it does not say.
+    /// The copies of each message in each queue, with their states where known. An event does not identify one of
+    /// several copies.
     places: BTreeMap<(QueueId, MessageId), Vec<Option<MessageState>>>,
     entered: BTreeMap<QueueId, u64>,
     left: BTreeMap<(QueueId, Exit), u64>,
 }
 
 impl Journal {
-    /// Takes note of an event, which must make sense after those before it.
+    /// Applies an event, which must be consistent with the earlier ones.
     pub(crate) fn read(&mut self, event: &Event) -> Result<(), String> {
         use MessageState::{Dead, Delayed, Gone, Leased, Ready};
         let due = |until: Option<_>| if until.is_some() { Delayed } else { Ready };
@@ -70,7 +70,7 @@ impl Journal {
         Ok(())
     }
 
-    /// It knows what the broker knows.
+    /// Checks that this state agrees with the broker's.
     pub(crate) fn agrees_with(&self, broker: &Broker) -> Result<(), String> {
         let queues = broker.queues(None, usize::MAX);
         let here: Vec<QueueId> = queues.iter().map(|queue| queue.id).collect();

@@ -17,7 +17,7 @@ use crate::random_log::{Entry, log_of, one_by_one, plan};
 use crate::witness::Witness;
 
 proptest! {
-    /// The broker is in order after every entry, and after every command.
+    /// The invariants hold after every entry and after every command.
     #[test]
     fn the_invariants_hold(plan in plan()) {
         for plan in [one_by_one(&plan), plan] {
@@ -30,8 +30,8 @@ proptest! {
         }
     }
 
-    /// Whoever sees all answers, effects and events finds no promise broken; also if
-    /// the broker is another at each entry, restored from the one before.
+    /// The outcomes, effects and events violate no guarantee, even if the broker is restored from a snapshot at each
+    /// entry.
     #[test]
     fn what_is_seen_is_what_was_promised(plan in plan(), restores in any::<bool>()) {
         let log = log_of(&one_by_one(&plan));
@@ -46,7 +46,7 @@ proptest! {
         }
     }
 
-    /// Events leave nothing out, and tell of nothing that was not.
+    /// Events report every change, and nothing that did not happen.
     #[test]
     fn events_alone_say_where_every_message_is(plan in plan()) {
         let mut broker = Broker::new();
@@ -92,7 +92,7 @@ fn told(entry: &Entry, found: &str) -> TestCaseError {
     TestCaseError::fail(format!("{found} (entry {})", entry.meta.index))
 }
 
-/// What is never done is never tested: each kind of command is, in many logs.
+/// Checks coverage: each kind of command succeeds in many logs.
 #[test]
 fn random_logs_do_every_command() {
     let mut runner = TestRunner::deterministic();
@@ -156,8 +156,8 @@ fn taken(published: &Published) -> impl Iterator<Item = MessageId> {
 
 // ------------------------------------------------ the witness finds what is wrong
 
-/// One thing that is changed in what a good broker said, and of which invariant the
-/// witness must speak then. False if there was nothing to change.
+/// One corruption of a correct broker's output, and the invariant that the checker must then report. The injection
+/// returns false if there was nothing to change.
 struct Anomaly {
     name: &'static str,
     found_as: &'static str,
@@ -307,8 +307,7 @@ fn change(applied: &mut Applied, change: impl FnMut(&mut Change) -> bool) -> boo
         .any(change)
 }
 
-/// A checker that finds nothing is worth nothing: each anomaly, put into a log that
-/// is all right, is found as what it is.
+/// Tests the checker: each anomaly, injected into a correct log, is reported as the right violation.
 #[test]
 fn the_witness_refuses_each_anomaly() {
     let mut runner = TestRunner::deterministic();
@@ -340,7 +339,7 @@ fn the_witness_refuses_each_anomaly() {
     }
 }
 
-/// Puts an anomaly into a log where it first fits, and says what the witness found.
+/// Injects an anomaly at the first place in a log where it fits, and returns the checker's finding.
 fn find_injected(log: &[Entry], inject: fn(&mut Applied) -> bool) -> Option<String> {
     let (mut broker, mut witness) = (Broker::new(), Witness::default());
     let mut injected = false;

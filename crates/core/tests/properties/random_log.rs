@@ -35,7 +35,7 @@ impl Entry {
     }
 }
 
-/// An entry to be: tokens and epochs are known only when it is its turn.
+/// A planned entry. Its tokens and epochs are known only when it runs.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedEntry {
     passes: u64,
@@ -44,16 +44,16 @@ pub(crate) struct PlannedEntry {
     requests: Vec<(PlannedId, Planned)>,
 }
 
-/// A request id to be: which it is depends on what its client asked before.
+/// A planned request id, which depends on its client's earlier requests.
 #[derive(Clone, Copy, Debug)]
 enum PlannedId {
     None,
-    /// The client's next, while it waits for all but so many of its last ones.
+    /// The client's next sequence number, with some of its recent requests still unanswered.
     Next {
         client: u64,
         unanswered: u64,
     },
-    /// One that it asked before, so many ago.
+    /// A retry of one of the client's earlier requests.
     Repeated {
         client: u64,
         ago: u64,

@@ -27,9 +27,8 @@ proptest! {
         prop_assert_eq!(bytes_of(&one), bytes_of(&other), "I10: at the end");
     }
 
-    /// A snapshot forgets nothing, wherever it is taken: what is restored from it
-    /// goes through the rest of the log as the broker did that was never
-    /// restored, and is at each entry the same to the last byte.
+    /// A snapshot at any entry loses nothing: the restored broker is byte-identical to the original after each
+    /// remaining entry.
     #[test]
     fn every_snapshot_of_a_log_leads_to_the_same_end(plan in plan()) {
         let log = log_of(&plan);
@@ -44,7 +43,7 @@ proptest! {
         }
     }
 
-    /// Nor do a hundred snapshots, each of what the one before was restored to.
+    /// The same holds for a chain of snapshots, each taken of the broker restored from the previous one.
     #[test]
     fn a_broker_that_is_always_restored_is_the_one_that_never_was(plan in plan()) {
         let log = log_of(&plan);
@@ -76,7 +75,7 @@ proptest! {
         prop_assert_eq!(write(&snapshot), bytes, "I22: taken after entry {}", at);
     }
 
-    /// Broken bytes are refused, not believed, and do not bring the node down.
+    /// Corrupt bytes are refused without a panic.
     #[test]
     fn a_damaged_snapshot_is_refused(plan in plan(), at in any::<prop::sample::Index>(), bit in 0..8_u8) {
         let mut broker = Broker::new();
@@ -140,8 +139,8 @@ pub(crate) fn restore(bytes: &[u8]) -> Broker {
 /// In the process that is started, this is set.
 const IS_OTHER: &str = "QUORATE_TEST_IS_OTHER_PROCESS";
 
-/// Another process has other addresses, and another seed for each hash map. It
-/// gets logs as they stand on a disk, and comes to the same hashes and bytes.
+/// Another process has different addresses and hash seeds. Given the encoded logs, it produces the same hashes and
+/// bytes.
 #[test]
 fn another_process_comes_to_the_same_bytes() {
     if std::env::var_os(IS_OTHER).is_some() {

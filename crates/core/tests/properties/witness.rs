@@ -23,7 +23,7 @@ use crate::random_log::Entry;
 #[derive(Default)]
 pub(crate) struct Witness {
     now: Timestamp,
-    /// Of queues, as they were before the entry under way.
+    /// The settings of each queue before the current entry.
     settings: BTreeMap<QueueId, Settings>,
     /// What was said of messages when they were published.
     published: BTreeMap<MessageId, NewMessage>,
@@ -42,9 +42,9 @@ pub(crate) struct Witness {
 #[derive(Clone, Debug)]
 struct Copy {
     entered: u64,
-    /// Before this nobody may be given it.
+    /// It must not be delivered before this time.
     due: Option<Timestamp>,
-    /// Nor from here on, as far as its publisher set a life.
+    /// It must not be delivered from this time on, if its publisher set a TTL.
     expires: Option<Timestamp>,
     /// Leases that ended in failure; None if an undone redrive brought some back.
     failures: Option<u32>,
@@ -52,14 +52,14 @@ struct Copy {
     grant: Option<u64>,
 }
 
-/// A lease as its holder was told.
+/// A lease as reported to its holder.
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     queue: QueueId,
     message: MessageId,
     attempt: u32,
     until: Timestamp,
-    /// None until its holder was told.
+    /// None until the lease is reported to its holder.
     token: Option<Token>,
     over: bool,
     /// Of one of several copies: when it ends is not known.
@@ -90,8 +90,8 @@ impl Lease {
 }
 
 impl Witness {
-    /// Sees an entry and what came of it; `broker` has applied it. What is wrong is
-    /// a sentence that begins with the number of the invariant.
+    /// Checks an entry and its results; `broker` has applied it. An error starts with the number of the violated
+    /// invariant.
     pub(crate) fn see(&mut self, entry: &Entry, applied: &Applied, broker: &Broker) -> Result<(), String> {
         assert!(entry.requests.len() <= 1, "one command at a time");
         let expected = self.now.max(entry.meta.at);
@@ -372,7 +372,7 @@ impl Witness {
         Ok(false)
     }
 
-    /// A copy is leased: nobody has it, it is time, and it is the next.
+    /// Checks a grant: the copy is not leased, is due, and is next in order.
     fn check_grant(&self, event: &Event, copy: &Copy, attempt: u32) -> Result<(), String> {
         let now = self.now;
         let held = copy.grant.map(|grant| self.leases[&grant]);
@@ -421,7 +421,7 @@ impl Witness {
         })
     }
 
-    /// A message comes again if it has attempts left, and dies of them if not.
+    /// A failed message is requeued if it has attempts left, and dead-lettered otherwise.
     fn check_attempts_left(&self, event: &Event, copy: &Copy, comes_again: bool) -> Result<(), String> {
         let (Some(settings), Some(failures)) = (self.settings.get(&event.queue), copy.failures) else {
             return Ok(());
@@ -524,9 +524,9 @@ impl Witness {
 
     // ------------------------------------------------------- what is told afterwards
 
-    /// A lease that was told of is one that was granted.
+    /// Every lease reported to a holder must have been granted.
     fn learn_tokens(&mut self, applied: &Applied) -> Result<(), String> {
-        // A repeated request is told again what it was told then, be the lease long over.
+        // A retried request gets its original outcome, even if the lease has long ended.
         let repeated: BTreeSet<usize> = applied
             .repeated
             .iter()
@@ -633,7 +633,7 @@ fn check_moves(events: &[Event]) -> Result<(), String> {
     })
 }
 
-/// No time that passes brings it about, nor that somebody is free.
+/// Whether only a command can cause this change, not the passage of time or a free recipient.
 fn comes_of_a_command(change: &Change) -> bool {
     match change {
         Change::Published { .. } | Change::Extended { .. } | Change::Rescheduled { .. } => true,

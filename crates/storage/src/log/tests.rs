@@ -65,9 +65,9 @@ enum Order {
     Vote(u8),
     Committed,
     Wait,
-    /// The disk stops after so many more writes.
+    /// The disk fails after this many more writes.
     Fuse(u64),
-    /// Keeps so many per mille of the unflushed writes.
+    /// A crash that keeps this many per mille of the unflushed writes.
     Crash(usize),
 }
 

@@ -59,7 +59,7 @@ fn a_group_is_written_and_then_flushed_and_then_answered() {
     assert_eq!(disk.step(), Step::Flushed);
     assert_eq!(answers.load(Ordering::SeqCst), 2);
     assert_eq!(disk.durable_log().unwrap().entries, [record(1), record(2)]);
-    // Who waits does the steps that are missing.
+    // A waiting caller runs the remaining steps itself.
     store.log.flush().unwrap();
     assert_eq!(answers.load(Ordering::SeqCst), 3);
     assert_eq!(disk.step(), Step::Idle);
@@ -234,7 +234,7 @@ fn damage_and_a_rollback_of_the_log_alone_are_found() {
     assert!(matches!(open(&disk), Err(OpenError::Damaged { .. })));
     assert!(!disk.corrupt(Region::Images, 5), "there is none");
 
-    // A whole older disk is an honest one, as far as it can tell; half of one is not.
+    // A rollback of the whole disk is undetectable; a partial one is detected.
     disk.put_back(&old);
     assert_eq!(open(&disk).unwrap().log.last_index(), Some(1));
     disk.put_back(&new);

@@ -132,7 +132,7 @@ fn parse(words: &str) -> Live {
     words.split_whitespace().map(run).collect()
 }
 
-/// Gives orders for ever, one at a time.
+/// Submits operations until it is killed, one at a time.
 pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let mut live = facts.adopted.as_deref().map(parse).unwrap_or_default();
     let contents_of = &store.contents;

@@ -61,7 +61,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
     Ok(())
 }
 
-/// Gives orders for ever.
+/// Submits operations until it is killed.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let mut waiting = Vec::new();
     for order in next.. {

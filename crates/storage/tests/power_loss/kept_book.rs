@@ -70,7 +70,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
     Ok(())
 }
 
-/// Goes on for ever.
+/// Runs until it is killed.
 pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let mut forgotten = facts
         .adopted

@@ -114,16 +114,16 @@ fn the_fact_after_a_line_that_a_kill_cut_short_is_read() {
     assert_eq!((facts.adopted.as_deref(), facts.orders.len()), (Some("found"), 0));
 }
 
-/// The facts of one book, since the state of that book was last known for sure.
+/// The facts of one workload since its state was last verified.
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
     /// The words of the last `adopt`.
     pub(crate) adopted: Option<String>,
     /// The orders since then, with their numbers.
     pub(crate) orders: Vec<(u64, String)>,
-    /// How many of them are over: all up to this place in `orders`, and done but for those that failed.
+    /// How many of `orders` have finished. All of these are durable, except those in `failed`.
     pub(crate) done: usize,
-    /// Those of which the store said that they could not be done. They may have been, all the same.
+    /// Operations that returned an error. They may still have taken effect.
     pub(crate) failed: BTreeSet<u64>,
     /// The first number that was never used.
     pub(crate) next: u64,

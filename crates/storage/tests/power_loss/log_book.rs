@@ -274,7 +274,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
     Ok(())
 }
 
-/// Gives orders for ever.
+/// Submits operations until it is killed.
 pub(crate) fn work(store: &Store, mut number: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let log = &store.log;
     let mut state = State::found(log).expect("the log was just checked");

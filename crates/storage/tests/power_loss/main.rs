@@ -40,7 +40,7 @@ use quorate_storage::{LogEngine, Options, Record, Store, hook};
 
 use crate::ledger::{Book, Facts, Ledger};
 
-/// Tells a process that it is the program under test, and where its ledger is.
+/// Marks a process as the program under test, and gives the path of its ledger.
 const LEDGER: &str = "QUORATE_POWER_LOSS_LEDGER";
 /// The seed of its workload.
 const WORK_SEED: &str = "QUORATE_POWER_LOSS_WORK_SEED";
@@ -71,7 +71,7 @@ const CUTS_DEFAULT: u64 = 48;
 const TIME_DEFAULT: Duration = Duration::from_secs(10);
 /// Cuts after which a disk is replaced by a new one.
 const CUTS_PER_DISK: u64 = 6;
-/// A program that has not opened its store after this long hangs.
+/// A program that has not opened its store after this long is considered hung.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Address space of the program, in KiB: on a damaged file sled can ask for any amount of memory.
 const MEMORY_KIB: u64 = 6 << 20;
@@ -449,7 +449,7 @@ impl Bench {
         }
     }
 
-    /// How far a rewrite of the log has come, if one is under way or was interrupted.
+    /// The step of a log rewrite that is in progress or was interrupted, if any.
     fn rewrite_step(&self) -> Option<RewriteStep> {
         let has = |name| self.disk.data().join("data").join(name).exists();
         match (has("log.new"), has("log.old")) {
@@ -470,8 +470,8 @@ impl Bench {
     }
 }
 
-/// What one run of the program wrote into the ledger: nothing bad, and nothing that the disk can excuse but
-/// after a fault. Once an order of the log has failed no later one is done.
+/// Checks one run's ledger lines: no failed check, and no failed operation unless a fault was injected. After a log
+/// write has failed, no later one may succeed.
 fn judge(lines: &str, fault: bool) -> Result<(), Broken> {
     let mut log_failed = false;
     for line in lines.lines() {
@@ -650,7 +650,7 @@ impl Tally {
     }
 }
 
-/// Cuts the power of one disk after another. Ends after so many cuts, or when `enough` says so.
+/// Cuts the power of one disk after another. Stops after `cuts` cuts, or when `enough` returns true.
 fn cut(engine: LogEngine, cuts: u64, seed: u64, with_hook: bool, enough: impl Fn(&Tally) -> bool) -> Tally {
     let mut tally = Tally::default();
     let mut rng = Rng::new(seed);
@@ -761,8 +761,8 @@ fn everything_acknowledged_survives(engine: LogEngine) {
     );
 }
 
-/// sled truncates its file now and then, syncs it, and does not look whether that failed. The pages that the
-/// kernel gave up were taken for durable as soon as the next sync succeeded.
+/// sled occasionally truncates its file, syncs it and ignores the result. The pages that the kernel discarded must not
+/// count as durable when the next sync succeeds.
 #[test]
 fn a_failed_sync_that_sled_does_not_look_at_is_fatal() {
     run_to_its_end(LogEngine::Sled, NOTICE, "1");

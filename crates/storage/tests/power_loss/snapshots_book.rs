@@ -80,7 +80,7 @@ fn read(store: &Store, info: &SnapshotInfo) -> Result<u64, String> {
     }
 }
 
-/// Gives orders for ever, one at a time.
+/// Submits operations until it is killed, one at a time.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
     for order in next.. {
         let bytes = if rng.chance(20) {

@@ -6,10 +6,10 @@ use quorate_core::outcome::{Duplicate, Exit, MessageState};
 
 use super::{Due, Message, Model};
 
-/// A window clears away at most so many that are too old for one that comes.
+/// Maximum number of expired ids that a window removes per new id.
 const CLEARED_MAX: usize = 4;
 
-/// A window of which nothing is known any more is cleared at a multiple of this.
+/// A fully expired window is cleared at a multiple of this many milliseconds.
 const SWEEP: u64 = 10_000;
 
 /// A dedup id that was published.
@@ -24,7 +24,7 @@ pub(super) struct Remembered {
     state: MessageState,
 }
 
-/// All windows, while publishes are planned: nothing is changed by that yet.
+/// A copy of all windows for planning publishes, which changes nothing yet.
 pub(super) struct Windows {
     queues: Vec<(QueueId, Window)>,
     exchanges: Vec<(ExchangeName, Window)>,
@@ -174,7 +174,7 @@ impl Model {
         None
     }
 
-    /// What was planned is going to be done.
+    /// Commits the windows of a plan that will be executed.
     pub(super) fn take_note(&mut self, windows: Windows) {
         for (queue, window) in windows.queues {
             let q = self.by_id(queue);
@@ -192,7 +192,7 @@ impl Model {
         }
     }
 
-    /// When nothing of a window is known any more.
+    /// When each window has fully expired.
     pub(super) fn window_ends(&self) -> Vec<(u64, Due)> {
         let queues = self.queues.iter().map(|queue| {
             let due = Due::QueueWindow(queue.id);

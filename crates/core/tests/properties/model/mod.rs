@@ -42,7 +42,7 @@ pub(crate) struct Model {
     pub(crate) queues: Vec<Queue>,
     pub(crate) exchanges: Vec<routing::Exchange>,
     pub(crate) messages: Vec<Message>,
-    /// Messages and bytes that the publishes under way are about to enter.
+    /// Messages and bytes reserved for pending publishes.
     promised: Vec<publish::Need>,
     /// Dead letters that have left their queue and are still to enter another.
     under_way: Vec<MessageId>,
@@ -693,7 +693,7 @@ impl Model {
         self.messages.sort_by_key(|m| (m.queue, m.position));
     }
 
-    /// There is room, or there will be if all that is ready is dropped.
+    /// Whether the queue has capacity, or would have after evicting all ready messages.
     fn fits(&self, queue: QueueId, count: u64, bytes: u64) -> bool {
         self.fits_without(&[], queue, count, bytes)
     }
@@ -890,8 +890,7 @@ impl Model {
         }
     }
 
-    /// Brings ready messages and those who can take them together, one queue
-    /// after the other, the longest unserved taker first.
+    /// Assigns ready messages queue by queue, to the least recently served recipient first.
     fn assign(&mut self) {
         self.elect();
         let mut queues: Vec<QueueId> = self.queues.iter().map(|queue| queue.id).collect();
@@ -1189,7 +1188,7 @@ impl Model {
         self.depose();
     }
 
-    /// Gives up who waits on a life of a node and before. Its sessions, by id.
+    /// Cancels the waiting requests of a node's incarnation and earlier ones. Returns their sessions, by id.
     fn life_ends(&mut self, node: NodeId, incarnation: Incarnation) -> Vec<SessionId> {
         if self.known(node).is_none_or(|known| known <= incarnation) {
             self.give_up_waiters(node);
@@ -1251,7 +1250,7 @@ impl Model {
     }
 }
 
-/// Which field it is, and how it is said, is not the model's business.
+/// The model does not reproduce the field or the wording.
 fn invalid() -> Rejection {
     Rejection::InvalidArgument {
         field: String::new(),

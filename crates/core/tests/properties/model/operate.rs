@@ -9,7 +9,7 @@ use quorate_core::outcome::{Exit, MessageState, Outcome, Rejection, Reply};
 
 use super::{Message, Model, State, invalid};
 
-/// What a redrive found.
+/// A message's state before a redrive.
 #[derive(Clone)]
 pub(super) struct Redrive {
     pub(super) began: u64,

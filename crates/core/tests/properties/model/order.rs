@@ -14,7 +14,7 @@ const STRIDE: u64 = 1_048_576;
 pub(super) struct Turns {
     now: u64,
     ungrouped: u64,
-    /// Group number n at n - 1; none if nobody has that number.
+    /// Group number n is at index n - 1; `None` if the number is free.
     groups: Vec<Option<(String, u64)>>,
 }
 
@@ -97,7 +97,7 @@ impl Model {
             .map(|(i, _)| i)
     }
 
-    /// The ready message that makes room for another.
+    /// The ready message to evict first.
     pub(super) fn first_droppable(&self, queue: QueueId) -> Option<usize> {
         self.first_ready(queue)
             .or_else(|| self.ready(queue).map(|(i, _)| i).next())
@@ -147,7 +147,7 @@ impl Model {
 
     // ------------------------------------------------------------------- takers
 
-    /// A queue does not give out anything to anybody but one, or to nobody.
+    /// Whether a pause or a single active consumer allows this recipient a message.
     pub(super) fn may_take(&self, queue: QueueId, consumer: Option<&Consumer>) -> bool {
         let queue = &self.queues[self.by_id(queue)];
         if queue.paused {
@@ -195,7 +195,7 @@ impl Model {
         first.map(|c| (c.session, c.id))
     }
 
-    /// Who is there no more, or is orphaned, is not active.
+    /// Deactivates active consumers that are gone or orphaned.
     pub(super) fn depose(&mut self) {
         for q in 0..self.queues.len() {
             let Queue { id, active, .. } = self.queues[q];
@@ -205,7 +205,7 @@ impl Model {
         }
     }
 
-    /// Where there is no active consumer any more, there is another.
+    /// Activates a standby in each queue that has no active consumer.
     pub(super) fn elect(&mut self) {
         self.depose();
         for q in 0..self.queues.len() {
@@ -282,7 +282,7 @@ impl Model {
         leased.min().map(|(_, at)| Timestamp(at))
     }
 
-    /// All that is in the way of a message.
+    /// All obstacles to delivery.
     pub(crate) fn explain(&self, queue: &Queue) -> Vec<Obstacle> {
         let id = queue.id;
         let ends = |of: fn(&State) -> Option<u64>| -> Vec<u64> {
