@@ -1,8 +1,8 @@
-//! Which client addresses a caller is told.
+//! Selects the client addresses that a caller sees in responses.
 //!
-//! The membership holds one advertised client address per node. Callers on a second network, such as containers
-//! beside nodes that advertise ports of the host, need other addresses: the aliases. A call whose `:authority` is an
-//! alias came from that network, and its answers name nodes by their aliases.
+//! The membership holds one advertised client address per node. Callers on a second network, such as
+//! containers beside nodes that advertise ports of the host, need other addresses: the aliases. A call whose
+//! `:authority` is an alias came from that network, so its responses name nodes by their aliases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

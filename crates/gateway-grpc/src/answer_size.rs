@@ -1,4 +1,4 @@
-//! Keeps answers within the 4 MiB that gRPC libraries accept by default.
+//! Keeps responses within the 4 MiB that gRPC libraries accept by default.
 
 use prost::Message;
 use quorate_proto::v1;

@@ -1,6 +1,7 @@
-//! Who makes a call, and in which vhost.
+//! Authenticates a call and determines its vhost.
 //!
-//! A call is logged in before any of its body is read. Its connection remembers the login, so a password is checked once.
+//! A call is authenticated before any of its body is read. The connection caches the login, so a password is
+//! checked only once.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};

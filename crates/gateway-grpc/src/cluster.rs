@@ -1,4 +1,4 @@
-//! Looking at the cluster and changing its members.
+//! The `Cluster` service: status, membership changes, snapshots, backups and resource usage.
 
 use std::time::Duration;
 

@@ -1,10 +1,9 @@
-//! A push consumer: its session, deliveries out, credit and settlements in.
+//! The `Consume` stream of a push consumer: it sends deliveries and receives credit updates and settlements.
 //!
-//! The stream ends with an `ended` answer that says why. When leadership has
-//! moved, it names the leader and the session is kept for a grace: the client
-//! opens a stream there with the same session number and goes on, with its
-//! leases. When the client closes or cancels the stream, the session ends and its leases are released. When its
-//! connection breaks instead, they count as failed attempts.
+//! The stream ends with an `ended` response that gives the reason. After a leader change, that response names
+//! the new leader and the session is kept for a grace period: the client opens a stream there with the same
+//! session number and keeps its leases. If the client closes or cancels the stream, the session ends and its
+//! leases are released. If the connection breaks instead, the leases count as failed attempts.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;

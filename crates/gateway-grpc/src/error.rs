@@ -1,4 +1,4 @@
-//! From what went wrong to status codes and `ErrorDetail`, in one table.
+//! Maps errors to gRPC status codes and `ErrorDetail`.
 
 use bytes::Bytes;
 use prost::Message as _;

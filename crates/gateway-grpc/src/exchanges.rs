@@ -1,4 +1,4 @@
-//! Calls about exchanges and bindings.
+//! RPCs for exchanges and bindings.
 
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};

@@ -1,31 +1,28 @@
 //! The native API, `quorate.v1`, over gRPC.
 //!
-//! This gateway translates: generated messages to the calls of
-//! [`quorate_node::Broker`] and back (`convert`), and its errors to status
-//! codes with an `ErrorDetail` (one table, `error`). The leader serves; any
-//! other node answers `NOT_LEADER` with the leader's address, but for looks at
-//! its own state or journal, and for a queue that is to be explained while there
-//! is no leader.
+//! This gateway converts generated messages to calls on [`quorate_node::Broker`] and back (`convert`), and
+//! maps errors to status codes with an `ErrorDetail` (`error`). The leader serves requests. Other nodes
+//! return `NOT_LEADER` with the leader's address, except for reads of their local state or journal, and for
+//! explaining a queue while there is no leader.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | `service` | hands every call on to one of the files below |
-//! | `queues`, `exchanges` | declare, change, delete, look |
+//! | `service` | dispatches each RPC to one of the files below |
+//! | `queues`, `exchanges` | declare, update, delete, describe |
 //! | `messages` | publish, lease, settle, transact |
 //! | `operate` | browse, get, operate, redrive |
-//! | `trace` | what happened to a message |
+//! | `trace` | the event history of a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
 //! | `admin` | vhosts, users, permissions, connections and consumers |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `receive` | reads publishes within the node's memory limit |
-//! | `answer_size` | keeps answers within what gRPC libraries accept |
-//! | `addresses` | which client addresses a caller is told |
+//! | `answer_size` | keeps responses within the size that gRPC libraries accept |
+//! | `addresses` | selects the client addresses that a caller sees |
 //!
-//! Health follows the gRPC health protocol: the empty service name tells
-//! whether the node can serve or redirect, `quorate.v1.Broker` whether it
-//! leads. Reflection shows the public API.
+//! Health follows the gRPC health protocol: the empty service name reports whether the node can serve or
+//! redirect, and `quorate.v1.Broker` reports whether it leads. Reflection lists the public API.
 
 mod addresses;
 mod admin;

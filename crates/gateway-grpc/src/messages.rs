@@ -1,4 +1,4 @@
-//! Calls that bring messages in, give them out, and settle them.
+//! RPCs that publish, lease and settle messages, and transactions.
 
 use quorate_node::broker::LeaseOptions;
 use quorate_node::types::{Millis, VhostName};

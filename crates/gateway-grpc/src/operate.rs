@@ -1,4 +1,4 @@
-//! Calls that look at single messages, and do something with them.
+//! RPCs that browse, get, operate on and redrive individual messages.
 
 use quorate_node::broker::Redrive;
 use quorate_node::types::{MessageId, QueueName, Rejection, Selector, VhostName};

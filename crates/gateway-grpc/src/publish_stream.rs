@@ -1,11 +1,12 @@
-//! A long-lived publisher: many requests in flight, confirmed as they commit.
+//! The `PublishStream` RPC: a long-lived publisher with many requests in flight, confirmed as they commit.
 //!
-//! Frames are handed in in the order they come, and confirmed when their entry
-//! is applied. When another node leads, the stream ends with its address. A failure that concerns a whole frame ends the stream, and the
-//! frames of one stream have one [`Order`], so that no later frame overtakes it: the client repeats what is not
-//! confirmed, under the same request ids, on a new stream.
+//! Frames are submitted in arrival order and confirmed when their entry is applied. If another node leads,
+//! the stream ends with that node's address. A failure of a whole frame also ends the stream, and all frames
+//! of a stream share one [`Order`], so no later frame overtakes the failed one. The client then retries its
+//! unconfirmed publishes on a new stream, with the same request ids.
 //!
-//! A stream ends as overloaded only when all that was applied is confirmed, so its client knows that the rest was refused.
+//! A stream ends as overloaded only after all applied publishes are confirmed, so the client knows that the
+//! rest were refused.
 
 use std::time::Duration;
 

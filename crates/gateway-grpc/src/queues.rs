@@ -1,4 +1,4 @@
-//! Calls about queues.
+//! RPCs for queues.
 
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};

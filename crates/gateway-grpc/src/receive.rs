@@ -1,8 +1,8 @@
 //! Receives publishes within the node's memory limit.
 //!
-//! tonic would read each message whole before the node can refuse it, and keep a buffer of that size for every stream. So
-//! the calls that carry messages are read here: the length prefix first, then memory is [reserved](Broker::reserve) or
-//! the call is refused as overloaded, then the message.
+//! tonic would read each message whole before the node can refuse it, and keep a buffer of that size for
+//! every stream. So this module reads the calls that carry messages: it reads the length prefix,
+//! [reserves](Broker::reserve) memory or refuses the call as overloaded, and then reads the message.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};

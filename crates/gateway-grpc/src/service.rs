@@ -1,4 +1,4 @@
-//! Every call of the `Broker` service, handed on to the file of its topic.
+//! The `Broker` service. Dispatches each RPC to the module that implements it.
 
 use std::pin::Pin;
 

@@ -1,4 +1,4 @@
-//! "Where is my message?", as far as this node's journal reaches.
+//! The `Trace` RPC: the events of a message, from this node's journal.
 
 use quorate_node::types::VhostName;
 use quorate_node::{Broker, BrokerError};

@@ -1,4 +1,5 @@
-//! Whole nodes and a client in one thread: virtual time, a network and disks of memory. Needs the feature `simulation`.
+//! Simulates whole nodes and a client in one thread, with virtual time and an in-memory network and disks.
+//! Requires the feature `simulation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! Metrics as the text that Prometheus reads, format 0.0.4.
+//! Renders metrics in the Prometheus text format, version 0.0.4.
 
 use std::fmt::Write;
 

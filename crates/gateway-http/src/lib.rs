@@ -1,13 +1,13 @@
-//! The HTTP side of a node: health, readiness and metrics.
+//! A node's HTTP endpoints for health, readiness and metrics.
 //!
-//! | path | answer |
+//! | path | response |
 //! | --- | --- |
-//! | `/healthz` | 200 while the process lives. A restart is the remedy when this fails |
-//! | `/readyz` | 200 when the node can do work for a client, else 503 with the reason |
-//! | `/metrics` | all metrics of the node in the Prometheus text format. While authentication is enabled it needs the role `monitor` |
+//! | `/healthz` | 200 while the process is alive. Restart the node if this fails |
+//! | `/readyz` | 200 if the node can serve clients, otherwise 503 with the reason |
+//! | `/metrics` | all metrics in the Prometheus text format. Requires the role `monitor` while authentication is enabled |
 //!
-//! A node that lost its majority lives but is not ready: restarting it would
-//! only make things worse, so the two are different questions.
+//! Health and readiness are separate because a node that has lost its majority is alive but not ready, and
+//! restarting it would only make things worse.
 
 use std::future::Future;
 use std::io;

@@ -1,4 +1,4 @@
-//! Many small writes as one.
+//! Coalesces small writes into one.
 
 use std::io;
 use std::pin::{Pin, pin};

@@ -1,8 +1,9 @@
-//! How nodes and clients use HTTP/2, the same at both ends.
+//! HTTP/2 settings and write coalescing, shared by nodes and clients.
 //!
-//! Where messages are small, a write to a socket and the thread that it wakes cost more than the messages in it. All here
-//! makes writes fewer: streams share a connection ([`CONNECTION_WINDOW`]), what they send at one time leaves together ([`Cork`]), and
-//! what is large is not cut small ([`FRAME_BYTES_MAX`]). Nothing of it asks anything of the other end: any gRPC client works.
+//! With small messages, a socket write and the thread wake-up that it causes cost more than the messages
+//! themselves. This crate reduces the number of writes: streams share a connection ([`CONNECTION_WINDOW`]),
+//! concurrent small writes are coalesced ([`Cork`]), and large messages use large frames
+//! ([`FRAME_BYTES_MAX`]). None of this needs support from the peer, so any gRPC client works.
 
 mod cork;
 

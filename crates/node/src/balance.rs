@@ -1,8 +1,9 @@
-//! Tells when publishers crowd consumers out.
+//! Consumer bias: throttles publishers while consumers fall behind in an overloaded cluster.
 //!
-//! A consumer has so many messages under way, so its rate falls as the round of delivery and ack gets longer. Publishers that wait
-//! in line lose nothing by that. Left alone they would take the larger share of an overloaded cluster, and its queues would grow though
-//! their consumers could keep up. RabbitMQ calls the remedy consumer bias.
+//! A consumer has a fixed number of messages in flight, so its rate falls as the round trip of delivery and
+//! ack gets longer. Queued publishers are not slowed down by that latency. Without throttling they would take
+//! the larger share of the cluster's capacity, and queues would grow although their consumers could keep up.
+//! The term is RabbitMQ's.
 
 /// Publishes may be ahead of settlements by so many messages: those that are on their way.
 const LEAD: usize = 2_048;

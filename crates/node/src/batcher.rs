@@ -1,24 +1,23 @@
-//! Merges the requests of all clients into log entries.
+//! Merges the requests of all clients into log entries (group commit).
 //!
-//! One task owns the order: of each kind, what is submitted first is in the log first. A round of consensus costs much the same for
-//! one small request as for twenty, so this is a group commit:
+//! A consensus round costs about the same for one small request as for twenty. One task builds all entries:
 //!
-//! - while nothing is under way, what comes is the next entry at once: a single caller pays one round;
-//! - what comes meanwhile, if it is little, *lingers* until that entry is applied ([`LINGER_FOR_ENTRY`] at most) and its publishers
-//!   have sent their next ([`LINGER_FOR_PUBLISHERS`]);
-//! - if it is much, it goes at once, up to [`Limits::entries_in_flight`] entries.
+//! - if no entry is in flight, a request is proposed at once, so a single caller pays one round;
+//! - otherwise a small batch *lingers* until that entry is applied (at most [`LINGER_FOR_ENTRY`]) and its
+//!   publishers have sent their next requests (at most [`LINGER_FOR_PUBLISHERS`]);
+//! - a large batch is proposed at once, with up to [`Limits::entries_in_flight`] entries in flight.
 //!
-//! Requests that carry messages wait in one line, all others in another that is served first. So acks, leases and questions do not
-//! stand behind megabytes of publishes when there are more of those than the cluster can take, and consumers go on. If they
-//! fall behind all the same, publishes are held back ([`Balance`]).
+//! Requests wait in two FIFO lanes: the publish lane for those that carry messages, and the control lane for
+//! all others. The control lane is served first, so under overload acks and leases do not queue behind
+//! megabytes of publishes. If consumers still fall behind, publishes are throttled ([`Balance`]).
 //!
-//! Consensus may refuse an entry and take the next, as when the leader's lease
-//! has run out for a moment. So whoever needs its requests in order has an [`Order`],
-//! of which nothing is handed over before it is known that what came earlier is in
-//! the log, and nothing at all once something has failed.
+//! Consensus may refuse one entry and accept the next, for example when the leader's lease lapses briefly.
+//! Callers that need ordering therefore use an [`Order`]: a request in such a sequence is proposed only once
+//! the earlier ones are known to be in the log, and never after one of them has failed.
 //!
-//! When full: callers wait for room ([`Limits::proposal_bytes`]) and then for their entry, and are refused as overloaded if either
-//! takes long. That is well before their deadline: what was proposed at the last moment would cost the work and have an unknown outcome.
+//! Backpressure: a request waits for buffer space ([`Limits::proposal_bytes`]) and then for a place in an
+//! entry, and is refused as overloaded if either wait times out. Both timeouts end well before the request's
+//! deadline, because a last-moment proposal would cost the work and still have an unknown outcome.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

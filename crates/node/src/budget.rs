@@ -1,4 +1,4 @@
-//! A number of bytes that the callers of a node share.
+//! A byte budget that the callers of a node share.
 
 use std::sync::Arc;
 

@@ -1,11 +1,9 @@
-//! Cluster time, as a leader stamps it.
+//! Cluster time: the timestamps that a leader puts on entries.
 //!
-//! Within a leadership the stamp is a base plus what has passed on the node's monotonic
-//! clock, so a jump of the wall clock is not seen. The base is the later of the
-//! last applied stamp and the lower median of the wall clocks of a quorum: one
-//! node with a wrong clock cannot expire everybody's messages when it comes to
-//! lead. Of two samples the lower counts, since expiring late is safe and
-//! expiring early is not.
+//! Within one leadership, a timestamp is a base plus the time elapsed on the node's monotonic clock, so
+//! wall-clock jumps have no effect. The base is the later of the last applied timestamp and the lower median
+//! of a quorum's wall clocks, so one node with a wrong clock cannot expire all messages when it becomes
+//! leader. Of two samples the lower one is used, because expiring late is safe and expiring early is not.
 
 use parking_lot::Mutex;
 use quorate_core::ids::{Millis, Timestamp};

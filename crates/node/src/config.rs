@@ -1,4 +1,4 @@
-//! Settings of a node, and the limits it keeps.
+//! A node's settings and limits.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};

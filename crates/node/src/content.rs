@@ -1,11 +1,10 @@
-//! Properties and body of a message, as they stand in the log and in storage.
+//! The format of a message's properties and body in the log and in storage.
 //!
 //! ```text
 //! u32 little endian: length of the properties | properties (protobuf) | body
 //! ```
-//! The state machine knows the length of the whole and nothing else, so a new
-//! property needs no new command. Both parts come out as slices of what storage
-//! returned, without a copy.
+//! The state machine knows only the total length, so a new property needs no new command. Decoding returns
+//! both parts as slices of the stored bytes, without copying.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Performs the effects that are addressed to this node.
+//! Delivers the state machine's effects to the sessions and waiting lease calls on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};

@@ -1,4 +1,4 @@
-//! What can go wrong, and what a caller may conclude.
+//! [`BrokerError`]: why a call failed, whether to retry, and whether it may have been applied.
 
 use std::time::Duration;
 

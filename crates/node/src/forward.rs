@@ -1,7 +1,7 @@
-//! Requests of a node that does not lead, passed on to the one that does.
+//! Forwards requests from a follower to the leader.
 //!
-//! Each call stands for itself: a caller to whom order matters waits for one answer before the next call, as the
-//! [pipeline](crate::pipeline) does. Native clients follow a redirect instead.
+//! Calls are independent of each other: a caller that needs ordering waits for each response before its next
+//! call, as the [pipeline](crate::pipeline) does. Native clients follow a redirect instead.
 
 use std::time::Duration;
 

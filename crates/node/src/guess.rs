@@ -1,5 +1,5 @@
-//! What an answer would be if nothing were in its way. Only for mutants that answer
-//! before they know.
+//! Fabricates successful outcomes. Used only by the mutants that reply before an entry is committed or
+//! applied.
 
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::MessageId;

@@ -1,4 +1,4 @@
-//! What a new leader does before it proposes anything for clients.
+//! Starts a leadership: sets cluster time and commits the first entry, before any client request is proposed.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Request ids for leases that wait and bring none.
+//! Request ids for waiting lease calls that have no id of their own.
 //!
-//! The state names a waiting lease by its request id, and remembers its answer until that client's next request. So each
-//! call borrows a client id that no other call is using, and the next call under it lets the state forget the answer.
-//! The state then holds no more answers than there were calls at one time.
+//! The state machine identifies a waiting lease by its request id, and keeps the response until that client's
+//! next request. So each call borrows a client id that no other call is using, and the next call with that id
+//! lets the state drop the response. The number of stored responses is thus bounded by the peak number of
+//! concurrent calls.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,50 +1,49 @@
 //! One node of a cluster: the [`Broker`] handle that every gateway uses.
 //!
-//! A gateway turns a protocol into calls on [`Broker`]; the broker turns calls
-//! into commands, commands into log entries, and what the state machine answers
-//! into results and deliveries. In between stand the few things that are
-//! neither protocol, nor consensus, nor state:
+//! A gateway turns a protocol into calls on [`Broker`]. The broker turns calls into commands, batches
+//! commands into log entries, and turns the state machine's output into results and deliveries.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | [`broker`] | the handle: one method per intent of a client |
-//! | [`connection`] | the handle of one client of a protocol that every node serves |
-//! | `pipeline` | takes the commands of those clients to the leader, in order and once |
-//! | [`pubsub`] | channels without consensus, and their bridge to queues |
+//! | [`broker`] | the handle, with one method per client operation |
+//! | [`connection`] | a client connection, for the protocols that every node serves |
+//! | `pipeline` | sends the commands of those connections to the leader, in order and exactly once |
+//! | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
 //! | [`relay`] | connections to the native API of any node, for the HTTP API |
-//! | [`access`] | logins, and what each caller may do |
-//! | [`listener`], [`tls`] | accept connections, within a limit and with TLS |
-//! | `batcher` | merges the requests of all clients into entries, several in flight |
-//! | `work`, `budget` | what a command counts for, and how many bytes may wait |
+//! | [`access`] | authentication and authorization |
+//! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
+//! | `batcher` | merges the requests of all clients into log entries (group commit) |
+//! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
 //! | `watermarks` | raises an alarm when disk or memory run short |
-//! | `stalls` | notices when this node has stood still |
-//! | `leadership` | the first entry of a leadership |
-//! | `lease_ids` | request ids for leases that wait and bring none |
+//! | `stalls` | detects pauses of this process |
+//! | `leadership` | commits the first entry of a leadership |
+//! | `lease_ids` | request ids for waiting lease calls that have none |
 //! | `clock` | cluster time of a leadership: quorum median, then monotonic |
-//! | `dispatch` | performs the effects that are addressed to this node |
+//! | `dispatch` | delivers the effects that are addressed to this node |
 //! | [`session`] | connections that hold leases, and their outboxes |
-//! | `observers` | who is told what the state machine does |
-//! | `ticker` | lets time pass when something is due |
-//! | `forward` | requests of a node that does not lead |
-//! | `nodes` | tells the state machine which nodes live |
-//! | [`content`] | properties and body of a message, as stored |
-//! | [`error`] | what can go wrong, and what the caller may conclude |
-//! | `reason` | the reason and context of an error, for every protocol |
-//! | [`audit`] | what was applied, for checkers; off unless asked for |
-//! | [`journal`] | what happened to messages, kept for a while |
-//! | [`metrics`] | names, help and values |
+//! | `observers` | passes applied entries to dispatch, journal, metrics, pub/sub and audit log |
+//! | `ticker` | proposes a `Tick` when a deadline is due |
+//! | `forward` | forwards requests from a follower to the leader |
+//! | `nodes` | reports node liveness to the state machine |
+//! | [`content`] | the stored format of a message's properties and body |
+//! | [`error`] | errors, and whether a request may be retried or may have been applied |
+//! | `reason` | the reason code and context of an error, for every protocol |
+//! | [`audit`] | a record of applied entries for checkers; off by default |
+//! | [`journal`] | recent message events, for tracing |
+//! | [`metrics`] | metric names, help texts and values |
 //!
-//! What it promises:
-//! - a result is done, refused or unknown; [`BrokerError::may_have_applied`]
-//!   tells the last two apart, and nothing that was handed to consensus is ever
-//!   reported as refused unless consensus says so;
-//! - requests of one caller are proposed in the order of the calls: those that carry messages, and those that do not, each for
-//!   themselves;
-//! - a delivery goes to the session it is addressed to, under the epoch it is
-//!   addressed to, and not after its lease has run out;
-//! - every queue is bounded: see [`Limits`](config::Limits).
+//! Guarantees:
 //!
-//! What it leaves out: protocols, and the rules of queues.
+//! - A request is applied, refused, or has an unknown outcome; [`BrokerError::may_have_applied`]
+//!   distinguishes the last two. A request that was handed to consensus is reported as refused only if
+//!   consensus refused it.
+//! - A caller's requests that carry messages are proposed in call order, and so are its other requests. There
+//!   is no order between the two kinds.
+//! - A delivery goes only to the session and epoch that it is addressed to, and never after its lease has
+//!   expired.
+//! - Every internal queue is bounded: see [`Limits`](config::Limits).
+//!
+//! Protocols and queue semantics are in other crates.
 
 pub mod access;
 pub mod audit;

@@ -1,4 +1,4 @@
-//! A node from start to end.
+//! Starts, drains and stops a node.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

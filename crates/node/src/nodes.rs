@@ -1,13 +1,13 @@
-//! Tells the state machine which nodes live.
+//! Node liveness: reports to the state machine which nodes are up, silent or down.
 //!
-//! A node that starts says `NodeUp` with its new incarnation, so that the
-//! sessions of its earlier life can end. The leader says `NodeSilent` for a node
-//! that it has not heard of for [`SILENT_AFTER`]: nothing more is given to what
-//! may be a dead connection, where each lease that runs out would use up an
-//! attempt of its message. It says `NodeDown` after [`Config::node_down_after`]:
-//! what its connections held is given back. And each node ends the sessions that
-//! it is said to hold and whose connection is gone: because leadership moved and
-//! the client did not come back, or because an attach or a close got no answer.
+//! A starting node proposes `NodeUp` with its new incarnation, so that the sessions of its previous
+//! incarnation can end. The leader proposes `NodeSilent` for a node that has not responded for
+//! [`SILENT_AFTER`]. This stops deliveries to connections that may be dead, where each expired lease would
+//! use up a delivery attempt. After [`Config::node_down_after`] the leader proposes `NodeDown`, which
+//! releases the leases of that node's sessions.
+//!
+//! Each node also ends its own sessions that have lost their connection: either the client did not reconnect
+//! after a leader change, or an attach or a close got no response.
 //!
 //! [`Config::node_down_after`]: crate::Config::node_down_after
 

@@ -1,4 +1,4 @@
-//! Who is told what the state machine does, in log order.
+//! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub and the audit log.
 
 use std::sync::Arc;
 

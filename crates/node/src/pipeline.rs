@@ -1,12 +1,14 @@
-//! Takes the commands of this node's [connections](crate::connection) to the leader: in order, and each once.
+//! Sends the commands of this node's [connections](crate::connection) to the leader, in order and exactly
+//! once.
 //!
-//! One task sends one batch at a time, to the batcher if this node leads and to the leader otherwise. What comes
-//! meanwhile is the next batch. Each command has a request id, so a batch that was refused, or whose outcome is unknown,
-//! is sent again unchanged until it is applied. A leader change is therefore a pause. A late copy of an earlier batch
-//! changes nothing, because the state knows its ids.
+//! One task sends one batch at a time: to the batcher if this node leads, and to the leader otherwise.
+//! Commands that arrive meanwhile form the next batch. Each command has a request id, so a batch that was
+//! refused, or whose outcome is unknown, is resent unchanged until it is applied. A leader change therefore
+//! only causes a pause. A late copy of an earlier batch has no effect, because the state machine deduplicates
+//! by request id.
 //!
-//! When full: a publisher waits for buffer space. Other commands do not wait, and their senders bound them: a
-//! connection has one at a time, beside the settlements of what it was delivered.
+//! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
+//! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,6 +1,7 @@
-//! What a program can tell from an error, in every protocol: its reason, and the names and values that it is about.
+//! The machine-readable part of an error, for every protocol: a reason code and a context of names and
+//! values.
 //!
-//! A gateway maps [`Reason`] to its protocol's status, and needs no other table.
+//! A gateway only has to map [`Reason`] to its protocol's status codes.
 
 use std::collections::BTreeMap;
 

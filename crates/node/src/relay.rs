@@ -1,8 +1,9 @@
-//! Connections to the native API of any node, on behalf of a client of this one.
+//! Connections to the native API of any node, on behalf of a client of this node.
 //!
-//! The HTTP API makes its calls over these. One to this node stays in memory. One to another node is a stream on its peer
-//! port, so it needs no client address and no certificate of the client: this node vouches for where the client is and
-//! for the name in its certificate. The node that is called checks the login and the permissions as for any connection.
+//! The HTTP API makes its calls over these relays. A relay to this node stays in memory. A relay to another
+//! node is a stream on its peer port, so it needs neither that node's client address nor the client's
+//! certificate: this node vouches for the client's address and certificate name. The target node checks the
+//! login and permissions as for any connection.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,4 +1,4 @@
-//! Connections that hold leases, and what waits to be sent to them.
+//! Sessions (connections that hold leases) and their outboxes of pending deliveries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

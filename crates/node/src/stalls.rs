@@ -1,6 +1,7 @@
-//! Notices when this node itself has stood still: frozen, starved of processor time, or busy with one entry.
+//! Detects stalls of this node: the process was frozen, starved of CPU, or busy with one entry.
 //!
-//! Clients drop a connection on which the node does not answer. That says nothing about the messages that they hold.
+//! Clients drop a connection on which the node does not respond. After a stall, such a disconnect must not
+//! count as a failed attempt for the messages that the client held.
 
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
-//! Lets time pass when something is due.
+//! Proposes `Tick` entries, which advance cluster time when a deadline is due.
 //!
-//! Nothing expires because a node looked at its watch: it expires because an
-//! applied entry carried that time. Any entry does; when there is none, the
-//! leader proposes a `Tick`, once the state's next deadline has passed.
+//! Expiry never depends on a node's local clock, only on the timestamps of applied entries. Any entry
+//! advances the time; if none arrives, the leader proposes a `Tick` once the state's next deadline has
+//! passed.
 //!
-//! It also proposes one after [`LEASE_TICK`] without an entry while leases run: the next leader adds the time since the
-//! last entry to them, and that should be little more than the time without a leader.
+//! While leases are active, the leader also proposes a `Tick` after [`LEASE_TICK`] without an entry. The next
+//! leader extends leases by the time since the last entry, which should be little more than the time without
+//! a leader.
 
 use std::time::Duration;
 

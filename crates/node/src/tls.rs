@@ -1,7 +1,7 @@
-//! The certificates of a node, and TLS on its ports.
+//! A node's certificates, and TLS on its ports.
 //!
-//! A certificate is a node's if the nodes' CA has signed it for use as a server. A client's certificate from the same CA
-//! is for use as a client only, so it does not open the peer port.
+//! A node certificate is one that the nodes' CA has signed for server use. A client certificate from the same
+//! CA is for client use only, so the peer port rejects it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

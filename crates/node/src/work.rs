@@ -1,4 +1,4 @@
-//! Counts the work of a command as bytes, so that the limits on entries and on what waits for them bound both.
+//! Expresses the work of a command in bytes, so that the byte limits on entries and buffers also bound work.
 
 use quorate_core::command::{Command, Target};
 use quorate_raft::Consensus;

@@ -1,9 +1,9 @@
-//! Follows members whose addresses have changed.
+//! Tracks members whose addresses have changed.
 //!
-//! A member that does not answer at its known peer address is looked for at the addresses of this node's peer list, and
-//! at the one that it announces in its own `Hello`. It counts as found only where it answers with its node id and this
-//! cluster's id. This needs no leader, so all nodes may move at once. The leader then writes the new peer address, and
-//! any new name or client address, into the membership.
+//! If a member does not respond at its known peer address, this node probes the addresses in its peer list
+//! and the one that the member announced in its own `Hello`. An address is accepted only if the response has
+//! the member's node id and this cluster's id. This needs no leader, so all nodes may move at once. The
+//! leader then writes the new peer address, and any new name or client address, into the membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 

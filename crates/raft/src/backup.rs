@@ -1,4 +1,4 @@
-//! The backup file: a snapshot with its contents, in the frames in which it travels to a follower.
+//! The backup file: a snapshot with its contents, in the same frames that are sent to a follower.
 //!
 //! ```text
 //! "QUORATE BACKUP 1\n"

@@ -1,7 +1,7 @@
-//! Work that blocks on the disk, kept away from the runtime's workers.
+//! Runs blocking disk work outside the runtime's worker threads.
 //!
-//! Everything in this crate that may block goes through here. A store on a simulated disk never
-//! blocks ([`Log::blocks`]), and a simulation has no other thread: there the work is done in place.
+//! Everything in this crate that may block goes through here. A store on a simulated disk never blocks
+//! ([`Log::blocks`]), and a simulation has only one thread, so there the work runs inline.
 
 use quorate_storage::Log;
 

@@ -1,19 +1,16 @@
-//! How a node comes to belong to a cluster.
+//! Cluster formation: how a node becomes a member.
 //!
-//! A node whose data has a log just starts. One without asks the addresses of
-//! its peer list, again and again, who they are:
+//! A node that has a log simply starts. A node without one polls the addresses in its peer list with `Hello`:
 //!
-//! - all of them answer, none has a log, and all have seen the same set of ids:
-//!   the node with the lowest id draws the cluster id and initializes the whole
-//!   set as voters. Nobody else does. The others take the cluster id from the
-//!   first Raft message of a node they have seen;
-//! - one of them belongs to a cluster: this node waits. If the cluster does not
-//!   count it as a member it says what an operator has to do. It never votes
-//!   meanwhile, for nobody asks it;
-//! - an empty list: it waits to be added.
+//! - If all respond, none has a log, and all have seen the same set of node ids, the node with the lowest id
+//!   generates the cluster id and initializes the whole set as voters. The others take the cluster id from
+//!   the first Raft message of a node that they have seen.
+//! - If one of them belongs to a cluster, this node waits. If it is not a member of that cluster, it logs
+//!   what the operator has to do. It does not vote meanwhile, because no node requests its vote.
+//! - If the list is empty, the node waits to be added.
 //!
-//! The set must be agreed upon because two nodes with different lists could
-//! otherwise both find themselves the lowest, and form two clusters.
+//! The nodes must agree on the set, because otherwise two nodes with different lists could each have the
+//! lowest id and form two clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! [`Clock`]: the time as one node sees it.
+//! [`Clock`]: a node's monotonic and wall clocks, real or virtual.
 
 use std::fmt;
 use std::sync::Arc;

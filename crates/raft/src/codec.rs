@@ -1,7 +1,7 @@
-//! What this crate writes to disk, byte by byte.
+//! The on-disk encodings of this crate.
 //!
-//! Every shape begins with its version. The tests keep a sample of each: a
-//! change that breaks one needs a new version beside the old, not a new sample.
+//! Every encoding starts with a version byte. The tests keep a sample of each: a change that breaks a sample
+//! needs a new version beside the old one, not a new sample.
 //!
 //! | shape       | bytes                                                            |
 //! |-------------|------------------------------------------------------------------|

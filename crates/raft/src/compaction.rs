@@ -1,14 +1,14 @@
-//! When to write a snapshot, and how much log to keep behind it.
+//! Decides when to write a snapshot and how much log to keep behind it.
 //!
-//! By bytes: a snapshot is due when the log since the last one is larger than
-//! the configured amount and than 32 times the last image: to write a byte of an
-//! image costs more than to write one of the log. But a restart should not replay
-//! much more than it reads: beyond 512 MiB of log, one image's worth is enough.
-//! With sled that is so beyond 128 MiB, because its file stays about twice as
-//! large as the log ever was until the next start.
+//! A snapshot is due when the log since the last one exceeds both the configured size and 32 times the last
+//! image, because a byte of image costs more to write than a byte of log. But a restart should not replay
+//! much more log than it reads image, so beyond 512 MiB of log it is enough that the log exceeds one image.
+//! With sled that threshold is 128 MiB, because its file stays at about twice the log's peak size until the
+//! next start.
 //!
-//! The disk gets space of contents back behind a snapshot. So one is due earlier when most of what is kept is needed no
-//! more, as when a deep queue was emptied, and nothing else might happen for a while.
+//! The disk space of message contents is reclaimed only after a snapshot. So a snapshot is due earlier when
+//! most stored contents are dead, for example when a deep queue was emptied and the log may not grow for a
+//! while.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! What a node is told: where it listens, whom it knows, and how patient it is.
+//! Settings of the consensus layer: addresses, peers, timeouts and log retention.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

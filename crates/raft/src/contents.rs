@@ -1,9 +1,10 @@
-//! Finds the content of a message: in the tail of the log, in the log on disk, or in a volume.
+//! Reads the content of a message from the log's in-memory tail, the log on disk, or a volume.
 //!
-//! A consumer has so many messages under way and no more, so each wait for the disk, or just for the thread that reads it, slows
-//! it down. Queues are mostly consumed in the order of the log, so this reads ahead, the way a kernel does (Wu, Xi and Xu, *On the
-//! design of a new Linux readahead framework*, 2008): two misses close to each other begin it, and the first use of a stretch that was read
-//! ahead has the next one read. A lone read brings nothing else, but waits for a stretch that is being read.
+//! A consumer has a limited number of messages in flight, so every wait for the disk, or just for the reader
+//! thread, lowers its rate. Queues are mostly consumed in log order, so this module reads ahead as a kernel
+//! does (Wu, Xi and Xu, *On the design of a new Linux readahead framework*, 2008): two nearby misses start
+//! read-ahead, and the first hit in a read-ahead window triggers the read of the next one. An isolated read
+//! triggers no read-ahead, but waits for one that is in progress.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

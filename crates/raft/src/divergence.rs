@@ -1,10 +1,10 @@
-//! Finds out whether this node's state differs from the cluster's.
+//! Detects that this node's state has diverged from the cluster's.
 //!
-//! Once a second each node asks the others for their index and state hash, and compares those with its own hash at the
-//! same index. The hash is rolling, so a difference shows at every later index.
+//! Once a second each node asks the others for their index and state hash, and compares them with its own
+//! hash at the same index. The hash is rolling, so a difference shows at every later index.
 //!
-//! A node has diverged if it differs from the leader or from a majority of the voters, unless a majority of the voters
-//! has its state. So a wrong leader is found too, and hands over its leadership.
+//! A node has diverged if it differs from the leader or from a majority of the voters, unless a majority of
+//! the voters shares its state. So a diverged leader is detected too, and it transfers its leadership.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

@@ -1,9 +1,10 @@
-//! Spreads the writing of a snapshot over time, so that clients do not notice it.
+//! Paces the writing of a snapshot, so that it does not add to client latency.
 //!
-//! A confirm wakes a dozen threads, one after the other, and on a busy machine each would wait for the time slice of a snapshot
-//! to end. So its writer works in short bursts and rests between them. It does not rest while the log stands still, because then
-//! nobody gains; nor when the log outgrows the image, because a restart has to replay that log. A thread of low priority
-//! would do the opposite, and starve when the log grows fastest. PostgreSQL spreads its checkpoints in a like way.
+//! A confirm wakes a dozen threads in sequence, and on a busy machine each would wait for the snapshot
+//! writer's time slice to end. So the writer works in short bursts and sleeps between them. It does not sleep
+//! while the log is idle, because no client would benefit, nor when the log outgrows the image, because a
+//! restart has to replay that log. A low-priority thread would do the opposite and starve when the log grows
+//! fastest. PostgreSQL spreads its checkpoints in a similar way.
 
 use std::time::{Duration, Instant};
 

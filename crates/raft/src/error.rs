@@ -1,4 +1,4 @@
-//! How this crate's operations fail, and what the caller may conclude.
+//! This crate's errors, and whether a failed operation may have taken effect.
 
 use quorate_core::ids::MessageId;
 use quorate_core::{MachineVersion, UnsupportedVersion};

@@ -1,11 +1,10 @@
-//! A quicker election when the leader is plainly dead.
+//! Starts an election early when the leader's process has died.
 //!
-//! By itself a follower waits for the lease and a random time on top. But when
-//! the leader's process dies, the kernel closes its connections at once and
-//! refuses new ones. So: if an append stream ends and no heartbeat follows, this
-//! node dials the leader, and if that is refused it asks its peers for a
-//! pre-vote as soon as the lease has run out. A wrong guess costs a pre-vote round that everybody declines; a
-//! frozen or cut-off leader is still found by the timeout.
+//! Normally a follower waits for the leader's lease plus a random time. But when the leader's process dies,
+//! the kernel closes its connections at once and refuses new ones. So if an append stream ends and no
+//! heartbeat follows, this node dials the leader. If the connection is refused, it starts a pre-vote as soon
+//! as the lease has expired. A false alarm costs one rejected pre-vote round. A frozen or partitioned leader
+//! is still detected by the election timeout.
 
 use std::sync::Arc;
 use std::time::Duration;

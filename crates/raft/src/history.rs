@@ -1,12 +1,12 @@
-//! Notices a leader whose log lacks entries that this node has applied.
+//! Detects a leader whose log lacks entries that this node has applied.
 //!
-//! Raft rules that out, unless a majority has lost data, as when two nodes of three start from older copies of their
-//! directories. Following such a leader would overwrite the only complete copy, so requests are checked before openraft
-//! sees them, in two ways:
+//! Raft rules that out unless a majority has lost data, for example when two nodes of three start from older
+//! copies of their directories. Following such a leader would overwrite the only complete copy, so requests
+//! are checked in two ways before they reach openraft:
 //!
 //! - by log id: the current leader sends an entry of a later leadership for an index that is applied here;
-//! - by the [starts of leaderships](quorate_core::LeadershipStart), which leaders send along. These also differ where
-//!   both logs have used the same term, and where the point of the fork is inside a snapshot.
+//! - by the [starts of leaderships](quorate_core::LeadershipStart), which leaders include in their requests.
+//!   These differ even if both logs have used the same term, or if the fork point is inside a snapshot.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,9 @@
-//! Who this node is, and the question every request is asked first.
+//! Node and cluster identity, and the envelope check that admits a peer's request.
 //!
-//! A node is its data: the id is drawn at random when a data directory is first
-//! used, and the cluster id is written beside it once, before the node answers
-//! the first message of that cluster. A machine whose data was wiped is a new
-//! node, and requests meant for the old one are refused by the target id.
+//! A node's identity is stored with its data. The node id is generated at random when a data directory is
+//! first used. The cluster id is written beside it once, before the node responds to the first message of
+//! that cluster. A machine whose data was wiped is a new node, and it refuses requests addressed to the old
+//! node id.
 
 use std::collections::BTreeSet;
 use std::fmt;

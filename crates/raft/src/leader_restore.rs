@@ -1,10 +1,9 @@
-//! The accident that `enable_leader_restore` would allow, replayed.
+//! Regression test for the data loss that `enable_leader_restore` would allow.
 //!
-//! A leader replicates an entry before its own flush, the followers commit it,
-//! and the client is told. The leader crashes and loses the entry. If it came
-//! back as leader without an election, it would give the same log id to another
-//! entry; the followers, who compare ids only, would say that they have it; and
-//! two acknowledged entries would share one place.
+//! A leader replicates an entry before its own flush, the followers commit it, and the client gets its
+//! confirm. The leader then crashes and loses the entry. If it resumed as leader without an election, it
+//! would reuse that log id for another entry. Followers compare only ids and would report that they have it,
+//! so two acknowledged entries would share one index.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

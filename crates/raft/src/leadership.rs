@@ -1,8 +1,7 @@
-//! Who leads, as a value that others watch.
+//! Publishes the current leadership on a watch channel.
 //!
-//! openraft tells of state changes; it does not tell when a leader's lease runs
-//! out, so a leader looks at the age of its last quorum answer a few times per
-//! heartbeat.
+//! openraft reports state changes but not the expiry of a leader's lease, so a leader polls the age of its
+//! last quorum acknowledgement a few times per lease.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,20 +1,18 @@
-//! Consensus: one log on every node of a cluster, and the broker's state made of it.
+//! Consensus: a Raft log replicated to every node, and the broker state that is built from it.
 //!
-//! This crate joins three others. [`quorate_core`] is the broker as a function
-//! of the log; [`quorate_storage`] keeps bytes so that they survive; openraft
-//! decides what the log is. It is the only crate that names openraft: what
-//! others see is [`Consensus`], plain data, and the [`Observer`] they hand in.
+//! This crate joins three others. [`quorate_core`] is the deterministic state machine, [`quorate_storage`]
+//! provides durability, and openraft replicates the log. No other crate depends on openraft: they see only
+//! [`Consensus`], plain data types, and the [`Observer`] that they supply.
 //!
-//! # The life of an entry
+//! # The path of an entry
 //!
-//! The node encodes a batch of commands once and [proposes](Consensus::propose)
-//! it. On the leader it goes to the log's writer thread and to the followers at
-//! the same time, as those same bytes; each flushes it. When a quorum has, it
-//! is committed: from here on it can only be lost with a majority of disks.
-//! Each node's state machine applies it, in order, answers the proposer if it
-//! waits here, and hands effects and events to the observer.
+//! The node encodes a batch of commands once and [proposes](Consensus::propose) it. The leader sends the same
+//! bytes to its log's writer thread and to the followers concurrently, and each node flushes them. Once a
+//! quorum has flushed the entry it is committed, and only the loss of a majority of disks can lose it. Each
+//! node's state machine applies entries in order, responds to the proposer if it is on that node, and passes
+//! effects and events to the observer.
 //!
-//! # Where openraft's traits live
+//! # Where openraft's traits are implemented
 //!
 //! | trait | file |
 //! |---|---|
@@ -25,45 +23,51 @@
 //! | `RaftNetworkFactory`, `Net*` | `network/client.rs` |
 //! | the calls into openraft for requests of other nodes | `network/server.rs` |
 //!
-//! Beside them: `bootstrap` forms a cluster, `membership` changes it,
-//! `leadership` tells who leads, `failover` shortens an election, `compaction`
-//! decides when to write a snapshot and what to purge, `identity` checks every
-//! request, `contents` finds the bodies of messages, `codec` is every byte we write to disk.
-//! `survey` asks the members about themselves, for `versions`, which guards the machine version, and for `monitor`, which
-//! has `divergence` compare state hashes and `addresses` follow nodes that moved. `history` refuses a leader that lacks
-//! applied entries, `long_apply` keeps heartbeats going during a long entry, `backup` is the backup file, and `recovery`
-//! starts a new cluster from such a file or from one surviving node.
+//! # Other modules
 //!
-//! # What is outside
+//! | file | purpose |
+//! |---|---|
+//! | `bootstrap` | forms a cluster |
+//! | `membership` | adds and removes nodes |
+//! | `leadership` | reports the current leader |
+//! | `failover` | starts an election early when the leader's process has died |
+//! | `compaction` | decides when to write a snapshot and how much log to purge |
+//! | `identity` | checks the cluster and node ids of every request |
+//! | `contents` | reads message bodies |
+//! | `codec` | the on-disk encodings |
+//! | `survey` | queries the other members, for `versions` and `monitor` |
+//! | `versions` | keeps the machine version within what every member supports |
+//! | `monitor` | runs `divergence`, which compares state hashes, and `addresses`, which tracks moved nodes |
+//! | `history` | refuses a leader that lacks applied entries |
+//! | `long_apply` | keeps heartbeats going while a slow entry is applied |
+//! | `backup` | the backup file |
+//! | `recovery` | starts a new cluster from a backup or from one surviving node |
 //!
-//! A node meets the world in four places, and each can be another than the real
-//! one: [`transport`] has the network, [`Clock`] the time, `blocking` the threads
-//! that may wait for a disk, and the storage's options the disk itself. With
-//! all four replaced a whole cluster runs in one thread, in virtual time; the
-//! feature `simulation` adds what that takes.
+//! # Replaceable environment
 //!
-//! # What must hold
+//! A node has four replaceable interfaces to its environment: [`transport`] for the network, [`Clock`] for
+//! time, `blocking` for threads that wait for the disk, and the storage options for the disk itself. With all
+//! four replaced, a whole cluster runs in one thread in virtual time; the feature `simulation` supports that.
 //!
-//! Losing any of these loses acknowledged data, or lets two nodes differ:
+//! # Invariants
 //!
-//! 1. One thread does all writes to the log, in order: entries, vote,
-//!    truncation, purge, snapshot pointer. A callback fires after its flush.
-//! 2. A leader that restarts stands for election again
-//!    (`enable_leader_restore` is off). The entries it replicated before its own
-//!    flush may be gone, and it would give their log ids to others.
-//! 3. A node's id is in its data. Other nodes name the id they mean, and a node
-//!    whose data was wiped is another node. It counts towards no quorum before
-//!    it was added.
-//! 4. The set of first voters is given to exactly one node, which has seen all
-//!    the others empty.
-//! 5. A snapshot's pointer becomes durable after the log up to its index, after
-//!    the image, and after the contents it refers to. The log is purged after
-//!    the pointer.
-//! 6. Apply depends on the entry and the state, on nothing else.
+//! Breaking any of these loses acknowledged data or lets nodes diverge:
 //!
-//! What an answer means: an outcome is final; [`ProposeError::NotLeader`] is
-//! "certainly not appended"; everything else is "unknown", and only a repeat
-//! with the same request ids is safe.
+//! 1. One thread performs all log writes in order: entries, vote, truncation, purge, snapshot pointer. A
+//!    callback fires after its flush.
+//! 2. A leader that restarts must be elected again (`enable_leader_restore` is off). It may have lost entries
+//!    that it replicated before its own flush, and would reuse their log ids.
+//! 3. A node's id is stored with its data, and requests name their target id. A node whose data was wiped is a
+//!    new node, and counts towards no quorum until it is added.
+//! 4. Exactly one node initializes the first set of voters, after it has seen that all the others are empty.
+//! 5. A snapshot's pointer becomes durable after the log up to its index, the image, and the contents that the
+//!    image refers to. The log is purged only after the pointer is durable.
+//! 6. Apply depends only on the entry and the state.
+//!
+//! # Results of a proposal
+//!
+//! An outcome is final. [`ProposeError::NotLeader`] means that the entry was certainly not appended. After any
+//! other error the outcome is unknown, and only a retry with the same request ids is safe.
 
 #![forbid(unsafe_code)]
 

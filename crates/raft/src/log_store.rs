@@ -1,20 +1,17 @@
-//! [`LogStore`]: openraft's log on [`quorate_storage::Log`].
+//! [`LogStore`]: openraft's log storage on top of [`quorate_storage::Log`].
 //!
-//! The storage gives every promise that openraft asks for, so this is a thin
-//! coat: entries become records, callbacks become callbacks. What openraft
-//! relies on, and who keeps it:
+//! The storage provides every guarantee that openraft requires, so this is a thin adapter that maps entries
+//! to records and passes callbacks through. The guarantees are:
 //!
-//! - an appended entry can be read at once, and its callback fires after its
-//!   flush, in order: the writer thread of the storage;
-//! - `save_vote` and `truncate_after` go through that same thread and return
-//!   after the flush;
-//! - `purge` returns when its marker is durable; entries at or below the marker
-//!   are gone for every reader, however slowly the space comes back;
-//! - `save_committed` is not flushed for its own sake, and never overtakes the
-//!   log: the same thread writes it behind the entries it speaks of.
+//! - an appended entry is readable at once, and the storage's writer thread fires its callback after the
+//!   flush, in order;
+//! - `save_vote` and `truncate_after` go through the same thread and return after the flush;
+//! - `purge` returns when its marker is durable. Entries at or below the marker are then invisible to every
+//!   reader, even if their space is reclaimed later;
+//! - `save_committed` causes no flush of its own and never overtakes the log, because the same thread writes
+//!   it after the entries that it refers to.
 //!
-//! Nothing here blocks a worker of the runtime: what is not in the in-memory
-//! tail is read on the blocking pool.
+//! Nothing here blocks a runtime worker: entries outside the in-memory tail are read on the blocking pool.
 
 use std::fmt::Debug;
 use std::io;

@@ -1,9 +1,10 @@
 //! Keeps a long apply from causing an election.
 //!
-//! Apply runs on the runtime that sends and answers heartbeats, and some commands take long: a purge of millions of
-//! messages, a queue that is resumed with thousands of consumers. A thread outside the runtime watches. While one entry
-//! is being applied for longer than half a heartbeat, it sends the leader's heartbeats, and keeps a follower from
-//! campaigning until that has had time to read the heartbeats that came meanwhile.
+//! Apply runs on the runtime that sends and handles heartbeats, and some commands are slow, such as purging
+//! millions of messages or resuming a queue with thousands of consumers. A watchdog thread outside the
+//! runtime steps in when one entry takes longer than half a heartbeat interval. On a leader it sends the
+//! heartbeats. On a follower it suspends elections until the node has had time to read the heartbeats that
+//! arrived meanwhile.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};

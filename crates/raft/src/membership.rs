@@ -1,10 +1,9 @@
-//! Changing who belongs to the cluster, and who leads it.
+//! Membership changes and leadership transfer.
 //!
-//! A node comes in as a learner and becomes a voter when it has caught up, so
-//! that an empty log never counts towards a quorum. Each change is conditional
-//! on the membership it was planned on: of two at a time one is refused. And one
-//! that a quorum of the new voters could not commit is not begun: it would never
-//! end, and until it does, nothing else is committed.
+//! A node joins as a learner and becomes a voter when it has caught up, so that an empty log never counts
+//! towards a quorum. Each change is conditional on the membership that it was based on, so of two concurrent
+//! changes one is refused. A change is also refused if no quorum of the new voters responds, because it could
+//! not commit and would block all later entries.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

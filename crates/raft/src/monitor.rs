@@ -1,4 +1,4 @@
-//! Asks the other members about themselves once a second, and acts on what they say.
+//! Surveys the other members once a second, to detect lag, alarms, divergence and address changes.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Starts a new cluster of one from data that exists: a survivor's directory, or a backup.
+//! Starts a new single-node cluster from a surviving node's directory or from a backup.
 //!
-//! Both run before openraft starts, and both draw a new cluster id, so that nodes of the old cluster are refused if they
-//! come back. Either can be repeated after a crash.
+//! Both kinds of recovery run before openraft starts, and both generate a new cluster id, so that nodes of
+//! the old cluster are refused if they return. Either can be repeated after a crash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

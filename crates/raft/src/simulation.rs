@@ -1,16 +1,18 @@
-//! What a simulation of a cluster needs of this crate, with the feature `simulation`.
+//! Support for simulating a cluster. Requires the feature `simulation`.
 //!
-//! A node is simulated by its [`Config`](crate::Config): a [`Transport`](crate::Transport) of memory, a
-//! [virtual](crate::Clock::starting_at) clock, and a [`Disk`] in its storage options. On a current-thread runtime with paused
-//! time nothing then leaves the thread, and all that is left of chance is the process's source of random numbers.
+//! A simulated node's [`Config`](crate::Config) has an in-memory [`Transport`](crate::Transport), a
+//! [virtual](crate::Clock::starting_at) clock, and a [`Disk`] in its storage options. On a current-thread
+//! runtime with paused time everything then runs on one thread, and the process's random number source is the
+//! only nondeterminism.
 //!
-//! Somebody has to be the disk's motor: [`run_disk`]. And a machine fails in this order:
+//! [`run_disk`] must run to drive each disk. To simulate a machine failure, do these steps in order:
 //!
-//! 1. [`Disk::crash`]: nothing that the node still does reaches its disk, and it learns that with an error.
-//! 2. Its connections end, and nobody can connect: nothing that it still does reaches anybody.
-//! 3. [`Consensus::abandon`](crate::Consensus::abandon) ends its tasks.
+//! 1. Call [`Disk::crash`]: the node's further writes fail with an error and do not reach the disk.
+//! 2. End its connections and refuse new ones, so that nothing it sends reaches another node.
+//! 3. Call [`Consensus::abandon`](crate::Consensus::abandon) to end its tasks.
 //!
-//! What a majority of disks holds is asked of the disks themselves, those of crashed nodes included: [`DurableLog`].
+//! [`DurableLog`] reads the durable log from a disk, even that of a crashed node, to check what a majority
+//! holds.
 
 use std::io;
 use std::sync::Arc;

@@ -1,24 +1,22 @@
-//! Snapshots: the state at one index on disk, and the contents it refers to.
+//! Builds, sends, receives and installs snapshots: the state at one index, and the contents that it refers
+//! to.
 //!
-//! A snapshot is an image of the broker, in a place of its own, named by a
-//! pointer in the log's database; and the contents of its messages, which are
-//! copied out of the log, or kept with their segment of it, so that the log can be purged. The order of steps
-//! makes a crash at any point harmless:
+//! A snapshot has two parts. The image of the broker is stored separately and referenced by a pointer in the
+//! log's database. The contents of its messages are copied out of the log, or kept with their log segment, so
+//! that the log can be purged. The order of steps makes a crash at any point harmless:
 //!
-//! - *build*: flush the log past the index; copy and flush the contents that
-//!   are alive and that no earlier snapshot has copied; write the image; let the
-//!   observer keep what follows from the entries so far; set the pointer. Only
-//!   then give back the space of contents that the image no longer needs.
-//! - *receive*: begin a new volume of contents; write image and contents,
-//!   checking lengths and hashes; let the observer keep what it knows; set the
-//!   pointer; replace the state; drop all older volumes, because everything that
-//!   the image refers to has arrived since.
+//! - *build*: flush the log past the index; copy and flush the live contents that no earlier snapshot has
+//!   copied; write the image; let the observer persist its derived data; set the pointer. Only then reclaim
+//!   the space of contents that the image does not refer to.
+//! - *receive*: start a new volume of contents; write the image and contents, checking lengths and hashes;
+//!   let the observer persist its derived data; set the pointer; replace the state; drop all older volumes,
+//!   because the new ones hold everything that the image refers to.
 //!
-//! A crash leaves contents that nobody refers to, never a reference without its
-//! content. They go with their volume, as do those whose messages are gone.
+//! A crash can leave unreferenced contents, but never a dangling reference. Unreferenced contents are deleted
+//! with their volume, like those of removed messages.
 //!
-//! Contents dropped between two snapshots stay until the later one is durable:
-//! a restart begins at the image before, which still refers to them.
+//! Contents dropped between two snapshots stay until the later one is durable, because a restart begins at
+//! the earlier image, which still refers to them.
 
 use std::collections::BTreeMap;
 use std::io;

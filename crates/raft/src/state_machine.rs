@@ -1,14 +1,11 @@
 //! [`StateMachine`]: openraft's state machine over [`quorate_core::Broker`].
 //!
-//! The state lives in memory. What makes it durable is the log, and snapshots
-//! of it: on start openraft installs the last snapshot and applies the log
-//! after it again, up to the last known committed entry.
+//! The state is in memory and is made durable by the log and snapshots: on start, openraft installs the last
+//! snapshot and replays the log after it, up to the last entry known to be committed.
 //!
-//! Apply takes the entries in order: decode the batch, change the state under
-//! the write lock, answer the proposer, hand effects and events to the
-//! [`Observer`].
-//! It reads no clock and no disk. An entry that cannot be decoded, or that
-//! breaks the broker's invariants, stops the node.
+//! Entries are applied in order: decode the batch, change the state under the write lock, respond to the
+//! proposer, and pass effects and events to the [`Observer`]. Apply reads neither a clock nor the disk. An
+//! entry that cannot be decoded, or that breaks the broker's invariants, stops the node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! What a node tells about itself and its cluster.
+//! The status that a node reports about itself and its cluster.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Asks every other member about itself: its addresses, machine versions, state and alarm.
+//! Asks every other member for its addresses, machine versions, state hash and alarm.
 //!
-//! The question is `Hello`, which nodes of every release answer. Fields that a node does not know are zero.
+//! The request is `Hello`, which every release supports. Fields that a node's release does not have are zero.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! How bytes get from node to node: TCP, or whatever a test puts in its place.
+//! The transport between nodes: TCP, or a replacement in tests.
 //!
-//! gRPC over HTTP/2 is spoken over any [`Connection`], so everything above this (the peer service, forwarding, deadlines,
-//! keep-alive) stays what it is when the network is one of memory.
+//! gRPC over HTTP/2 runs on any [`Connection`], so the layers above (the peer service, forwarding, deadlines,
+//! keep-alive) are the same on an in-memory network.
 
 use std::fmt;
 use std::io;

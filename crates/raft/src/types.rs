@@ -1,10 +1,8 @@
-//! The types openraft is instantiated with.
+//! The types that openraft is instantiated with.
 //!
-//! Terms, votes, log ids and entries are openraft's own; `leader_id_adv` puts
-//! the node id into the leader id, so that two candidates of one term do not
-//! split the vote. Application data is [`Batch`]: bytes that are encoded once,
-//! by the leader's node, and are those same bytes in the log on disk, on the
-//! wire and in every state machine.
+//! Terms, votes, log ids and entries are openraft's own; `leader_id_adv` puts the node id into the leader id,
+//! so that two candidates of one term do not split the vote. Application data is [`Batch`]: the leader
+//! encodes it once, and the same bytes go to the log on disk, over the wire and into every state machine.
 
 use std::fmt;
 

@@ -1,7 +1,7 @@
 //! Keeps the machine version within what every member supports.
 //!
-//! Two things could break that, and a leader does both: raising the version, and adding a node.
-//! Each holds [`Versions::required`] from its check until the other can see its result.
+//! Two leader operations could break that: raising the version and adding a node. Each locks
+//! [`Versions::required`] from its check until its result is visible to the other.
 
 use std::ops::RangeInclusive;
 

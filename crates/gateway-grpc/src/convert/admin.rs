@@ -1,4 +1,4 @@
-//! Users, permissions, quotas, connections and consumers.
+//! Converts users, permissions, quotas, connections and consumers.
 
 use quorate_node::BrokerError;
 use quorate_node::broker::AccessView;

@@ -1,4 +1,4 @@
-//! Messages that are looked at, and what is done with them one by one.
+//! Converts browse requests, message details and operations on individual messages.
 
 use quorate_node::BrokerError;
 use quorate_node::broker::{Browse, Seen};

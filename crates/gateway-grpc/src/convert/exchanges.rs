@@ -1,4 +1,4 @@
-//! Exchanges and bindings.
+//! Converts exchanges and bindings.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What keeps messages from being delivered.
+//! Converts the explanation of why a queue does not deliver.
 
 use quorate_node::broker::{Explanation, Finding};
 use quorate_proto::v1;

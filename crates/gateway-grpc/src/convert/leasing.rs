@@ -1,4 +1,4 @@
-//! Deliveries and settlements.
+//! Converts deliveries and settlements.
 
 use quorate_node::broker::Position;
 use quorate_node::content::Content;

@@ -1,4 +1,4 @@
-//! Between generated messages and the broker's types, by hand.
+//! Converts between the generated protobuf messages and the broker's types.
 
 mod admin;
 mod browse;

@@ -1,4 +1,4 @@
-//! Publishes and their confirms.
+//! Converts publishes and their confirms.
 
 use quorate_node::BrokerError;
 use quorate_node::broker::{Position, Publication, Publish, Published};

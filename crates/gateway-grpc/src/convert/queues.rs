@@ -1,4 +1,4 @@
-//! Queues: settings, counts, and which states a purge empties.
+//! Converts queue settings, queue counts and the states that a purge removes.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Events of messages.
+//! Converts trace requests and message events.
 
 use quorate_node::BrokerError;
 use quorate_node::journal::{TraceOf, Traced};

@@ -1,5 +1,4 @@
-//! Input that no good client sends gets an answer that names the field and, if
-//! there is one, the bound.
+//! Invalid input gets an error that names the field and its limit, if it has one.
 
 use quorate_proto::v1::operate_messages_request::Operation;
 use quorate_proto::v1::{self, Reason};

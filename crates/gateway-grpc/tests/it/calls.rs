@@ -1,4 +1,4 @@
-//! Calls are answered with what the broker did.
+//! Responses report what the broker did.
 
 use std::collections::BTreeMap;
 

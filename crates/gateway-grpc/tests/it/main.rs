@@ -1,4 +1,4 @@
-//! The gateway over one node of this process, asked over gRPC.
+//! Runs the gateway over one in-process node and calls it through gRPC.
 
 mod bad_input;
 mod calls;

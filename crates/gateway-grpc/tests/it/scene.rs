@@ -1,4 +1,4 @@
-//! What the tests share: a node, its gateway, and a client.
+//! Shared test fixture: a node, its gateway and a client.
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};

@@ -1,4 +1,4 @@
-//! Credentials, and whether a login still holds.
+//! Credentials, login, and the check that a login is still valid.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,16 +1,17 @@
-//! Who a caller is, and what that caller may do.
+//! Authentication and authorization.
 //!
-//! A [`Broker`] handle acts for one caller. That of [`Node::broker`](crate::Node::broker) is anonymous, and
-//! [`Broker::login`] returns one that acts for a user. Every call on a handle is checked against the state as it is at
-//! that moment, so a gateway checks nothing itself. Until authentication is enabled every caller may do everything.
+//! A [`Broker`] handle acts for one caller. The handle from [`Node::broker`](crate::Node::broker) is
+//! anonymous, and [`Broker::login`] returns one that acts for a user. Every call on a handle is checked
+//! against the current state, so gateways do no checks of their own. Until authentication is enabled, every
+//! caller may do everything.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | `login` | credentials, and whether a login still holds |
-//! | `passwords` | argon2id, off the runtime, with a cache |
-//! | `throttle` | slows down the guessing of passwords |
-//! | `rights` | what each command and each look needs |
-//! | `scope` | makes lease tokens, request ids and sessions useless to other users |
+//! | `login` | checks credentials, and that a login is still valid |
+//! | `passwords` | argon2id hashing on the blocking pool, with a cache |
+//! | `throttle` | rate limit for password guesses |
+//! | `rights` | the permissions that each command and each read requires |
+//! | `scope` | binds lease tokens, request ids and sessions to their user |
 
 mod login;
 mod passwords;

@@ -1,7 +1,8 @@
-//! Hashes and verifies passwords with argon2id, off the runtime and one at a time.
+//! Hashes and verifies passwords with argon2id, one at a time on the blocking pool.
 //!
-//! A hash takes tens of milliseconds and 19 MiB. Clients open many connections, so the last password that was right is
-//! remembered for each user, as a keyed digest of the password and the stored hash. A changed hash matches no digest.
+//! A hash takes tens of milliseconds and 19 MiB. Clients open many connections, so each user's last correct
+//! password is cached as a keyed digest of the password and the stored hash. Changing the hash invalidates
+//! the digest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What each command and each look needs. `docs/security.md` has the same table for users.
+//! The permissions that each command and each read requires. `docs/security.md` has the same table for users.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

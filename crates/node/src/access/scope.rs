@@ -1,8 +1,9 @@
-//! Makes lease tokens, request ids and sessions useless to other users.
+//! Binds lease tokens, request ids and sessions to their user, so that other users cannot use them.
 //!
-//! Each user has a secret key in the state. A lease token carries a MAC under that key, and the client ids and session
-//! numbers that a user chooses are replaced by their MACs. That starts with the login and not with `auth enable`, so leases
-//! and retries survive it. An anonymous caller's are left as they are.
+//! Each user has a secret key in the state. A lease token carries a MAC under that key, and the client ids
+//! and session numbers that a user chooses are replaced by their MACs. This applies to every logged-in user,
+//! even before `auth enable`, so leases and retries survive that command. An anonymous caller's ids are
+//! unchanged.
 
 use std::fmt::Write as _;
 

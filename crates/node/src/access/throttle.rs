@@ -1,7 +1,7 @@
-//! Slows down the guessing of passwords, without locking out those who know theirs.
+//! Rate-limits password guesses without locking out legitimate users.
 //!
-//! Guesses are counted for each pair of a client address and a user name, and a repeat of the last guess is not counted.
-//! So a client with an outdated password does not hold up others behind the same address.
+//! Guesses are counted per client address and user name, and a repeat of the last guess is not counted. So a
+//! client with an outdated password does not delay other clients behind the same address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

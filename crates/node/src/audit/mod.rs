@@ -1,14 +1,14 @@
-//! The audit log: what this node applied, for whoever checks that all nodes applied the same, and that what
-//! clients were told is what happened.
+//! The audit log: a record of every entry that this node applied. Checkers use it to verify that all nodes
+//! applied the same entries, and that responses to clients match what happened.
 //!
-//! Each entry is written down as it is applied, before its proposer is told: its place in the log, its term,
-//! cluster time, the state hash after it, each request with its id and outcome, and what happened to messages.
-//! Entries that are applied again after a restart are written down again, so that a checker can insist that
-//! they are the same. `docs/audit-log.md` has the format.
+//! Each entry is recorded when it is applied, before its proposer gets the response: its index, term and
+//! cluster time, the resulting state hash, each request with its id and outcome, and the message events.
+//! Entries that are replayed after a restart are recorded again, so that a checker can compare both records.
+//! `docs/audit-log.md` has the format.
 //!
-//! It is for fault injection. A node keeps none unless it is asked to
-//! ([`Config::audit`](crate::Config::audit)), and then nothing is encoded. An audit log that cannot be written
-//! ends, with a warning, and the node goes on: what it says up to there stays true.
+//! The audit log is meant for fault-injection tests. It is off by default
+//! ([`Config::audit`](crate::Config::audit)), and nothing is encoded while it is off. After a write error the
+//! node logs a warning and continues without it; the earlier records remain valid.
 
 mod file;
 pub mod record;

@@ -1,10 +1,10 @@
-//! The records of an audit log, as they stand in JSON.
+//! The JSON records of the audit log.
 //!
-//! They are shapes of their own, apart from the types of the state machine, since whoever reads them is not
-//! built with it. A field that says nothing (absent, empty, false, no delay) is left out; a reader takes it
-//! for that. Ids of 64 random bits (node, client, session) are decimal texts, so that a reader whose numbers
-//! are floating point does not bend them. [`FORMAT`] changes when a reader of the format before would be
-//! misled; new fields and kinds do not change it. `docs/audit-log.md` is the page about it.
+//! They are separate from the state machine's types because readers do not link the state machine. Fields
+//! with a default value (absent, empty, false, no delay) are omitted. Random 64-bit ids (node, client,
+//! session) are decimal strings, so that readers with floating-point numbers do not round them. [`FORMAT`]
+//! changes only when a reader of the previous format would misread a record; new fields and kinds do not
+//! change it. See `docs/audit-log.md`.
 
 use serde::{Deserialize, Serialize};
 

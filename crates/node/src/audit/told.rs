@@ -1,4 +1,4 @@
-//! From what the state machine tells to records.
+//! Converts applied entries, outcomes and events to audit records.
 
 use quorate_core::Broker as State;
 use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Target, Verdict};

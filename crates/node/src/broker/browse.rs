@@ -1,8 +1,7 @@
-//! Messages and their contents, without touching them.
+//! Read-only access to messages and their contents.
 //!
-//! What the state machine knows of a message is looked at in steps, so that
-//! entries are applied in between; headers and bodies are read from storage. A
-//! call does a bounded part of the work and says where to go on.
+//! Message metadata is scanned in steps, so that entries can be applied in between; headers and bodies are
+//! read from storage. Each call does a bounded amount of work and returns the position to resume from.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The cluster as this node sees it, and its membership.
+//! Cluster status, readiness, membership changes, snapshots and backups.
 
 use futures_util::StreamExt as _;
 use quorate_core::Broker as State;

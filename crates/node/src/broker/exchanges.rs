@@ -1,4 +1,4 @@
-//! Exchanges and bindings: made, changed, deleted, looked at.
+//! Declares, updates, deletes and lists exchanges and bindings.
 
 use quorate_core::browse::ExchangeView;
 use quorate_core::command::{Binding, Command, ExchangeKind, ExchangeSettingsPatch};

@@ -1,4 +1,4 @@
-//! What keeps messages from being delivered, in words.
+//! Explains in plain text why a queue does not deliver messages.
 
 use quorate_core::browse::Obstacle;
 use quorate_core::ids::Timestamp;

@@ -1,4 +1,4 @@
-//! Leases that are pulled, and what becomes of leases.
+//! Pull leases and settlements (ack, nack, release, extend, dead-letter).
 
 use std::time::Duration;
 

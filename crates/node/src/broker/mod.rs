@@ -1,16 +1,16 @@
-//! The handle that gateways use: one method per intent of a client.
+//! The handle that gateways use, with one method per client operation.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | `queues` | declare, update, purge, pause, delete, look |
-//! | `explain` | why a queue delivers nothing, in words |
-//! | `exchanges` | the same for exchanges, and their bindings |
+//! | `queues` | declare, update, purge, pause, delete and describe queues |
+//! | `explain` | explains why a queue does not deliver |
+//! | `exchanges` | declare, update, delete and describe exchanges; bindings |
 //! | `publish` | publishes to queues and exchanges |
-//! | `leasing` | leases that are pulled, and settlements |
-//! | `transact` | settlements and publishes as one |
+//! | `leasing` | pull leases and settlements |
+//! | `transact` | transactions of settlements and publishes |
 //! | `sessions` | sessions, their consumers and credit |
-//! | `browse` | messages and their contents, without touching them |
-//! | `operate` | what an operator does with single messages; redrive and its undo |
+//! | `browse` | read-only access to messages and their contents |
+//! | `operate` | operator actions on individual messages; redrive and its undo |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `cluster` | status, membership, readiness, backup |
 

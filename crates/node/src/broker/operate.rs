@@ -1,8 +1,7 @@
-//! What an operator does with single messages.
+//! Operator actions on individual messages: delete, move, reschedule, redrive and undo a redrive.
 //!
-//! A redrive chooses messages in the leader's state, and is then one command
-//! that names them: what is chosen may have changed meanwhile, and is refused
-//! message by message.
+//! A redrive selects messages in the leader's state and then proposes one command that lists them. A message
+//! that has changed in between is refused individually.
 
 use std::collections::BTreeMap;
 

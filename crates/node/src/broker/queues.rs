@@ -1,4 +1,4 @@
-//! Queues: made, changed, emptied, paused, deleted, looked at.
+//! Declares, updates, purges, pauses, deletes and describes queues.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Sessions, and the consumers that hang on them.
+//! Sessions and their consumers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Settlements and publishes as one.
+//! Transactions: settlements and publishes that are applied atomically.
 
 use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::ids::RequestId;

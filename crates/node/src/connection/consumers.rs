@@ -1,8 +1,9 @@
 //! The session of a connection: its consumers and their deliveries.
 //!
-//! The leader detaches the sessions of a node that is silent for a second, and a node that installs a snapshot misses
-//! deliveries. Either way the session is attached again, and the state repeats every lease that it holds. Leases come in
-//! the order of their grants, so the highest grant that was passed on tells the repeats from the new ones.
+//! The leader detaches the sessions of a node that is silent for a second, and a node that installs a
+//! snapshot misses deliveries. In both cases the session is reattached, and the state machine delivers all of
+//! the session's leases again. Leases arrive in grant order, so those up to the highest grant already
+//! delivered are dropped as duplicates.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,13 +1,13 @@
-//! One client of a protocol that every node serves, logged in to one vhost.
+//! A client connection, logged in to one vhost, for the protocols that every node serves.
 //!
-//! Its commands take effect in the order of the calls and once each, whichever node leads and however often that
-//! changes. Its deliveries come from this node's own apply. A gateway that uses a [`Connection`] has no leader, no
-//! request id and no retry to deal with.
+//! Its commands take effect exactly once and in call order, across any number of leader changes. Its
+//! deliveries come from the entries that this node applies. A gateway that uses a [`Connection`] does not
+//! handle leaders, request ids or retries.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | `consumers` | its session: consumers, deliveries, and attaching again |
-//! | `registry` | the connections of this node, and when each is blocked or must close |
+//! | `consumers` | the connection's session: consumers, deliveries and reattaching |
+//! | `registry` | lists this node's connections, and blocks or closes them |
 
 mod consumers;
 mod registry;

@@ -1,4 +1,4 @@
-//! The connections of this node, and the task that tells each whether it may publish and whether it must close.
+//! The registry of this node's connections, and the task that blocks, unblocks and closes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -1,17 +1,14 @@
-//! Events as bytes: the body of a chunk.
+//! Encodes and decodes the events in the body of a journal chunk.
 //!
-//! A chunk is read from its beginning, so that almost everything can be said by
-//! its difference from what came before: a message's life of publish, lease and
-//! ack takes some twenty bytes. Numbers are varints (LEB128), signed ones in
-//! zigzag; indexes of messages are differences from the index of the entry, and
-//! times from its time. What occurs again and again is written out once in a chunk and then
-//! named by its number, from 1; number 0 says that the next number follows
-//! written out.
+//! A chunk is read sequentially, so most values are delta-encoded: a message's publish, lease and ack take
+//! about twenty bytes together. Numbers are varints (LEB128), signed ones in zigzag encoding. Message indexes
+//! are relative to the entry's index, and times to the entry's time. Queues, names and holders are interned:
+//! the first use in a chunk is number 0 followed by the value, and later uses are its number, from 1.
 //!
 //! ```text
 //! chunk    u8 version = 1, entries to the end
 //! entry    index after the one before, time after the one before (signed), number of events, events
-//! event    u8 tag = kind + flags, message, queue, what belongs to the kind
+//! event    u8 tag = kind + flags, message, queue, fields of the kind
 //! message  nothing if SAME_ENTRY_NEXT, else: entries ago, number
 //! queue    nothing if SAME_QUEUE, else: number, or 0 and id and name
 //! name     number, or 0 and text
@@ -19,9 +16,8 @@
 //! text     length, UTF-8
 //! ```
 //!
-//! What belongs to each kind stands once in [`Writer::change`] and once, in the
-//! same order, in [`Reader::change`]. A new kind takes the next number; whatever
-//! else changes takes the next version.
+//! The fields of each kind are written by [`Writer::change`] and read in the same order by [`Reader::change`].
+//! A new kind takes the next kind number; any other change needs a new version.
 
 use std::collections::HashMap;
 use std::sync::Arc;

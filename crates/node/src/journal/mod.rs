@@ -1,19 +1,15 @@
-//! What happened to messages, kept so that somebody can ask.
+//! The journal: the history of message events, for tracing.
 //!
-//! The journal follows the log: the state machine tells the events of each entry
-//! it applies, and they are encoded (`codec`) into the *tail*, in memory. A tail
-//! of some size is sealed as a chunk and handed to the storage, which writes it
-//! without anybody waiting. So the price on the way of a message is a few dozen
-//! bytes appended to a buffer.
+//! The journal follows the log. The events of each applied entry are encoded (`codec`) into the *tail*, an
+//! in-memory buffer. A full tail is sealed as a chunk, which the storage writes asynchronously. So the cost
+//! on a message's path is a few dozen bytes appended to a buffer.
 //!
-//! A restart applies the log after the last snapshot again, so the events of
-//! those entries are told again. The journal knows which entries its chunks
-//! cover, and takes only what comes after. What the log will not tell again is
-//! made durable before a snapshot becomes the place where a restart begins
-//! (`keep`); if that does not work out, or if another node's
-//! snapshot skips entries, there is a *gap*, and an answer says so.
+//! A restart replays the log after the last snapshot, which emits those events again. The journal knows which
+//! entries its chunks cover and skips them. Events that will not be replayed are made durable before a
+//! snapshot becomes the restart point (`keep`). If that fails, or if a snapshot from another node skips
+//! entries, the journal has a *gap*, which traces report.
 //!
-//! Nothing here can fail a node or a message: the journal is derived. See
+//! The journal is derived data, so a journal error never fails a node or a message. See
 //! `docs/adr/0013-the-journal-is-derived.md`.
 
 mod codec;

@@ -1,4 +1,4 @@
-//! "Where is my message?"
+//! Message tracing: searches the journal for the events of messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, RangeInclusive};

@@ -1,5 +1,5 @@
-//! The TCP listener of every port. It limits open connections, so that clients cannot use up the node's file descriptors,
-//! and hands a connection on only after its TLS handshake and its first bytes.
+//! The TCP listener for every port. It limits open connections, so that clients cannot exhaust the node's
+//! file descriptors, and returns a connection only after its TLS handshake and its first bytes.
 
 mod buffered;
 mod peers;

@@ -1,5 +1,4 @@
-//! What flows through queues, counted from the events of the entries that this
-//! process applies.
+//! Per-queue flow metrics, counted from the events of the entries that this process applies.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};

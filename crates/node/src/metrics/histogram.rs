@@ -1,4 +1,4 @@
-//! Counts by size, with fixed bounds.
+//! Histograms with fixed bucket bounds.
 
 /// How many values were at most as large as each bound.
 #[derive(Clone, Debug, PartialEq)]

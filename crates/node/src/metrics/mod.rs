@@ -1,17 +1,13 @@
-//! What a node tells about itself and its queues.
+//! Metrics of a node and its queues.
 //!
-//! [`METRICS`] is the one table of names, kinds and help; `docs/metrics.md` has
-//! the same with more words, and a test holds the two together. Values come from
-//! four places: the kernel, the status of consensus and storage, the state (equal on all
-//! nodes at one index, so a counter of a queue survives restarts and failover),
-//! and the events of entries as this process applies them (`flow`: histograms,
-//! and counters that begin at zero with the process).
+//! [`METRICS`] is the only table of names, kinds and help texts; a test checks that `docs/metrics.md` matches
+//! it. Values come from four sources: the kernel; the status of consensus and storage; the replicated state,
+//! which is equal on all nodes at one index, so its counters survive restarts and failover; and the events
+//! that this process applies (`flow`: histograms, and counters that restart at zero with the process).
 //!
-//! A scrape copies pages of queues out of the state, one short look each, so
-//! that applying entries never waits for all of them. Only the first
-//! [`QUEUES_MAX`] queues by name have series of their own;
-//! `quorate_queues_without_series` says how many have not. So it is with
-//! exchanges.
+//! A scrape copies queues from the state one page at a time, so it holds the state's lock only briefly. Only
+//! the first [`QUEUES_MAX`] queues by name have their own series, and `quorate_queues_without_series` counts
+//! the rest. Exchanges have the same limit.
 
 mod flow;
 mod histogram;

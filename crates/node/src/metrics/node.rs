@@ -1,4 +1,4 @@
-//! Consensus, storage and the node itself.
+//! Metrics of consensus, storage and the node itself.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

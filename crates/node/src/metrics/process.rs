@@ -1,4 +1,4 @@
-//! What this process has used of its machine, as Linux tells it (proc(5)).
+//! CPU, memory and disk usage of this process, read from Linux's `/proc` (proc(5)).
 
 use std::time::Duration;
 use std::{fs, io};

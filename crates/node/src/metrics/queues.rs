@@ -1,4 +1,4 @@
-//! Queues and exchanges, one by one and all together.
+//! Metrics of queues and exchanges, individually and in total.
 
 use std::collections::BTreeMap;
 

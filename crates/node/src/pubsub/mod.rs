@@ -1,14 +1,15 @@
-//! Publish and subscribe without consensus: at most once, to those who are connected now.
+//! Pub/sub without consensus: at-most-once delivery to the subscribers that are currently connected.
 //!
-//! A message goes to this node's subscribers in memory, and to every other node, in the order of its publisher. Its
-//! channel is also a routing key of the topic exchange [`EXCHANGE`], in both directions: a queue that is bound there
-//! gets a copy through the log, and what is published to the exchange reaches subscribers when their node applies it.
+//! A message goes to this node's subscribers in memory, and to every other node, in publisher order. Its
+//! channel is also a routing key of the topic exchange [`EXCHANGE`], in both directions: a queue bound to the
+//! exchange gets a copy through the log, and a message published to the exchange reaches subscribers when
+//! their node applies it.
 //!
-//! | file | what it is |
+//! | file | purpose |
 //! | --- | --- |
-//! | `subscriptions` | who on this node listens to what, and what waits for each |
-//! | `pattern` | Redis's glob patterns |
-//! | `peers` | messages on their way to other nodes |
+//! | `subscriptions` | this node's subscriptions and their mailboxes |
+//! | `pattern` | Redis glob patterns |
+//! | `peers` | broadcasts messages to the other nodes |
 //! | `exchange` | the bridge to and from the log |
 
 mod exchange;

@@ -1,4 +1,4 @@
-//! Glob patterns as Redis has them: `*`, `?`, `[abc]`, `[^a-z]`, and `\` before a byte that stands for itself.
+//! Redis glob patterns: `*`, `?`, `[abc]`, `[^a-z]`, and `\` to escape a byte.
 
 /// Whether a pattern matches all of a text. It takes time in proportion to the product of their lengths at most.
 #[must_use]

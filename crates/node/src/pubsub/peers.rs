@@ -1,4 +1,4 @@
-//! Messages on their way to the other nodes: for each, one batch at a time, and none twice.
+//! Broadcasts pub/sub messages to the other nodes, with one batch in flight per node and no retries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Who on this node listens to what, and the deliveries that wait for each.
+//! This node's subscriptions, and each subscriber's mailbox of pending deliveries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

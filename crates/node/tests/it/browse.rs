@@ -1,4 +1,4 @@
-//! Messages are looked at in pages, with and without their contents.
+//! Browsing messages in pages, with and without their contents.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What happened to messages is told once, through restarts and snapshots.
+//! The journal records each message event exactly once, across restarts and snapshots.
 
 use std::future::Future;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Nodes of one process on loopback, with real stores and real connections,
-//! asked through their [`Broker`](quorate_node::Broker).
+//! Runs nodes in one process on loopback, with real stores and connections, and calls their
+//! [`Broker`](quorate_node::Broker).
 
 mod browse;
 mod journal;

@@ -1,4 +1,4 @@
-//! A node says what the page of metrics promises.
+//! A node exports the metrics that `docs/metrics.md` documents.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! What the tests share: nodes that run, and short words for what is asked of them.
+//! Shared test helpers: running nodes, and shorthands for common requests.
 
 use std::collections::BTreeMap;
 use std::future::Future;

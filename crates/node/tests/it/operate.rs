@@ -1,4 +1,4 @@
-//! Dead letters are set free, put back, and no request is done twice.
+//! Redrive and its undo, operations on single messages, transactions, and the deduplication of retries.
 
 use std::collections::BTreeMap;
 

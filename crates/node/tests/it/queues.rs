@@ -1,4 +1,4 @@
-//! Queues are paused, and say what is in the way of their messages.
+//! Pausing queues, and explaining why a queue does not deliver.
 
 use quorate_node::types::{Obstacle, RequestId, Target};
 use quorate_node::{BrokerError, types};

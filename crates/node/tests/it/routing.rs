@@ -1,4 +1,4 @@
-//! Publishes go through exchanges, with what the exchanges look at.
+//! Routing through exchanges by routing key and by headers.
 
 use std::collections::BTreeMap;
 

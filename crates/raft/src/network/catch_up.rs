@@ -1,10 +1,12 @@
-//! The pace at which a follower that is far behind is sent the log.
+//! Paces replication to a follower that is far behind.
 //!
-//! At full speed, reading and sending old entries takes from the leader what its clients need. So while the others commit without it, a
-//! follower *gains* on them by about [`GAIN_BYTES_PER_SECOND`]. A ceiling on what is sent, like Kafka's replication throttle
-//! (KIP-73), would keep it behind for good under a load above that ceiling; one on what is gained cannot.
+//! Reading and sending old entries at full speed would take capacity from the leader's clients. So while the
+//! other nodes commit without the follower, its lag shrinks by about [`GAIN_BYTES_PER_SECOND`]. A cap on the
+//! send rate, like Kafka's replication throttle (KIP-73), would never let it catch up under a load above the
+//! cap; a cap on the rate of catching up always does.
 //!
-//! When nothing is committed there is no pause: either nobody would notice, or the quorum waits for this very follower.
+//! While nothing is committed there are no pauses: either the cluster is idle, or the quorum needs this
+//! follower.
 
 use std::time::Duration;
 

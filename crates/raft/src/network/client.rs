@@ -1,11 +1,9 @@
-//! The sending side: openraft asks, a [`Peer`] carries it over.
+//! The sending side: a [`Peer`] carries openraft's RPCs to another node.
 //!
-//! Every unary call ends within `soft_ttl`. A stream has no end, so it is
-//! bounded by its silence: requests without an answer for `stream_stall` end
-//! it, and openraft opens another. What failed how decides about the pause
-//! before the next try: a refused connection and a refused envelope are
-//! `Unreachable` (pause at once), a broken connection is `Network` and a late
-//! answer `Timeout` (a few quick retries first).
+//! Every unary call ends within `soft_ttl`. A stream has no deadline: it ends when requests get no response
+//! for `stream_stall`, and openraft opens another. The kind of failure determines the backoff. A refused
+//! connection or envelope is `Unreachable` (back off at once). A broken connection is `Network` and a late
+//! response is `Timeout` (a few quick retries first).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::error::Error as _;

@@ -1,14 +1,14 @@
-//! News of commits, that travels with entries.
+//! Piggybacks commit notifications on append requests.
 //!
-//! When a commit advances and no entry waits to be sent, openraft sends a request without entries, so that the other
-//! node can apply. Under load the next entries come a moment later and would have told it as well: each round of
-//! consensus then costs twice the requests, and twice the tasks that wake for them on three nodes.
+//! When the commit index advances and no entry is waiting to be sent, openraft sends an empty append request
+//! so that the follower can apply. Under load the next entries follow a moment later and carry the commit
+//! index too, so the empty requests double the requests and task wake-ups of each consensus round.
 //!
-//! So while entries come in quick succession, a request without any is held back until the next one comes,
-//! which takes its place. openraft does not count answers: it goes by how far the other node's log matches, and the
-//! answer to a later request says as much. While entries are rare nothing is held back, and nobody waits.
+//! So while entries come in quick succession, an empty request is held back and replaced by the next request.
+//! This is safe because openraft does not count responses: it tracks the follower's matched index, which a
+//! later response also reports. While entries are rare, nothing is held back.
 //!
-//! The commit of a change of the members is never held back: a node that it removes is told nothing after it.
+//! The commit of a membership change is never held back, because a removed node receives nothing after it.
 
 use std::time::Duration;
 

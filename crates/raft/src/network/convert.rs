@@ -1,7 +1,7 @@
-//! Between openraft's messages and those on the wire, by hand and in one place.
+//! Converts between openraft's messages and the protobuf messages on the wire.
 //!
-//! Coming in, everything is checked: a message that lacks a field or carries a
-//! payload that cannot be read is [`Malformed`], never a panic.
+//! Incoming messages are fully validated: a missing field or an unreadable payload is [`Malformed`], never a
+//! panic.
 
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{

@@ -1,14 +1,14 @@
-//! Raft over gRPC: one peer port per node, every request with an envelope that
-//! says which cluster, which sender and which receiver it is of.
+//! Raft over gRPC. Each node has one peer port, and every request has an envelope with the ids of the
+//! cluster, the sender and the receiver.
 //!
-//! - [`client`] has openraft's `Net*` traits and its network factory;
+//! - [`client`] implements openraft's `Net*` traits and its network factory;
 //! - [`server`] is the `Peer` service, which calls into openraft;
-//! - [`catch_up`] paces the log for a follower that is far behind;
-//! - [`commits`] holds back requests that the next one makes needless;
-//! - [`thrift`] sends less often to a follower that the quorum does not wait for;
+//! - [`catch_up`] paces replication to a follower that is far behind;
+//! - [`commits`] piggybacks commit notifications on the next append;
+//! - [`thrift`] batches appends to a follower that the quorum does not wait for;
 //! - [`upload`] ends a request stream together with its session;
-//! - [`convert`] turns messages both ways;
-//! - [`pool`] keeps connections.
+//! - [`convert`] converts messages to and from the wire format;
+//! - [`pool`] caches connections.
 
 mod catch_up;
 pub(crate) mod client;

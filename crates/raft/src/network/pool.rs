@@ -1,4 +1,4 @@
-//! Connections to other nodes: each is made when first used, and kept.
+//! A pool of connections to other nodes. Each is opened on first use and then reused.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

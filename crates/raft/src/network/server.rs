@@ -1,8 +1,7 @@
 //! The receiving side: the `Peer` service.
 //!
-//! A request reaches openraft only after its envelope was admitted and its
-//! fields were read. What comes from elsewhere (another cluster, a client on
-//! the wrong port) gets an error and changes nothing.
+//! A request reaches openraft only after its envelope is admitted and its fields are validated. Any other
+//! request (from another cluster, or from a client on the wrong port) gets an error and changes nothing.
 
 use std::future::Future;
 use std::sync::Arc;

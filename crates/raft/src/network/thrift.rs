@@ -1,14 +1,17 @@
-//! A follower that the quorum does not wait for gets small entries several at a time.
+//! Lazy replication: a follower that the quorum does not wait for gets small entries in batches.
 //!
-//! A request costs both ends a few wake-ups and the follower a flush, however little it carries, and of the answers to it only the
-//! first ones commit anything. So the leader is *thrifty* (Moraru, Andersen and Kaminsky, *There is more consensus in egalitarian
-//! parliaments*, 2013, §6): while small entries come in quick succession, a follower whose last answer came after the commit is sent
-//! to once in a [`PAUSE`], and openraft puts all that came meanwhile into one request.
+//! However small, a request costs both ends a few wake-ups and the follower a flush, and only the earliest
+//! responses advance the commit index. So the leader is *thrifty* (Moraru, Andersen and Kaminsky, *There is
+//! more consensus in egalitarian parliaments*, 2013, §6): while small entries come in quick succession, a
+//! follower whose last response arrived after the commit gets one request per [`PAUSE`], with all entries
+//! appended since the previous one.
 //!
-//! Nobody is chosen. Each of those requests is a race that the follower may win, and does if another has become slow or is gone; from
-//! that answer on it has no pauses. Nothing here bears on what is committed, only on when the last copy is made.
+//! No follower is designated as lazy. If another follower slows down or fails, the lazy follower's response
+//! arrives before the commit, and its pauses end. Pauses never affect what is committed, only when the last
+//! replica is written.
 //!
-//! A follower whose own clients wait for it to apply has no pauses either, and is told of commits at once.
+//! A follower whose own clients wait for it to apply has no pauses either, and gets commit notifications at
+//! once.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Ends the request stream of an append session together with the session.
 //!
-//! The HTTP/2 connection polls a request stream in a task of its own, and keeps it after the call has failed or its
-//! responses were dropped. openraft 0.10.0-alpha.37 shares one cursor and one lock among all streams to a follower, so a
-//! stream that is kept can block the next session, or take entries that are then missing from it.
+//! The HTTP/2 connection polls a request stream in its own task, and keeps the stream after the call has
+//! failed or its responses were dropped. openraft 0.10.0-alpha.37 shares one cursor and one lock among all
+//! streams to a follower, so a leftover stream can block the next session or consume entries that the next
+//! session then misses.
 
 use std::sync::Arc;
 use std::task::Poll;

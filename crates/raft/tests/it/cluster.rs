@@ -1,4 +1,4 @@
-//! What the tests share: nodes that can be started, killed, wiped and asked.
+//! Shared test helpers: nodes that can be started, killed, wiped and queried.
 
 use std::collections::BTreeMap;
 use std::future::Future;

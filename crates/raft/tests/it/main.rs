@@ -1,6 +1,6 @@
-//! Nodes of one process on loopback, with real stores and real connections.
+//! Runs nodes in one process on loopback, with real stores and connections.
 //!
-//! Run with `RUST_LOG=quorate_raft=debug,openraft=info` to see what they say.
+//! Run with `RUST_LOG=quorate_raft=debug,openraft=info` to see their logs.
 
 mod cluster;
 mod long_apply;

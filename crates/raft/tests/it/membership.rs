@@ -1,4 +1,4 @@
-//! Nodes come and go.
+//! Adding and removing nodes, and leadership transfer.
 
 use std::time::Duration;
 

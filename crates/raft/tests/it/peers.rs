@@ -1,4 +1,4 @@
-//! What comes to the peer port, wanted and unwanted.
+//! Valid and invalid requests on the peer port.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,5 +1,5 @@
-//! openraft's own suite for stores, on the real one. Also worth running with
-//! `--release`, where its debug assertions are off.
+//! Runs openraft's storage test suite on the real store. Also run it with `--release`, where openraft's debug
+//! assertions are off.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! A cluster in one thread: virtual time, a network of memory, disks of memory. Needs the feature `simulation`.
+//! Simulates a cluster in one thread, with virtual time and an in-memory network and disks. Requires the
+//! feature `simulation`.
 
 mod network;
 mod openraft_defects;

@@ -1,4 +1,4 @@
-//! A network of memory: addresses, and connections that end when a node does.
+//! An in-memory network whose connections end when their node crashes.
 
 use std::collections::BTreeMap;
 use std::io;
