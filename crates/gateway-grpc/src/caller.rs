@@ -173,7 +173,7 @@ impl Caller {
 fn decode(vhost: &[u8]) -> Result<VhostName, BrokerError> {
     let name = percent_decode(vhost)
         .decode_utf8()
-        .map_err(|_| invalid("vhost", "is percent-encoded UTF-8"))?;
+        .map_err(|_| invalid("vhost", "must be percent-encoded UTF-8"))?;
     VhostName::new(&name).map_err(|error| invalid("vhost", error.to_string()))
 }
 

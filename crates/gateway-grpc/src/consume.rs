@@ -94,7 +94,7 @@ async fn serve(
     let Some(Request::Open(open)) = first.request else {
         return Err(End::Refused(error::invalid(
             "open",
-            "is the first request of the stream",
+            "must be the first request of the stream",
         )));
     };
     let queue = convert::queue_name(vhost, &open.queue).ok();
@@ -156,7 +156,7 @@ async fn open_session(
 ) -> Result<(Session, Credit), End> {
     let checked = || -> Result<_, BrokerError> {
         if open.session == 0 {
-            return Err(error::invalid("session", "is a random number that is not zero"));
+            return Err(error::invalid("session", "must be a random non-zero number"));
         }
         let credit = checked_credit(open.credit)?;
         if credit == 0 {

@@ -113,7 +113,7 @@ pub(crate) async fn undo_redrive(
     let id = convert::request_id(request.request_id)?;
     let queue = convert::queue_name(&vhost, &request.queue)?;
     if request.redrive == 0 {
-        return Err(error::invalid("redrive", "names a redrive, and is not 0"));
+        return Err(error::invalid("redrive", "must name a redrive, not 0"));
     }
     let undone = broker
         .undo_redrive(id, queue, request.redrive, request.from)

@@ -50,7 +50,7 @@ pub enum BrokerError {
     #[error("the node has more work queued than it accepts; try again in a moment")]
     Overloaded,
     /// A node is past its disk or memory watermark.
-    #[error("publishes are refused for now: {0}; consume or purge messages, or give the node more room")]
+    #[error("publishes are refused for now: {0}; consume or purge messages, or add disk space or memory")]
     ResourcesLow(String),
     /// The node is on its way out.
     #[error("the node is shutting down; use another one")]

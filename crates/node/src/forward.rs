@@ -71,7 +71,9 @@ pub(crate) async fn propose(
         }),
         Some(Forwarded::Refused(_)) => Err(BrokerError::NoLeader),
         Some(Forwarded::Unknown(unknown)) => Err(BrokerError::Unknown(unknown.why)),
-        None => Err(BrokerError::Unknown("forwarding: an empty answer".to_owned())),
+        None => Err(BrokerError::Unknown(
+            "forwarding: the response is empty".to_owned(),
+        )),
     }
 }
 
@@ -270,7 +272,7 @@ pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration)
         match broker.propose_anywhere(&proposal, deadline).await {
             Ok(_) | Err(BrokerError::ShuttingDown) => return,
             Err(error) if Instant::now() >= until => {
-                tracing::warn!(%error, command = ?request.command, "given up");
+                tracing::warn!(%error, command = ?request.command, "gave up retrying an internal command");
                 return;
             }
             Err(_) => {

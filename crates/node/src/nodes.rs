@@ -72,13 +72,16 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
             let ack_age = member.and_then(|member| member.ack_age);
             let silence = ack_age.map_or(leading, |age| age.min(leading));
             let command = if silence >= down_after {
-                tracing::warn!(node = node.0, "not heard of: ending its sessions");
+                tracing::warn!(node = node.0, "a node is down: ending its sessions");
                 Command::NodeDown { node, incarnation }
             } else if silence < SILENT_AFTER {
                 told_silent.remove(&life);
                 continue;
             } else if told_silent.insert(life) {
-                tracing::info!(node = node.0, "not heard of: its sessions are given nothing more");
+                tracing::info!(
+                    node = node.0,
+                    "a node is silent: pausing deliveries to its sessions"
+                );
                 Command::NodeSilent { node, incarnation }
             } else {
                 continue;
@@ -118,7 +121,10 @@ pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
             .collect();
         for ((session, epoch), since) in &abandoned_since {
             if now.duration_since(*since) >= grace {
-                tracing::info!(session = session.0, "ended: its client has not come back");
+                tracing::info!(
+                    session = session.0,
+                    "ending a session whose client did not reconnect"
+                );
                 broker.close_session(*session, *epoch).await;
             }
         }

@@ -75,7 +75,7 @@ impl Watermarks {
             let alarm = disk.and_then(|disk| self.disk_alarm(disk)).or(memory);
             match (&alarm, raised) {
                 (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),
-                (None, true) => tracing::info!("this node has room again"),
+                (None, true) => tracing::info!("the disk or memory alarm has cleared"),
                 _ => {}
             }
             raised = alarm.is_some();

@@ -190,7 +190,7 @@ impl Bootstrap {
         );
         if let Some(old) = info.members.iter().find(|member| member.peer_address == *here) {
             text += &format!(
-                "; it then takes the place of node {}, which had this address and whose data is gone",
+                "; it then replaces node {}, which had this address and whose data is gone",
                 old.node_id
             );
         }

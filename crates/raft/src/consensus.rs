@@ -389,7 +389,7 @@ impl Consensus {
                 }),
                 Ok(Err(error)) => Err(ProposeError::Unknown(error.to_string())),
                 Err(_) => Err(ProposeError::Unknown(
-                    "the node stopped while it was on its way".to_owned(),
+                    "the node stopped while it was in flight".to_owned(),
                 )),
             }
         }
@@ -522,7 +522,7 @@ impl Consensus {
     /// The status is the refusal to send back.
     pub fn admit(&self, envelope: Option<&wire::Envelope>) -> Result<NodeId, Box<tonic::Status>> {
         let envelope = envelope
-            .ok_or_else(|| Box::new(tonic::Status::invalid_argument("a request without envelope")))?;
+            .ok_or_else(|| Box::new(tonic::Status::invalid_argument("the request has no envelope")))?;
         self.inner.identity.check(envelope).map_err(Box::new)?;
         Ok(NodeId(envelope.from_node))
     }
@@ -658,8 +658,8 @@ fn advertised(config: &Config, bound: SocketAddr) -> Result<String, StartError> 
         Some(address) => Ok(address.clone()),
         None if !bound.ip().is_unspecified() => Ok(bound.to_string()),
         None => Err(StartError::Config(format!(
-            "the peer listener is bound to {bound}, which other nodes cannot dial: say under which address they reach \
-             this node"
+            "the peer listener is bound to {bound}, which other nodes cannot dial: set the peer \
+             address that this node advertises"
         ))),
     }
 }
@@ -754,7 +754,7 @@ impl Inner {
             // Of a snapshot's image, or of the contents.
             Some(Fatal::StorageError(error)) => Failure::Storage(error.to_string()),
             Some(fatal) => Failure::Consensus(fatal.to_string()),
-            None => Failure::Consensus("it ended by itself".to_owned()),
+            None => Failure::Consensus("the Raft core stopped without an error".to_owned()),
         }
     }
 

@@ -34,7 +34,7 @@ pub enum StartError {
         problem: String,
     },
     /// A recovery could not write to the data directory.
-    #[error("write to the data directory: {0}; look at the disk, then repeat the command")]
+    #[error("write to the data directory: {0}; check the disk, then repeat the command")]
     Recovery(#[from] std::io::Error),
     /// The log or the snapshot could not be loaded, and the disk is full.
     #[error("the disk is full: {0}; free some space, then start the node again")]
@@ -49,7 +49,7 @@ pub enum StartError {
 pub enum Failure {
     /// A write or a sync failed, or what was read is damaged. Nothing was
     /// confirmed on the strength of it.
-    #[error("the storage failed: {0}; look at the disk, then start the node again")]
+    #[error("the storage failed: {0}; check the disk, then start the node again")]
     Storage(String),
     /// A stored message is not what was written.
     #[error(

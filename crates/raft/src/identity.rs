@@ -136,11 +136,11 @@ impl Identity {
 
     /// Lets a request in, or says why not. Answers the sender's id.
     pub(crate) async fn admit(&self, envelope: Option<&wire::Envelope>) -> Result<u64, Status> {
-        let envelope = envelope.ok_or_else(|| Status::invalid_argument("a request without envelope"))?;
+        let envelope = envelope.ok_or_else(|| Status::invalid_argument("the request has no envelope"))?;
         self.check(envelope)?;
         if self.cluster().is_none() {
             let id = <[u8; 16]>::try_from(&envelope.cluster_id[..])
-                .map_err(|_| Status::invalid_argument("a cluster id has 16 bytes"))?;
+                .map_err(|_| Status::invalid_argument("the cluster id must have 16 bytes"))?;
             self.adopt(ClusterId(id)).await?;
             // Another request may have brought another id meanwhile.
             self.check(envelope)?;

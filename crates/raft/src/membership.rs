@@ -99,9 +99,9 @@ impl Membership {
             }
             RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            )) => MembershipError::Refused("another change of members is under way".to_owned()),
+            )) => MembershipError::Refused("another membership change is in progress".to_owned()),
             RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => MembershipError::Refused(
-                "the members were changed meanwhile: look, then ask again".to_owned(),
+                "the membership changed concurrently; check `quorate cluster status`, then retry".to_owned(),
             ),
             RaftError::APIError(error) => MembershipError::Refused(error.to_string()),
         }
@@ -129,7 +129,7 @@ impl Membership {
         }
         if hello.initialized && !known.contains_key(&id) {
             return refused(format!(
-                "node {id} at {address} has data of a time when it was a member; empty its data directory, so that it \
+                "node {id} at {address} has data from an earlier membership; empty its data directory, so that it \
                  becomes a new node"
             ));
         }
@@ -154,7 +154,7 @@ impl Membership {
                 .map_err(|error| self.failed(error))?;
         }
         drop(no_upgrade);
-        tracing::info!(node = id, address, ?replaced, "a node is coming in as a learner");
+        tracing::info!(node = id, address, ?replaced, "a node is joining as a learner");
         self.caught_up(id).await?;
 
         let membership = self.lead()?;
@@ -255,8 +255,8 @@ impl Membership {
             }
             if asked.elapsed() > ANSWER_WITHIN {
                 return Err(MembershipError::Refused(format!(
-                    "the cluster could do nothing then: of the {} voters that it would have {needed} must answer, and {answer} \
-                     do; bring back one that does not, or remove such a one instead",
+                    "the change would leave no quorum: of the {} voters after it, {needed} must answer and only {answer} \
+                     do; bring back an unreachable voter, or remove that one instead",
                     voters.len()
                 )));
             }
@@ -349,12 +349,12 @@ impl Membership {
             if joint.is_some_and(|(_, since)| since.elapsed() > SETTLED)
                 && let Some(target) = membership.membership().get_joint_config().last()
             {
-                tracing::info!(?target, "finishing a change of members that was left half-way");
+                tracing::info!(?target, "finishing an interrupted membership change");
                 if let Err(error) = self
                     .change(ChangeMembers::ReplaceAllVoters(target.clone()), at)
                     .await
                 {
-                    tracing::warn!(%error, "finish a change of members");
+                    tracing::warn!(%error, "finish a membership change");
                 }
                 joint = None;
             }

@@ -193,7 +193,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let view = self
             .work
             .take()
-            .ok_or_else(|| io::Error::other("a builder builds once"))?;
+            .ok_or_else(|| io::Error::other("the snapshot builder was already used"))?;
         blocking::run(&self.shared.store.log, move || build(&shared, view)).await?
     }
 }
@@ -501,16 +501,20 @@ impl Receiver {
     ) -> Result<Vote, Status> {
         use wire::snapshot_frame::Frame;
         let Some(Frame::Begin(begin)) = self.next(&mut frames).await? else {
-            return Err(Status::invalid_argument("a snapshot begins with its meta"));
+            return Err(Status::invalid_argument(
+                "a snapshot must begin with its metadata",
+            ));
         };
         identity.admit(begin.envelope.as_ref()).await?;
         let vote = convert::vote_back(begin.vote.as_ref())?;
         let meta = codec::decode_snapshot_meta(&begin.meta)?;
         let Some(last) = meta.last_log_id else {
-            return Err(Status::invalid_argument("a snapshot of nothing"));
+            return Err(Status::invalid_argument("the snapshot has no last log id"));
         };
         if last.leader_id > vote.leader_id {
-            return Err(Status::invalid_argument("a snapshot that is ahead of its leader"));
+            return Err(Status::invalid_argument(
+                "the snapshot is newer than its sender's vote",
+            ));
         }
         history::check(&self.shared, &begin.leaderships, &vote, std::iter::once(last))?;
         let Ok(_one_at_a_time) = self.busy.try_lock() else {
@@ -576,7 +580,7 @@ impl Receiver {
         frames: &mut tonic::Streaming<wire::SnapshotFrame>,
     ) -> Result<wire::snapshot_frame::Frame, Status> {
         let frame = self.next(frames).await?;
-        frame.ok_or_else(|| Status::invalid_argument("the snapshot ends before its end"))
+        frame.ok_or_else(|| Status::invalid_argument("the snapshot is truncated"))
     }
 
     async fn next(
@@ -585,7 +589,7 @@ impl Receiver {
     ) -> Result<Option<wire::snapshot_frame::Frame>, Status> {
         let frame = tokio::time::timeout(self.stall, frames.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("the snapshot's sender fell silent"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot frame"))??;
         Ok(frame.and_then(|frame| frame.frame))
     }
 }
@@ -631,7 +635,7 @@ fn store_all(
                 end = Some(sent);
                 Ok(())
             }
-            Frame::Begin(_) | Frame::Image(_) => Err(io::Error::other("a frame out of place")),
+            Frame::Begin(_) | Frame::Image(_) => Err(io::Error::other("a snapshot frame is out of order")),
         }
     };
 
@@ -657,7 +661,7 @@ fn store_all(
     if end.as_ref() != Some(&sums.end()) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "what arrived is not what was sent",
+            "the snapshot does not match its lengths and checksums",
         ));
     }
     store.contents.flush().map_err(io::Error::other)?;

@@ -58,7 +58,7 @@ pub(crate) fn vhost_name(name: &str) -> Result<VhostName, BrokerError> {
 
 pub(crate) fn role(role: i32) -> Result<Option<Role>, BrokerError> {
     Ok(
-        match v1::Role::try_from(role).map_err(|_| invalid("role", "is user, monitor or admin"))? {
+        match v1::Role::try_from(role).map_err(|_| invalid("role", "must be user, monitor or admin"))? {
             v1::Role::Unspecified => None,
             v1::Role::User => Some(Role::User),
             v1::Role::Monitor => Some(Role::Monitor),
@@ -89,7 +89,7 @@ pub(crate) fn quota(quota: Option<v1::Quota>) -> Result<(QuotaOwner, Quota), Bro
         queues,
         bytes,
     } = quota.unwrap_or_default();
-    let owner = match owner.ok_or_else(|| invalid("quota", "names a vhost or a user"))? {
+    let owner = match owner.ok_or_else(|| invalid("quota", "must name a vhost or a user"))? {
         Owner::Vhost(name) => QuotaOwner::Vhost(vhost_name(&name)?),
         Owner::User(name) => QuotaOwner::User(user_name(&name)?),
     };

@@ -50,7 +50,7 @@ fn held_state(state: i32) -> Result<MessageState, BrokerError> {
         Ok(v1::MessageState::Delayed) => Ok(MessageState::Delayed),
         Ok(v1::MessageState::Leased) => Ok(MessageState::Leased),
         Ok(v1::MessageState::Dead) => Ok(MessageState::Dead),
-        _ => Err(invalid("states", "each is ready, delayed, leased or dead")),
+        _ => Err(invalid("states", "each must be ready, delayed, leased or dead")),
     }
 }
 
@@ -58,7 +58,7 @@ fn parse_dead_reason(text: &str) -> Result<DeadReason, BrokerError> {
     let spelled = DeadReason::ALL.into_iter().find(|reason| reason.name() == text);
     spelled.ok_or_else(|| {
         let known = DeadReason::ALL.map(DeadReason::name).join(", ");
-        invalid("reason", format!("is one of {known}"))
+        invalid("reason", format!("must be one of {known}"))
     })
 }
 
@@ -79,9 +79,10 @@ pub(crate) fn selector(message: Option<v1::MessageSelector>) -> Result<Selector,
     match message.and_then(|message| message.selector) {
         Some(Wire::MessageId(id)) => Ok(Selector::Message(message_id(&id)?)),
         Some(Wire::DedupId(id)) if !id.is_empty() => Ok(Selector::DedupId(id)),
-        Some(Wire::DedupId(_)) | None => {
-            Err(invalid("message", "is named by its message id or its dedup id"))
-        }
+        Some(Wire::DedupId(_)) | None => Err(invalid(
+            "message",
+            "must be named by its message id or its dedup id",
+        )),
     }
 }
 
@@ -188,7 +189,7 @@ mod tests {
         });
         assert_eq!(
             reason,
-            "reason: is one of rejected, max-deliveries, expired, dropped-by-limit"
+            "reason: must be one of rejected, max-deliveries, expired, dropped-by-limit"
         );
         let id = problem(v1::MessageFilter {
             message_ids: vec!["7".to_owned()],

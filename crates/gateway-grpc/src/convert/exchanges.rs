@@ -19,9 +19,10 @@ pub(crate) fn exchange_kind(kind: i32) -> Result<ExchangeKind, BrokerError> {
         Ok(v1::ExchangeKind::Fanout) => Ok(ExchangeKind::Fanout),
         Ok(v1::ExchangeKind::Topic) => Ok(ExchangeKind::Topic),
         Ok(v1::ExchangeKind::Headers) => Ok(ExchangeKind::Headers),
-        Ok(v1::ExchangeKind::Unspecified) | Err(_) => {
-            Err(invalid("kind", "is one of direct, fanout, topic and headers"))
-        }
+        Ok(v1::ExchangeKind::Unspecified) | Err(_) => Err(invalid(
+            "kind",
+            "must be one of direct, fanout, topic and headers",
+        )),
     }
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn binding(vhost: &VhostName, binding: Option<v1::Binding>) -> Result
     let destination = match binding.destination {
         Some(v1::binding::Destination::Queue(name)) => Destination::Queue(queue_name(vhost, &name)?),
         Some(v1::binding::Destination::Exchange(name)) => Destination::Exchange(exchange_name(vhost, &name)?),
-        None => return Err(invalid("destination", "is a queue or an exchange")),
+        None => return Err(invalid("destination", "must be a queue or an exchange")),
     };
     Ok(Binding {
         source: named("source", &binding.source, |name| {

@@ -36,10 +36,13 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 pub(crate) fn request_id(id: Option<v1::RequestId>) -> Result<Option<RequestId>, BrokerError> {
     let Some(id) = id else { return Ok(None) };
     if id.client == 0 || id.sequence == 0 {
-        return Err(invalid("request_id", "client and sequence are not zero"));
+        return Err(invalid("request_id", "client and sequence must not be zero"));
     }
     if id.oldest_unanswered > id.sequence {
-        return Err(invalid("request_id", "oldest_unanswered is not above sequence"));
+        return Err(invalid(
+            "request_id",
+            "oldest_unanswered must not exceed sequence",
+        ));
     }
     Ok(Some(RequestId {
         client: ClientId(id.client),
@@ -142,6 +145,6 @@ fn at_ms(at: Option<Timestamp>) -> u64 {
 fn text(id: impl std::fmt::Display) -> String {
     use std::fmt::Write as _;
     let mut text = String::with_capacity(48);
-    write!(text, "{id}").expect("memory takes all that is written");
+    write!(text, "{id}").expect("writing to a String cannot fail");
     text
 }

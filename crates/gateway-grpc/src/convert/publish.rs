@@ -28,7 +28,10 @@ fn target(vhost: &VhostName, request: &v1::PublishRequest) -> Result<Target, Bro
             name: exchange_name(vhost, exchange)?,
             mandatory: request.mandatory,
         }),
-        _ => Err(invalid("exchange", "a publish goes to a queue or to an exchange")),
+        _ => Err(invalid(
+            "exchange",
+            "a publish goes to a queue or to an exchange, not both",
+        )),
     }
 }
 

@@ -145,7 +145,7 @@ pub(crate) fn purge_states(states: &[i32]) -> Result<PurgeStates, BrokerError> {
             Ok(v1::MessageState::Ready) => purge.ready = true,
             Ok(v1::MessageState::Delayed) => purge.delayed = true,
             Ok(v1::MessageState::Dead) => purge.dead = true,
-            _ => return Err(invalid("states", "ready, delayed and dead can be purged")),
+            _ => return Err(invalid("states", "only ready, delayed and dead can be purged")),
         }
     }
     Ok(purge)

@@ -21,7 +21,7 @@ pub(crate) fn trace_of(request: v1::TraceRequest) -> Result<TraceOf, BrokerError
         }
         _ => Err(invalid(
             "message",
-            "is named by its message id, its dedup id, or a header",
+            "must be named by its message id, its dedup id, or a header",
         )),
     }
 }

@@ -32,7 +32,7 @@ impl Broker {
             Some(mac) => write!(text, "{token}.{mac:016x}"),
             None => write!(text, "{token}"),
         };
-        written.expect("memory takes all that is written");
+        written.expect("writing to a String cannot fail");
         text
     }
 

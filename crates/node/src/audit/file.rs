@@ -45,7 +45,7 @@ impl AuditSink for AuditFile {
         let Open { file, line } = &mut *self.0.lock();
         let Some(open) = file else { return };
         line.clear();
-        serde_json::to_writer(&mut *line, record).expect("a record has text keys, and memory takes it");
+        serde_json::to_writer(&mut *line, record).expect("a record always serializes to JSON");
         line.push(b'\n');
         if let Err(error) = open.write_all(line) {
             tracing::warn!(%error, "the audit log cannot be written and ends here");

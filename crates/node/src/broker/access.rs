@@ -95,7 +95,7 @@ impl Broker {
         if name.as_str().contains(':') {
             return Err(invalid(
                 "user",
-                "has no colon, which ends the name in a URL or a login".to_owned(),
+                "must not contain a colon, which ends the name in a URL or a login".to_owned(),
             ));
         }
         let password_hash = self.hash_for_admin(password).await?;
@@ -222,7 +222,7 @@ impl Broker {
     /// Makes a user an administrator with this password, on this node's authority. Waits for a cluster with a leader.
     pub(crate) async fn reset_admin(&self, name: UserName, password: &[u8]) -> Result<(), BrokerError> {
         if name.as_str() == GUEST || name.as_str().contains(':') {
-            return Err(invalid("user", "is not guest, and has no colon".to_owned()));
+            return Err(invalid("user", "must not be guest or contain a colon".to_owned()));
         }
         let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
         while self.announced().await.is_err() {}

@@ -29,8 +29,8 @@ impl Explanation {
 }
 
 fn no_leader() -> Finding {
-    let message = "there is no leader at the moment, so nothing is delivered, and what follows may be old: \
-                   see that a majority of the nodes is up and that they reach one another";
+    let message = "there is no leader at the moment, so nothing is delivered and this report may be stale: \
+                   check that a majority of the nodes is up and that they can reach each other";
     Finding {
         kind: "no-leader",
         message: message.to_owned(),
@@ -83,17 +83,17 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
     match *obstacle {
         Obstacle::Paused => "the queue is paused: resume it".to_owned(),
         Obstacle::Empty if dead > 0 => format!(
-            "the queue holds nothing but dead letters, {dead} of them, which are not delivered: redrive them"
+            "the queue holds only dead letters, {dead} of them, which are not delivered: redrive them"
         ),
-        Obstacle::Empty => "the queue holds nothing that could be delivered, now or later".to_owned(),
+        Obstacle::Empty => "the queue has no messages to deliver, now or later".to_owned(),
         Obstacle::NoConsumer { ready } => {
             format!(
-                "nobody asks for the {} that could be delivered: start a consumer",
+                "{} ready, but no consumer is waiting: start a consumer",
                 messages_of(ready)
             )
         }
         Obstacle::NoCredit { consumers, in_flight } => format!(
-            "as much as the credit allows, {}, is with {}: settle some, raise the credit, or add consumers",
+            "all credit is in use, with {} in flight to {}: settle some, raise the credit, or add consumers",
             messages_of(in_flight),
             count(consumers, "consumer")
         ),
@@ -104,7 +104,7 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             messages_of(messages)
         ),
         Obstacle::SingleActiveBusy { leases, until } => format!(
-            "the next consumer waits for {} of the one before it: over {}",
+            "the next consumer waits for {} of the previous consumer, ending {}",
             count(leases, "lease"),
             time_left(now, until)
         ),
@@ -115,11 +115,11 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
         ),
         // Native leases last hours at most. One without a timeout is granted for ten years.
         Obstacle::AllLeased { messages, until } if until.since(now).0 > SESSION_LEASE.0 / 2 => format!(
-            "leased: all that could be delivered, {}; each is held until it is settled or its connection closes",
+            "all deliverable messages are leased ({}); each is held until it is settled or its connection closes",
             messages_of(messages)
         ),
         Obstacle::AllLeased { messages, until } => format!(
-            "leased: all that could be delivered, {}; the first of these leases ends {}",
+            "all deliverable messages are leased ({}); the first of these leases ends {}",
             messages_of(messages),
             time_left(now, until)
         ),
@@ -182,7 +182,7 @@ mod tests {
         let told = |obstacle: Obstacle| in_words(&obstacle, 0, Timestamp(0)).message;
         assert_eq!(
             told(Obstacle::NoConsumer { ready: 1 }),
-            "nobody asks for the 1 message that could be delivered: start a consumer"
+            "1 message ready, but no consumer is waiting: start a consumer"
         );
         let backlog = told(Obstacle::DeadLetterBacklog { messages: 1 });
         assert!(backlog.starts_with("1 dead letter cannot go"), "{backlog}");

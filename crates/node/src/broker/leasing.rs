@@ -142,7 +142,7 @@ impl Broker {
         match self.find_content(leased.message, leased.content_bytes).await {
             Ok(content) => Some(content),
             Err(error) => {
-                tracing::warn!(message = %leased.message, queue = %leased.queue, %error, "not delivered");
+                tracing::warn!(message = %leased.message, queue = %leased.queue, %error, "cannot read the content of a leased message; not delivered");
                 None
             }
         }

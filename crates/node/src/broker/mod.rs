@@ -421,6 +421,6 @@ pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), Broke
 
 pub(crate) fn unexpected(reply: &Reply) -> BrokerError {
     BrokerError::Internal(format!(
-        "the state machine answered something else than asked: {reply:?}"
+        "the state machine returned an unexpected reply: {reply:?}"
     ))
 }

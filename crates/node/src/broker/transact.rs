@@ -31,7 +31,7 @@ impl Broker {
         if settlements.is_empty() && publishes.is_empty() {
             return Err(BrokerError::Invalid {
                 field: "settlements",
-                problem: "at least one, or one publish".to_owned(),
+                problem: "a transaction needs at least one, or one publish".to_owned(),
             });
         }
         if !settlements.is_empty() {

@@ -261,7 +261,7 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
             ),
             (Ok(()), Some(alarm)) => Availability::Blocked(alarm),
             _ if silence > BLOCK_WITHOUT_LEADER_AFTER => {
-                Availability::Blocked("this node hears no leader".to_owned())
+                Availability::Blocked("this node has no contact with a leader".to_owned())
             }
             _ => Availability::Open,
         };

@@ -452,7 +452,7 @@ impl<'a> Reader<'a> {
         } else {
             self.context
                 .next_message()
-                .ok_or(Malformed("no message before"))?
+                .ok_or(Malformed("no previous message"))?
         };
         if tag & SAME_QUEUE == 0 {
             self.context.queue = self.queue()?;
@@ -509,7 +509,8 @@ impl<'a> Reader<'a> {
                 let has = |part: u8| parts & part != 0;
                 Change::Published {
                     exchange: optional(has(HAS_EXCHANGE), || {
-                        ExchangeName::from_stored(self.name()?.stored()).map_err(|_| Malformed("not a name"))
+                        ExchangeName::from_stored(self.name()?.stored())
+                            .map_err(|_| Malformed("invalid name"))
                     })?,
                     delayed_until: optional(has(HAS_DELAY), || self.relative())?,
                     dedup_id: optional(has(HAS_DEDUP_ID), || self.text())?.unwrap_or_default(),
@@ -628,7 +629,7 @@ impl<'a> Reader<'a> {
     }
 
     fn queue_name(&mut self) -> Read<QueueName> {
-        QueueName::from_stored(&self.text()?).map_err(|_| Malformed("not a name"))
+        QueueName::from_stored(&self.text()?).map_err(|_| Malformed("invalid name"))
     }
 
     fn one_of<T: Copy>(&mut self, all: &[T]) -> Read<T> {
@@ -639,7 +640,7 @@ impl<'a> Reader<'a> {
     fn text(&mut self) -> Read<String> {
         let length = usize::try_from(self.number()?).map_err(|_| Malformed("cut short"))?;
         let bytes = self.take(length)?;
-        String::from_utf8(bytes.to_vec()).map_err(|_| Malformed("not a text"))
+        String::from_utf8(bytes.to_vec()).map_err(|_| Malformed("invalid UTF-8"))
     }
 
     fn fixed(&mut self) -> Read<u64> {
@@ -683,7 +684,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-const NOT_GIVEN: Malformed = Malformed("a number that was not given");
+const NOT_GIVEN: Malformed = Malformed("undefined reference");
 
 /// What was written out under a number, from 1.
 fn at<T>(all: &[T], number: u64) -> Option<&T> {

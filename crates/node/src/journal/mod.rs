@@ -189,7 +189,7 @@ impl Journal {
             tracing::info!(
                 from = tail.next,
                 to = index,
-                "the journal has a gap: a snapshot took its place"
+                "the journal has a gap: a snapshot skipped these entries"
             );
         }
         tail.begin(index + 1);

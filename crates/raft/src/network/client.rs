@@ -355,7 +355,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
 impl Peer {
     fn behind(&self) -> RpcError {
         RPCError::Network(NetworkError::from_string(format!(
-            "what node {} lacks is not in the log any more",
+            "the entries that node {} needs were purged from the log",
             self.target
         )))
     }
