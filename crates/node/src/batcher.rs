@@ -48,7 +48,7 @@ use crate::guess;
 use crate::metrics::Counters;
 use crate::{leadership, upgrade, work};
 
-/// Requests of one caller that go into one entry, in order.
+/// One caller's requests, which go into a single entry in order.
 #[derive(Clone, Default)]
 pub(crate) struct Proposal {
     pub(crate) requests: Vec<Request>,
@@ -56,7 +56,7 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
-    /// Its encoded size, if one entry can hold it.
+    /// Returns the encoded size, or an error if the proposal is too large for one entry.
     pub(crate) fn checked_bytes(&self) -> Result<usize, BrokerError> {
         let (bytes, messages) = (
             batch::encoded_len(&self.requests, &self.contents),
@@ -93,18 +93,18 @@ pub(crate) struct Committed {
     pub at: Timestamp,
     /// One for each request, in order.
     pub outcomes: Vec<Outcome>,
-    /// Those of them that had been executed before, in order.
+    /// The requests that were duplicates of earlier ones, in order.
     pub repeated: Vec<Repeated>,
 }
 
 impl Committed {
-    /// The outcome of a proposal of one request, and where that was executed.
+    /// The log position and outcome of a proposal with one request.
     pub(crate) fn into_answer(self) -> (Position, Outcome) {
         let mut answers = self.into_answers();
         answers.next().expect("one outcome for one request")
     }
 
-    /// The outcomes in order, each with where in the log its request was executed.
+    /// The outcomes in order, each with the log position at which its request was executed.
     pub(crate) fn into_answers(self) -> impl Iterator<Item = (Position, Outcome)> {
         let Self { index, term, at, .. } = self;
         let mut repeated = self.repeated.into_iter().peekable();
@@ -120,20 +120,19 @@ impl Committed {
 
 type Answer = Result<Committed, BrokerError>;
 
-/// What is handed in under one order comes to stand in the log in that order, or from some point on not at all:
-/// once something was refused, or its outcome is unknown, all that is handed in after it is refused. Clones are
-/// the same one.
+/// A sequence of requests that enter the log in submission order. Once one is refused or has an unknown
+/// outcome, all later ones are refused. Clones share the same sequence.
 #[derive(Clone, Debug, Default)]
 pub struct Order {
-    // Set and looked at by the batcher's task alone.
+    // Only the batcher task reads and writes this.
     state: Arc<OrderState>,
 }
 
 #[derive(Debug, Default)]
 struct OrderState {
-    /// Something of it was refused, or is of unknown outcome.
+    /// A request of the sequence was refused or has an unknown outcome.
     broken: AtomicBool,
-    /// Number of the last entry in which something of it was handed over.
+    /// Number of the last proposed entry that contains a request of the sequence.
     last: AtomicU64,
 }
 
@@ -155,19 +154,19 @@ impl Order {
     }
 }
 
-/// Somebody who waits for an answer.
+/// A caller that waits for its response.
 struct Caller {
     order: Order,
     reply: oneshot::Sender<Answer>,
-    /// Given back when the answer is there.
+    /// Buffer space, released when the response is sent.
     _room: Reservation,
 }
 
 impl Caller {
-    /// Answers with an error, which says whether the request may have been applied.
+    /// Responds with an error and fails the caller's sequence.
     fn fail(self, error: BrokerError) {
         self.order.fail();
-        // An error means that nobody waits any more.
+        // An error means that the caller has stopped waiting.
         let _ = self.reply.send(Err(error));
     }
 }
@@ -176,47 +175,50 @@ struct Waiting {
     proposal: Proposal,
     /// [`Proposal::checked_bytes`], its [`work::weight`], and [`MESSAGE_BYTES`] for each message.
     weight: usize,
-    /// From here on it is not proposed.
+    /// The request is not proposed after this time.
     deadline: Instant,
     caller: Caller,
 }
 
-/// The way in.
+/// Handle for submitting requests to the batcher task.
 #[derive(Clone)]
 pub(crate) struct Batcher {
     consensus: Consensus,
     queue: mpsc::Sender<Waiting>,
-    /// For requests that carry messages.
+    /// Buffer space of the publish lane: requests that carry messages.
     cargo: Budget,
-    /// For all others.
+    /// Buffer space of the control lane: all other requests.
     light: Budget,
 }
 
-/// What a message counts for beside its bytes where an entry is measured, about what it costs: entries of small messages
-/// should not take longer than others.
+/// Bytes added to an entry's weight per message, which approximates a message's processing cost. It keeps
+/// entries of small messages from taking longer than others.
 const MESSAGE_BYTES: usize = 2 << 10;
-/// A round of consensus costs about as much as messages of this weight do.
+/// The weight, in bytes, of messages that cost about as much as one consensus round.
 const ROUND_WEIGHT: usize = 160 << 10;
-/// Nothing lingers for longer after an entry was made, but for the grain of the timer. Where a round takes longer than this, it is
-/// the disk or the network that takes the time, and several at once pay.
+/// The longest that a batch lingers after the previous entry was proposed, up to timer resolution. A longer
+/// round is bound by the disk or the network, and then several entries in flight pay off.
 const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
-/// So long after they were answered are publishers waited for. It is a guess that they come, and a wrong one costs all of this.
+/// How long a batch waits for the next requests of publishers that were just confirmed. If none come, the
+/// whole wait is added latency.
 const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
-/// It is crowded when the weight of so many full entries waits.
+/// The batcher is congested when the waiting weight exceeds this many full entries.
 const CROWD: usize = 16;
-/// Requests without messages have room of their own, of one part in so many of what the others have.
+/// The control lane's buffer is the size of the publish lane's divided by this.
 const LIGHT_SHARE: usize = 4;
-/// What a request costs beside its contents, for the bound on what waits.
+/// Bytes of buffer space that a request takes in addition to its encoded size.
 const REQUEST_BYTES: usize = 256;
-/// A caller waits for room for one part in so many of its time. Little, since more of its stream waits unseen behind it.
+/// A request waits for buffer space for its timeout divided by this. The wait is short because more requests
+/// of its stream are queued behind it, unread.
 const PATIENCE_FOR_ROOM: u32 = 10;
-/// It is in an entry after one part in so many, or never.
+/// A request is refused if it is not in an entry after its timeout divided by this.
 const PATIENCE_FOR_ENTRY: u32 = 2;
-/// Calls that may wait; their bytes are bounded as well.
+/// Capacity of the submission channel, in calls. Their bytes are bounded separately.
 const QUEUE_CALLS: usize = 65_536;
 /// Calls taken from the queue at a time.
 const CALLS_AT_ONCE: usize = 1024;
-/// Turns that other tasks get before requests become an entry. Each takes some microseconds if there is nothing to do.
+/// Times that the task yields before it builds an entry, so that other tasks can add requests. A yield takes
+/// a few microseconds on an idle runtime.
 const TURNS: usize = 2;
 
 impl Batcher {
@@ -254,9 +256,8 @@ impl Batcher {
         }
     }
 
-    /// Hands requests in, waiting for room if there is none. Of those that carry
-    /// messages, and of those that do not, what is handed in first is in the log first. `work` is the sum of their
-    /// [`work::weight`].
+    /// Submits requests, waiting for buffer space if necessary. Requests that carry messages enter the log in
+    /// submission order, and so do the others among themselves. `work` is the sum of their [`work::weight`].
     pub(crate) async fn submit(
         &self,
         proposal: Proposal,
@@ -293,7 +294,7 @@ impl Batcher {
         Ok(Submitted { answer, deadline })
     }
 
-    /// Proposes requests and waits until they are applied. Whoever made them has [checked](work::weight) each.
+    /// Proposes requests and waits until they are applied. The caller must have [checked](work::weight) each.
     pub(crate) async fn propose(&self, proposal: Proposal, deadline: Instant) -> Answer {
         let commands = proposal.requests.iter().map(|request| &request.command);
         let work = commands
@@ -305,20 +306,20 @@ impl Batcher {
             .await
     }
 
-    /// Waits until every request with messages that was handed in so far has its answer.
+    /// Waits until every submitted request that carries messages has its response.
     pub(crate) async fn publishes_answered(&self, deadline: Instant) -> Result<(), BrokerError> {
         self.cargo.take(usize::MAX, deadline).await.map(drop)
     }
 }
 
-/// Requests that are on their way.
+/// Requests that are in flight.
 pub(crate) struct Submitted {
     answer: oneshot::Receiver<Answer>,
     deadline: Instant,
 }
 
 impl Submitted {
-    /// Waits until they are applied, or until their fate is unknown.
+    /// Waits until the requests are applied or refused. After the deadline their outcome is unknown.
     pub(crate) async fn answer(self) -> Answer {
         match tokio::time::timeout_at(self.deadline, self.answer).await {
             Ok(Ok(answer)) => answer,
@@ -334,24 +335,24 @@ impl Submitted {
 }
 
 enum Role {
-    /// Not leading: everybody is told who does.
+    /// Not leading: requests are redirected to the leader.
     Following(Option<quorate_raft::LeaderInfo>),
-    /// Leading, but cluster time is not known yet: requests gather.
+    /// Leading, but cluster time is not known yet: requests are queued.
     Starting(Leadership, BoxFuture<'static, Option<Timestamp>>),
     /// Leading.
     Leading(Leadership),
 }
 
-/// Those who wait for an entry.
+/// The two lanes of requests that wait for an entry.
 #[derive(Default)]
 struct Lines {
-    /// Without messages; served first.
+    /// The control lane: requests without messages. Served first.
     light: VecDeque<Waiting>,
-    /// With messages.
+    /// The publish lane: requests with messages.
     cargo: VecDeque<Waiting>,
-    /// Of all that wait.
+    /// Total weight of both lanes, in bytes.
     weight: usize,
-    /// So many with messages are likely to wait by then.
+    /// The expected length of the publish lane, and until when to wait for it.
     expected: Option<(usize, Instant)>,
     balance: Balance,
 }
@@ -371,8 +372,8 @@ impl Lines {
         self.light.drain(..).chain(self.cargo.drain(..))
     }
 
-    /// How many entries may be under way, and the weight of one. Less while far more waits than the next ones can hold, so
-    /// that whoever acks is through sooner; and the less, the more consumers lag.
+    /// The maximum number of entries in flight and the maximum weight of one. Congestion reduces the number,
+    /// so that acks commit sooner. The more consumers lag, the lower the weight.
     fn allowance(&self, limits: &Limits) -> (usize, usize) {
         if self.weight <= limits.entry_bytes * CROWD {
             return (limits.entries_in_flight, limits.entry_bytes);
@@ -383,14 +384,15 @@ impl Lines {
         }
     }
 
-    /// So many publishers have just been answered. If others wait, the two groups would go on taking turns, with a round each.
+    /// Records that `answered` publishers were just confirmed. If other requests are waiting, the next batch
+    /// waits for those publishers; otherwise the two groups would keep alternating, with one round each.
     fn expect_back(&mut self, answered: usize, now: Instant) {
         if !self.cargo.is_empty() || !self.light.is_empty() {
             self.expected = Some((self.cargo.len() + answered, now + LINGER_FOR_PUBLISHERS));
         }
     }
 
-    /// Until when those that wait had better wait for more, if at all, while so many entries are under way.
+    /// Until when the next batch should wait for more requests, or None to propose it now.
     fn linger(&self, in_flight: usize, last_entry_at: Instant) -> Option<Instant> {
         if self.weight + self.light.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
             None
@@ -402,7 +404,7 @@ impl Lines {
         }
     }
 
-    /// Whether somebody need not wait for what is undecided.
+    /// Whether the front request of either lane is not blocked by an undecided entry.
     fn has_next(&self, undecided: &Undecided) -> bool {
         let fronts = [self.light.front(), self.cargo.front()];
         fronts
@@ -419,41 +421,43 @@ struct Task {
     limits: Limits,
     role: Role,
     waiting: Lines,
-    /// Each gives its number, and how many of its callers had messages.
+    /// Each future yields its entry's number and how many of its callers were publishers.
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, usize)>>,
-    /// How many entries were ever handed over.
+    /// Number of entries proposed so far.
     entries: u64,
     last_entry_at: Instant,
     undecided: Undecided,
     appended: watch::Receiver<Appended>,
 }
 
-/// Entries that were handed over and are not known to be in the log or refused.
+/// Proposed entries that are not yet known to be appended or refused.
 #[derive(Debug, Default)]
 struct Undecided {
     numbers: Vec<u64>,
-    /// The leadership of the newest.
+    /// The leadership under which the newest was proposed.
     epoch: Epoch,
-    /// All of them are in the log when so many batches were appended. Fewer do not tell which.
+    /// All are in the log once the count of appended batches reaches this. A lower count does not show which
+    /// are.
     all_at: u64,
 }
 
 impl Undecided {
-    /// An entry is handed over, when this is in the log.
+    /// Records a proposed entry. `appended` is the state of the log at that moment.
     fn hand_over(&mut self, number: u64, epoch: Epoch, appended: Appended) {
         self.all_at = if self.numbers.is_empty() {
             appended.batches + 1
         } else if self.epoch == epoch {
             self.all_at.saturating_add(1)
         } else {
-            // Followers append too: what became of the earlier ones is known when they end.
+            // Followers append batches too, so the count says nothing across leaderships. The earlier entries
+            // stay undecided until they complete.
             u64::MAX
         };
         self.epoch = epoch;
         self.numbers.push(number);
     }
 
-    /// This is in the log.
+    /// Clears the entries if `appended` shows that all are in the log.
     fn look_at(&mut self, appended: Appended) {
         if appended.epoch == self.epoch && appended.batches >= self.all_at {
             self.numbers.clear();
@@ -469,7 +473,7 @@ impl Undecided {
         self.numbers.is_empty()
     }
 
-    /// Whether something of an order is in one of them.
+    /// Whether an undecided entry contains a request of this sequence.
     fn holds(&self, order: &Order) -> bool {
         self.numbers.contains(&order.last())
     }
@@ -556,12 +560,12 @@ impl Task {
         self.role = Role::Leading(leadership);
     }
 
-    /// Makes entries of what waits. If some of it lingers, says until when.
+    /// Proposes entries for the waiting requests. If a batch lingers, returns until when.
     fn submit(&mut self) -> Option<Instant> {
         match &self.role {
             Role::Starting(..) => {}
             Role::Following(leader) => {
-                // Elected, and not confirmed yet: nobody leads.
+                // This node is elected but not confirmed yet, so there is no leader to redirect to.
                 let here = self.consensus.node_id();
                 let leader = leader.as_ref().filter(|leader| leader.node_id != here);
                 for waiting in self.waiting.drain() {
@@ -640,20 +644,19 @@ impl Task {
     }
 }
 
-/// What becomes one entry.
+/// The requests and contents of one entry.
 struct Merged {
     requests: Vec<Request>,
     contents: Vec<Bytes>,
     /// Each with the number of its requests.
     callers: Vec<(usize, Caller)>,
-    /// How many of them have messages.
+    /// How many of the callers publish messages.
     publishers: usize,
 }
 
-/// Takes from those that wait as many as one entry may hold: first those without messages, of which no more than half of
-/// the requests are if others wait as well. Of each line in order, up to one that has to wait for what is
-/// undecided. Refuses those that have waited for too long, and those before which something of their order was
-/// refused.
+/// Takes as many waiting requests as fit into one entry. The control lane goes first, and gets at most half
+/// of the request limit if publishes are waiting too. Each lane is taken in order, up to a request that is
+/// blocked by an undecided entry. Requests that have timed out, or whose sequence has failed, are refused.
 fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant) -> Merged {
     let mut merged = Merged {
         requests: Vec::new(),
@@ -674,7 +677,7 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         (&mut lines.cargo, limits.entry_requests),
     ] {
         while let Some(waiting) = queue.front() {
-            // Or a large message or frame would wait for as long as acks keep coming.
+            // Otherwise a steady stream of acks would starve a large message or frame.
             let is_first_cargo = merged.publishers == 0
                 && !waiting.proposal.contents.is_empty()
                 && weight <= limits.entry_bytes;
@@ -708,7 +711,7 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
     merged
 }
 
-/// The clock sample of a leadership that starts; never ready otherwise.
+/// Waits for the clock sample of a starting leadership. Never resolves in another role.
 async fn starting(role: &mut Role) -> Option<Timestamp> {
     match role {
         Role::Starting(_, sample) => sample.await,
@@ -716,7 +719,7 @@ async fn starting(role: &mut Role) -> Option<Timestamp> {
     }
 }
 
-/// Never ready without a moment.
+/// Never resolves for None.
 async fn sleep_until(moment: Option<Instant>) {
     match moment {
         Some(moment) => tokio::time::sleep_until(moment).await,
@@ -779,7 +782,7 @@ mod tests {
 
     use super::*;
 
-    /// A request of one caller, with or without a message, and its answer to come.
+    /// A waiting request, with or without a message, and the receiver of its response.
     fn waiting(
         order: &Order,
         contents: Vec<Bytes>,
@@ -949,7 +952,7 @@ mod tests {
         assert_eq!(taken.callers.len(), 1);
         let refused = Err(ProposeError::NotLeader { leader: None });
         distribute(taken.callers, Timestamp(1), refused);
-        // Handed in before the news of it came.
+        // Submitted before the caller learned of the refusal.
         let (taken, mut answer) = hand_in(&one, later);
         assert!(taken.requests.is_empty() && taken.callers.is_empty());
         assert!(matches!(answer.try_recv(), Ok(Err(BrokerError::NoLeader))));
@@ -977,7 +980,7 @@ mod tests {
         assert!(undecided.holds(&one) && !undecided.holds(&other));
         other.hand_over(2);
         undecided.hand_over(2, first, appended(7));
-        // One of the two was refused perhaps.
+        // One of the two may have been refused.
         undecided.look_at(appended(8));
         assert!(undecided.holds(&one) && undecided.holds(&other));
         undecided.look_at(appended(9));

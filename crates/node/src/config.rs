@@ -13,16 +13,16 @@ use crate::audit::Audit;
 
 /// Largest body of a message: 16 MiB.
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Most bytes of names and values of a message's headers: 64 KiB.
+/// Maximum total bytes of a message's header names and values: 64 KiB.
 pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
-/// Most messages that one command publishes or operates on, and settlements in one.
+/// Maximum messages that one command publishes, operates on or settles.
 pub const MESSAGES_PER_REQUEST_MAX: usize = 4096;
-/// Most encoded bytes that one request, or one frame of a publish stream, puts into the log: 48 MiB. With what else
-/// joins it, an entry stays below the 64 MiB that a peer accepts.
+/// Maximum encoded bytes that one request, or one frame of a publish stream, adds to the log: 48 MiB.
+/// Together with the requests batched with it, an entry stays below the 64 MiB that a peer accepts.
 pub const PROPOSAL_BYTES_MAX: usize = 48 * 1024 * 1024;
-/// Most messages in one frame of a publish stream.
+/// Maximum messages in one frame of a publish stream.
 pub const PROPOSAL_MESSAGES_MAX: usize = 65_536;
-/// Most [steps](quorate_core::work) that one request may take to apply: a fraction of a second.
+/// Maximum [steps](quorate_core::work) that applying one request may take, which is a fraction of a second.
 pub const REQUEST_STEPS_MAX: usize = 8_000_000;
 
 /// Settings of one node.
@@ -30,44 +30,45 @@ pub const REQUEST_STEPS_MAX: usize = 8_000_000;
 pub struct Config {
     /// Shown in status and logs; free text.
     pub name: String,
-    /// Everything the node keeps is below this directory.
+    /// The directory for all of the node's data.
     pub data_dir: PathBuf,
     /// The log engine of a new data directory; `None` is sled. An existing directory keeps its engine.
     pub log_engine: Option<LogEngine>,
     /// Where the node listens for its peers. Port 0 picks one.
     pub peer_listen: SocketAddr,
-    /// `host:port` under which peers reach this node; default: where it listens.
+    /// `host:port` at which peers reach this node. Default: the listen address.
     pub peer_advertise: Option<String>,
-    /// `host:port` under which clients reach this node, as told in redirects.
+    /// `host:port` at which clients reach this node, as given in redirects.
     pub client_advertise: String,
-    /// `host:port` of the peer listeners of all first members of the cluster.
-    /// A node with data looks for members there that have moved. Empty: wait to be added.
+    /// `host:port` of the peer listeners of all initial members. A node with data probes them for members
+    /// that have moved. If empty, a new node waits to be added.
     pub peers: Vec<String>,
-    /// Dial another address than a peer advertises: `advertised -> dialled`.
+    /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
     pub peer_dial: BTreeMap<String, String>,
-    /// Between two heartbeats of a leader.
+    /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
-    /// Least random part of the time without a leader after which a node campaigns.
+    /// Lower bound of the random part of the election timeout.
     pub election_timeout_min: Duration,
-    /// Most of it; also the lease of a leader.
+    /// Upper bound of the random part of the election timeout. Also the leader's lease.
     pub election_timeout_max: Duration,
-    /// A snapshot is taken when the log since the last one is larger than this, and than the last image calls for.
+    /// A snapshot is taken when the log since the last one exceeds both this many bytes and a threshold that
+    /// grows with the last image.
     pub snapshot_log_bytes: u64,
-    /// Log kept behind a snapshot for followers that were away.
+    /// Bytes of log kept behind a snapshot for lagging followers.
     pub log_keep_bytes: u64,
-    /// Most entries of that kept log.
+    /// Maximum entries of log kept behind a snapshot.
     pub log_keep_entries: u64,
-    /// Most bytes of the journal, in which [`Broker::trace`](crate::Broker::trace)
-    /// looks; the oldest goes first. 0 = no journal.
+    /// Maximum bytes of the journal that [`Broker::trace`](crate::Broker::trace) searches. The oldest events
+    /// are dropped first. 0 disables the journal.
     pub journal_bytes: u64,
-    /// What happened longer ago, in cluster time, goes from the journal.
+    /// Events older than this, in cluster time, are dropped from the journal.
     pub journal_age: Duration,
-    /// Sessions of a node that is not heard of end after this long; so do those
-    /// whose connection is gone and whose client has not resumed them.
+    /// Sessions end after this long if their node is silent, or if their connection is gone and their client
+    /// has not resumed them.
     pub node_down_after: Duration,
     /// The newest machine version that this node agrees to.
     pub machine_version_max: MachineVersion,
-    /// Makes the data directory that of a new cluster before the node starts.
+    /// Turns the data directory into that of a new cluster before the node starts.
     pub recovery: Option<Recovery>,
     /// Publishes are refused while less disk space is free, besides what the next snapshot needs. None = a quarter of
     /// the file system, at most 1 GiB; 0 = never.
@@ -75,43 +76,41 @@ pub struct Config {
     /// Publishes are refused while the process has more resident memory. None = 60 % of what its machine or cgroup has;
     /// 0 = never.
     pub memory_max: Option<u64>,
-    /// Makes the connections between nodes: TCP, but in a simulation.
+    /// The transport between nodes: TCP, except in a simulation.
     pub transport: Arc<dyn Transport>,
-    /// The time as this node sees it: the machine's, but in a simulation.
+    /// This node's clock: the system clock, except in a simulation.
     pub clock: Clock,
-    /// Keeps everything on this disk of memory instead of in the data directory,
-    /// without a journal.
+    /// Stores all data on this in-memory disk instead of in the data directory, without a journal.
     #[cfg(feature = "simulation")]
     pub disk: Option<quorate_raft::simulation::Disk>,
-    /// Lets a leader that restarts lead on, which loses acknowledged entries: so
-    /// that a simulation can show that it would notice.
+    /// Lets a restarted leader resume without an election, which loses acknowledged entries. A simulation
+    /// uses it to show that it detects such a loss.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub restore_leader: bool,
-    /// Where what this node applies is written down, for fault injection;
-    /// nowhere by default.
+    /// The audit log of applied entries, for fault-injection tests. Off by default.
     pub audit: Audit,
-    /// Bounds of what may wait in this node.
+    /// Buffer and batching limits.
     pub limits: Limits,
 }
 
-/// Bounds of what may wait in one node.
+/// Buffer and batching limits of one node.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Most bytes of publishes that gateways are receiving, or hold until there is room for them in `proposal_bytes`.
-    /// Callers beyond are refused as overloaded at once.
+    /// Maximum bytes of publishes that gateways are receiving, or holding until `proposal_bytes` has space.
+    /// Further callers are refused at once as overloaded.
     pub receive_bytes: usize,
-    /// Most bytes of requests and contents that wait for their entry to commit.
-    /// Callers beyond wait for a tenth of their time, and are then refused as overloaded.
+    /// Maximum bytes of requests and contents that wait for their entry to commit. Further callers wait for a
+    /// tenth of their timeout, and are then refused as overloaded.
     pub proposal_bytes: usize,
-    /// Most encoded bytes in one log entry, each message counted with 2 KiB more for the work that it makes;
-    /// a single larger request shares its entry only with requests without messages.
+    /// Maximum encoded bytes in one log entry, counting an extra 2 KiB per message for its processing cost. A
+    /// single larger request shares its entry only with requests that carry no messages.
     pub entry_bytes: usize,
-    /// Most requests in one log entry, unless its first frame of publishes brings it beyond.
+    /// Maximum requests in one log entry. Only the entry's first frame of publishes may exceed it.
     pub entry_requests: usize,
-    /// Most log entries handed to consensus and not yet applied.
+    /// Maximum log entries that are proposed and not yet applied.
     pub entries_in_flight: usize,
-    /// For a call that brings no deadline of its own.
+    /// Timeout for a call that has no deadline of its own.
     pub request_timeout: Duration,
 }
 

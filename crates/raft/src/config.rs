@@ -18,28 +18,25 @@ use crate::transport::{Tcp, Transport};
 /// Settings of one node's consensus layer.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Holds everything this node keeps. An empty one makes a new node.
+    /// The directory for all of the node's data. An empty one creates a new node.
     pub data_dir: PathBuf,
     /// The peer listener; port 0 picks one.
     pub listen: SocketAddr,
     /// `host:port` under which other nodes reach the peer listener. None = the
     /// bound address, which must then be a real one (not 0.0.0.0).
     pub advertise_peer: Option<String>,
-    /// `host:port` that clients of this node use; told to the whole cluster.
+    /// `host:port` at which clients reach this node. It is advertised to the whole cluster.
     pub client_address: String,
-    /// For people.
+    /// A human-readable name.
     pub name: String,
-    /// `host:port` of the peer listeners of all first members, this node's own
-    /// included or not. A node that belongs to a cluster looks
-    /// for members there that do not answer at their known addresses.
-    /// Empty = wait to be added to a cluster that exists.
+    /// `host:port` of the peer listeners of all initial members, with or without this node's own. A member
+    /// probes them for other members that do not respond at their known addresses. If empty, the node waits
+    /// to be added to an existing cluster.
     pub peers: Vec<String>,
-    /// Dials another address than the known one, by node id (decimal) or by
-    /// peer address: for address translation, and for tests that put a faulty
-    /// proxy between two nodes.
+    /// Overrides the address that is dialled for a node, by node id (decimal) or by peer address. For address
+    /// translation, and for tests that put a faulty proxy between two nodes.
     pub peer_dial: BTreeMap<String, String>,
-    /// Between two heartbeats of a leader. Must exceed a round trip plus a slow
-    /// flush.
+    /// Interval between a leader's heartbeats. Must exceed a round trip plus a slow flush.
     pub heartbeat: Duration,
     /// Lower end of the random part of the election timeout.
     pub election_timeout_min: Duration,
@@ -49,33 +46,31 @@ pub struct Config {
     /// plus a random time between the two; if the leader's port refuses
     /// connections, as soon as this alone has passed.
     pub election_timeout_max: Duration,
-    /// An append stream with unanswered requests and no answer for this long
-    /// is given up and opened again.
+    /// An append stream is reopened if it has outstanding requests and gets no response for this long.
     pub stream_stall: Duration,
     /// A snapshot transfer without progress for this long starts again.
     pub snapshot_stall: Duration,
-    /// Most that establishing a connection may take.
+    /// Timeout for establishing a connection.
     pub connect: Duration,
-    /// A snapshot is due when the log since the last has more bytes than this, and than the last image calls for
-    /// (see `compaction`).
+    /// A snapshot is due when the log since the last one exceeds both this many bytes and a threshold that
+    /// grows with the last image (see `compaction`).
     pub snapshot_log_bytes: u64,
-    /// Bytes of log that a snapshot covers and that are kept nevertheless, so
-    /// that a briefly absent follower needs no snapshot.
+    /// Bytes of log kept behind a snapshot, so that a briefly absent follower does not need the snapshot.
     pub log_keep_bytes: u64,
-    /// Most entries of that kept log.
+    /// Maximum entries of log kept behind a snapshot.
     pub log_keep_entries: u64,
     /// The newest machine version that this node agrees to. A lower one than the program's keeps a rollback possible.
     pub machine_version_max: MachineVersion,
-    /// Makes the data directory that of a new cluster before the node starts.
+    /// Turns the data directory into that of a new cluster before the node starts.
     pub recovery: Option<Recovery>,
     /// Passed on to storage.
     pub storage: quorate_storage::Options,
-    /// Makes the connections between nodes. TCP, but for tests.
+    /// The transport between nodes: TCP, except in tests.
     pub transport: Arc<dyn Transport>,
-    /// The time as this node sees it. The machine's, but for tests.
+    /// This node's clock: the system clock, except in tests.
     pub clock: Clock,
-    /// Lets a leader that restarts lead on without an election, which loses acknowledged entries: so that a
-    /// simulation can show that it would notice.
+    /// Lets a restarted leader resume without an election, which loses acknowledged entries. A simulation
+    /// uses it to show that it detects such a loss.
     #[cfg(feature = "simulation")]
     #[doc(hidden)]
     pub restore_leader: bool,
@@ -116,18 +111,17 @@ impl Default for Config {
     }
 }
 
-/// Between two pings of an idle connection between nodes. Calls have deadlines
-/// of their own: this only clears away connections whose other end is gone.
+/// Ping interval of an idle connection between nodes. Calls have their own deadlines, so this only closes
+/// connections whose peer is gone.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(3);
-/// Most bytes of entries in one append frame, unless one entry alone is larger.
+/// Maximum bytes of entries in one append frame, unless a single entry is larger.
 pub(crate) const APPEND_BYTES_MAX: usize = 1 << 20;
-/// Most entries in one append frame.
+/// Maximum entries in one append frame.
 pub(crate) const APPEND_ENTRIES_MAX: u64 = 256;
-/// Most bytes of one message on the peer port.
+/// Maximum bytes of one message on the peer port.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
-/// openraft's settings. Every value that data safety hangs on is asserted by a
-/// test below.
+/// openraft's settings. A test below asserts every value that data safety depends on.
 pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
     #[cfg(feature = "simulation")]
     let restore_leader = config.restore_leader;
@@ -140,15 +134,16 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         heartbeat_min_interval: None,
         election_timeout_min: ms(config.election_timeout_min),
         election_timeout_max: ms(config.election_timeout_max),
-        // A restored leader may give a log id a second time: an acknowledged
-        // entry would be lost. A restarted leader stands for election.
+        // A restored leader may reuse a log id, which would lose an acknowledged entry. So a restarted leader
+        // must be elected again.
         enable_leader_restore: Some(restore_leader || mutant!("leader-restore")),
-        // A follower that was put back from an older copy is sent what it lacks. Leaving it behind protects nothing: it
-        // still votes, and the next leader would catch it up. A wiped node has another id, and `history` checks leaders.
+        // A follower that was restored from an older copy is sent the entries it lacks. Leaving it behind
+        // protects nothing: it still votes, and the next leader would catch it up. A wiped node has another
+        // id, and `history` checks leaders.
         allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
         quorum_loss_probe_interval: Some((2 * ms(config.election_timeout_max)).max(1_000)),
-        // Ours, by bytes: see `compaction`.
+        // `compaction` triggers snapshots, by bytes.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,

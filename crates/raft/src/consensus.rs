@@ -91,21 +91,20 @@ struct Inner {
 /// A proposal that is committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
-    /// Where its entry stands in the log.
+    /// Log index of its entry.
     pub index: u64,
     /// The term of its leader.
     pub term: u64,
     /// One for each command, in the order of the batch.
     pub outcomes: Vec<Outcome>,
-    /// Those of them that had been executed before, in order.
+    /// The commands that were duplicates of earlier requests, in order.
     pub repeated: Vec<Repeated>,
 }
 
 impl Consensus {
-    /// Opens the data directory, restores the state, and takes part in the
-    /// cluster from then on. `observer` is told of the entries that are applied
-    /// again before this returns, too. `extra` is served on the peer port
-    /// beside the peers' own service.
+    /// Opens the data directory, restores the state and joins the cluster. `observer` also sees the entries
+    /// that are replayed before this returns. The `extra` routes are served on the peer port beside the Raft
+    /// service.
     // The box makes this crate compile openraft's generic code. An `async fn` would leave that to each program
     // and test that calls it, at that caller's optimisation level.
     #[inline(never)]
@@ -289,25 +288,25 @@ impl Consensus {
         Ok(Self { inner })
     }
 
-    /// This node.
+    /// This node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         NodeId(self.inner.identity.node_id)
     }
 
-    /// This life of it.
+    /// This node's current incarnation.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.inner.identity.incarnation
     }
 
-    /// None while it belongs to no cluster.
+    /// The cluster id, or None while this node belongs to no cluster.
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.inner.identity.cluster()
     }
 
-    /// The time as this node sees it.
+    /// This node's clock.
     #[must_use]
     pub fn clock(&self) -> &Clock {
         &self.inner.config.clock
@@ -319,38 +318,35 @@ impl Consensus {
         self.inner.peer_addr
     }
 
-    /// Who leads, now and at each change.
+    /// Watches the current leadership.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
 
-    /// The batches that were appended to the log here, now and at each change.
+    /// Watches the count of batches appended to this node's log.
     #[must_use]
     pub fn appended(&self) -> watch::Receiver<Appended> {
         self.inner.appended.clone()
     }
 
-    /// Whether a leader is there as far as this node can tell: itself, or one
-    /// that it has heard of within a lease. [`leadership`](Self::leadership)
-    /// names the last one until there is another.
+    /// Whether this node leads or has heard from a leader within one lease. By contrast,
+    /// [`leadership`](Self::leadership) names the last known leader until there is a new one.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
         let lease = self.inner.config.election_timeout_max;
         self.inner.leadership.borrow().leading || !self.inner.contact.silent_for(lease)
     }
 
-    /// Proposes one entry, and answers when it is applied here.
+    /// Proposes one entry. The future resolves when the entry is applied on this node.
     ///
-    /// The entry is handed over before this returns: of two calls, the first
-    /// one's entry is the first in the log, if it comes to stand there. It is
-    /// refused by a leader whose lease has run out for a moment, and the next one
-    /// may not be: whoever needs their order waits until the first is
-    /// [`appended`](Self::appended). Any number may be on their way. The
-    /// epoch is that of the [`Leadership`] under which the caller made the
-    /// entry; under any other it is refused.
+    /// The entry is queued before this returns, so accepted entries are in the log in call order. But a
+    /// leader whose lease has briefly lapsed may refuse one entry and accept the next, so a caller that needs
+    /// ordering waits until the first is [`appended`](Self::appended). Any number of proposals may be in
+    /// flight. `epoch` is that of the [`Leadership`] under which the caller built the entry; under any other
+    /// leadership the entry is refused.
     ///
-    /// Dropping the future does not take the entry back.
+    /// Dropping the future does not cancel the proposal.
     pub fn propose(
         &self,
         entry: Bytes,
@@ -363,15 +359,15 @@ impl Consensus {
             .write(Batch(entry))
             .with_leader(epoch.leader_id())
             .responder(responder);
-        // Handing over is a push into a queue, done at the first poll if there
-        // is room; outside of the runtime's budget, which would pause it.
+        // The first poll pushes the entry into openraft's queue, unless that is full. It runs outside Tokio's
+        // cooperative budget, which could defer the push.
         let pushed = tokio::task::unconstrained(write.into_future()).now_or_never();
         let inner = Arc::clone(&self.inner);
         async move {
             match pushed {
                 Some(Ok(())) => {}
                 Some(Err(fatal)) => return Err(ProposeError::Fatal(fatal.to_string())),
-                // The queue is full, and the push was taken back with its future.
+                // The queue is full, and dropping the future has cancelled the push.
                 None => return Err(ProposeError::NotLeader { leader: None }),
             }
             match answer.await {
@@ -395,9 +391,8 @@ impl Consensus {
         }
     }
 
-    /// Waits until this node's state holds everything that was committed when
-    /// this was called; answers the index that it then holds at least. Leader
-    /// only; costs a round trip to a quorum.
+    /// Waits until this node's state includes everything that was committed before this call, and returns
+    /// that index. Leader only; costs a round trip to a quorum.
     pub async fn read_barrier(&self) -> Result<u64, ReadError> {
         if mutant!("stale-reads") || (mutant!("lease-reads") && self.heard_quorum_within(LEASE_OF_MUTANT)) {
             return Ok(self.with_state(Broker::index));
@@ -411,26 +406,26 @@ impl Consensus {
         self.inner.membership.allow_upgrade(to).await
     }
 
-    /// Whether this node's state differs from the cluster's, now and at each change.
+    /// Watches whether this node's state has diverged from the cluster's.
     #[must_use]
     pub fn divergence(&self) -> &watch::Receiver<Option<Divergence>> {
         &self.inner.divergence
     }
 
-    /// It leads, and a quorum has said so in that time.
+    /// Whether a quorum has acknowledged this node as leader within `lease`.
     fn heard_quorum_within(&self, lease: Duration) -> bool {
         let acked = self.inner.raft.metrics().borrow_watched().last_quorum_acked;
         acked.is_some_and(|at| at.elapsed() < lease)
     }
 
-    /// Looks at the state. Entries are not applied meanwhile: be brief, and do
-    /// not call this within itself.
+    /// Reads the state under its lock, which blocks apply. Keep `look` short, and do not nest calls.
     pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
         look(&self.inner.shared.broker.read())
     }
 
-    /// The content of a message, which has that many bytes. If it cannot be read the node [fails](Self::failed): going
-    /// on would use up the attempts of a message that the other nodes can deliver.
+    /// Reads the content of a message; `bytes` is its expected length. A read error makes the node
+    /// [fail](Self::failed), because continuing would use up the attempts of a message that other nodes can
+    /// deliver.
     pub async fn content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
         let content = self.inner.contents.content(id, bytes).await;
         content.inspect_err(|error| match error {
@@ -444,9 +439,8 @@ impl Consensus {
         })
     }
 
-    /// The wall clocks of a quorum of voters, this node's among them if it is
-    /// one: the lower median, so that no single clock can run ahead. None if no
-    /// quorum answers in time.
+    /// The lower median of the wall clocks of a quorum of voters, so that one fast clock cannot advance the
+    /// time. Includes this node if it is a voter. None if no quorum responds in time.
     pub async fn quorum_clock(&self) -> Option<Timestamp> {
         let inner = &self.inner;
         let membership = {
@@ -507,19 +501,20 @@ impl Consensus {
         self.inner.pool.channel(Some(node.0), &address, Use::Forward)
     }
 
-    /// A follower's client waits for that follower to apply: for a moment, replication to it is not batched.
+    /// Suspends batching of replication to a follower briefly, because one of its clients waits for it to
+    /// apply.
     pub fn replicate_promptly_to(&self, node: NodeId) {
         self.inner.pool.set_urgent(node.0, PROMPT_FOR);
     }
 
-    /// What a request to another node has to carry.
+    /// The envelope for a request to another node.
     #[must_use]
     pub fn envelope(&self, to: NodeId) -> wire::Envelope {
         self.inner.identity.envelope(to.0)
     }
 
-    /// Checks the envelope of a request from another node; answers its sender.
-    /// The status is the refusal to send back.
+    /// Checks the envelope of a request from another node and returns the sender's id, or the status to
+    /// refuse it with.
     pub fn admit(&self, envelope: Option<&wire::Envelope>) -> Result<NodeId, Box<tonic::Status>> {
         let envelope = envelope
             .ok_or_else(|| Box::new(tonic::Status::invalid_argument("the request has no envelope")))?;
@@ -527,21 +522,20 @@ impl Consensus {
         Ok(NodeId(envelope.from_node))
     }
 
-    /// One look at this node.
+    /// This node's current status.
     #[must_use]
     pub fn status(&self) -> Status {
         self.inner.status()
     }
 
-    /// Brings in the node that waits at an address: as a learner, then, when it
-    /// has caught up, as a voter. If a member with that address is known, its
-    /// data is gone, and the new one takes its place in the same change. Leader
-    /// only. Asking again after a failure goes on where it was.
+    /// Adds the node at `peer_address` as a learner, and promotes it to voter once it has caught up. An
+    /// existing member with that address has lost its data and is replaced in the same change. Leader only. A
+    /// retry after a failure resumes the change.
     pub async fn add_node(&self, peer_address: &str) -> Result<NodeId, MembershipError> {
         Box::pin(self.inner.membership.add(peer_address)).await
     }
 
-    /// Removes a member, for good. Leader only.
+    /// Removes a member permanently. Leader only.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), MembershipError> {
         Box::pin(self.inner.membership.remove(node)).await
     }
@@ -552,7 +546,7 @@ impl Consensus {
         self.inner.membership.transfer(to).await
     }
 
-    /// Writes a snapshot of at least the present state; answers its index.
+    /// Writes a snapshot that includes at least the current state, and returns its index.
     pub async fn snapshot(&self) -> Result<u64, SnapshotError> {
         let index = compaction::write(&self.inner.raft, &self.inner.shared)
             .await
@@ -561,14 +555,14 @@ impl Consensus {
         Ok(index)
     }
 
-    /// Writes a snapshot of at least the present state, and reads it as a backup file.
+    /// Writes a snapshot that includes at least the current state, and streams it as a backup file.
     pub async fn backup(&self) -> Result<Backup, SnapshotError> {
         self.snapshot().await?;
         backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
     }
 
-    /// The file system of the data directory, with what the next snapshot needs counted as used. None for a disk in
-    /// memory, and if it cannot be measured. Blocks on the disk.
+    /// Space on the data directory's file system, counting the next snapshot as used. None for an in-memory
+    /// disk or if it cannot be measured. Blocks on the disk.
     #[must_use]
     pub fn disk_space(&self) -> Option<DiskSpace> {
         let store = &self.inner.store;
@@ -578,12 +572,13 @@ impl Consensus {
         Some(space)
     }
 
-    /// Says that this node is past a watermark, or is not any more. The other members learn it within a second.
+    /// Raises or clears this node's watermark alarm. The other members learn of it within a second.
     pub fn set_alarm(&self, alarm: Option<Alarm>) {
         *self.inner.shared.alarm.lock() = alarm;
     }
 
-    /// The reason of this node's alarm; or of another member's, if no majority of the voters has room.
+    /// The reason for this node's alarm, or for another member's if no majority of the voters is free of
+    /// alarms.
     #[must_use]
     pub fn alarm(&self) -> Option<String> {
         self.inner.alarm()
@@ -601,14 +596,14 @@ impl Consensus {
                 .and_then(|reason| reason.clone());
             match reason {
                 Some(reason) => reason,
-                // Every handle is gone: it cannot fail any more.
+                // Every handle was dropped, so the node cannot fail any more.
                 None => std::future::pending().await,
             }
         }
     }
 
-    /// Stops, and closes the store. A leader [hands over](Self::transfer_leader)
-    /// first, or the others have to notice that it is gone.
+    /// Stops the node and closes the store. A leader should [transfer](Self::transfer_leader) its leadership
+    /// first; otherwise the others have to detect that it is gone.
     pub async fn shutdown(&self) {
         self.inner.stop(Duration::from_millis(500)).await;
         let store = Store::clone(&self.inner.store);
@@ -619,21 +614,20 @@ impl Consensus {
         }
     }
 
-    /// Stops like a killed process: hands nothing over, closes nothing. For
-    /// tests.
+    /// Stops like a killed process, without transferring leadership or closing the store. For tests.
     #[doc(hidden)]
     pub async fn abandon(self) {
         self.inner.stop(Duration::from_millis(20)).await;
     }
 }
 
-/// Some rounds of consensus.
+/// How long replication to a follower stays unbatched: a few consensus rounds.
 const PROMPT_FOR: Duration = Duration::from_millis(20);
 
-/// A lease that outlives an election, as one does on a clock that was put back.
+/// For the mutant `lease-reads`: a lease that outlasts an election, as it would after the clock was set back.
 const LEASE_OF_MUTANT: Duration = Duration::from_secs(5);
 
-/// With less free space, a start that fails is blamed on that.
+/// A failed start with fewer free bytes than this is reported as a full disk.
 const DISK_FULL_BYTES: u64 = 8 << 20;
 
 /// A snapshot was not written.
@@ -641,7 +635,7 @@ const DISK_FULL_BYTES: u64 = 8 << 20;
 #[error("write a snapshot: {0}")]
 pub struct SnapshotError(String);
 
-/// Opens a store where opening it may block.
+/// Opens the store on the blocking pool, or inline on a simulated disk.
 async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Store, StartError> {
     options.split = Some(contents_of);
     #[cfg(feature = "simulation")]
@@ -652,7 +646,7 @@ async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Sto
     Ok(opened.map_err(|error| StartError::Raft(error.to_string()))??)
 }
 
-/// The address others are told.
+/// The peer address that this node advertises.
 fn advertised(config: &Config, bound: SocketAddr) -> Result<String, StartError> {
     match &config.advertise_peer {
         Some(address) => Ok(address.clone()),
@@ -685,9 +679,9 @@ async fn serve(listener: Listener, service: PeerService, extra: Routes, mut stop
     }
 }
 
-/// Notices when openraft's core stops by itself.
+/// Fails the node if openraft's core stops on its own.
 async fn watch_failures(inner: std::sync::Weak<Inner>) {
-    // These close with the core like all its metrics, and do not change with every entry.
+    // The server metrics close with the core, but unlike the others they do not change with every entry.
     let Some(mut metrics) = inner.upgrade().map(|inner| inner.raft.server_metrics()) else {
         return;
     };
@@ -707,9 +701,9 @@ async fn fail_with(inner: std::sync::Weak<Inner>, watcher: impl Future<Output = 
     }
 }
 
-/// Notices when the cluster has removed this node.
+/// Fails the node once the cluster has removed it.
 async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
-    /// A removed leader still tells the others of its removal.
+    /// Time for a removed leader to replicate the commit of its removal.
     const LINGER: Duration = Duration::from_secs(1);
     if mutant!("removed-node-serves") {
         return;
@@ -742,7 +736,7 @@ impl Inner {
         own.or_else(|| self.findings.borrow().alarm.clone())
     }
 
-    /// What openraft stopped of.
+    /// Determines why openraft stopped.
     fn kind_of(&self, fatal: Option<Fatal<TypeConfig>>) -> Failure {
         if let Some(broken) = self.shared.broken.get() {
             return broken.clone();
@@ -751,7 +745,7 @@ impl Inner {
             return Failure::Storage(error.to_string());
         }
         match fatal {
-            // Of a snapshot's image, or of the contents.
+            // An error in a snapshot's image or in the contents.
             Some(Fatal::StorageError(error)) => Failure::Storage(error.to_string()),
             Some(fatal) => Failure::Consensus(fatal.to_string()),
             None => Failure::Consensus("the Raft core stopped without an error".to_owned()),
@@ -772,8 +766,8 @@ impl Inner {
         });
     }
 
-    /// Requests that are being answered get `drain`; the streams of other nodes
-    /// go on for ever, and end with the core.
+    /// In-flight requests get `drain` to finish. The streams of other nodes never finish, and end with the
+    /// core.
     async fn stop(&self, drain: Duration) {
         self.stopping.store(true, Ordering::Release);
         for task in self.tasks.lock().drain(..) {

@@ -16,28 +16,28 @@ use crate::error::BrokerError;
 /// Most bytes of a password.
 const PASSWORD_BYTES_MAX: usize = 1024;
 
-/// Who may do what, as of one log index.
+/// Users, tokens and quotas as of one log index.
 #[derive(Clone, Debug)]
 pub struct AccessView {
     /// Logins and permissions are enforced.
     pub is_enabled: bool,
     /// All users.
     pub users: BTreeMap<UserName, Arc<User>>,
-    /// By user and name.
+    /// API tokens, sorted by user and name.
     pub tokens: Vec<ApiToken>,
-    /// Those that have a limit.
+    /// The quotas of all vhosts and users that have one.
     pub quotas: BTreeMap<QuotaOwner, Quota>,
 }
 
 impl Broker {
-    /// Ensures a vhost. True: it was created.
+    /// Declares a vhost. Returns true if it was created.
     pub async fn declare_vhost(&self, id: Option<RequestId>, name: VhostName) -> Answered<bool> {
         let change = format!("add vhost {name}");
         self.audited(&change, self.created(id, Command::DeclareVhost { name }))
             .await
     }
 
-    /// Deletes a vhost with its queues and exchanges; how many messages went with it.
+    /// Deletes a vhost with its queues and exchanges. Returns the number of messages deleted.
     pub async fn delete_vhost(
         &self,
         id: Option<RequestId>,
@@ -54,10 +54,10 @@ impl Broker {
         }
     }
 
-    /// Ok if the caller may use the vhost, and it exists. A gateway calls this before it proposes a name in another vhost
-    /// than `/`, which a node at machine version 1 could not decode.
+    /// Checks that the vhost exists and that the caller may use it. A gateway calls this before it proposes a
+    /// name in a vhost other than `/`, which a node at machine version 1 could not decode.
     ///
-    /// What this node can allow needs no leader. A refusal is decided on a consistent read.
+    /// Success is decided on local state and needs no leader. A refusal is confirmed by a consistent read.
     pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
         let check = || {
             self.rights()?.vhost(vhost)?;
@@ -71,7 +71,7 @@ impl Broker {
         Ok(())
     }
 
-    /// The vhosts that the caller may use, and the log index that the answer contains. Linearizable.
+    /// Returns the read index and the vhosts that the caller may use. Linearizable.
     pub async fn vhosts(&self) -> Result<(u64, Vec<VhostName>), BrokerError> {
         let rights = self.rights()?;
         self.look(false, |state| {
@@ -136,7 +136,7 @@ impl Broker {
         self.change_access(id, AccessChange::DeleteUser(name)).await
     }
 
-    /// Sets what a user may do in a vhost. None closes the vhost to the user.
+    /// Sets a user's permissions in a vhost. None revokes the user's access to it.
     pub async fn set_permissions(
         &self,
         id: Option<RequestId>,
@@ -159,7 +159,8 @@ impl Broker {
         .await
     }
 
-    /// Makes an API token. Only its digest is stored, so the call has no request id: a repeat could not be given the token.
+    /// Creates an API token. Only its digest is stored, so the call has no request id: a retry could not
+    /// return the same token.
     pub async fn add_token(
         &self,
         user: UserName,
@@ -187,7 +188,7 @@ impl Broker {
             .await
     }
 
-    /// Replaces a quota. What is above it already stays.
+    /// Replaces a quota. Existing usage above the new limit is not removed.
     pub async fn set_quota(&self, id: Option<RequestId>, owner: QuotaOwner, quota: Quota) -> Answered<()> {
         self.change_access(id, AccessChange::SetQuota(owner, quota)).await
     }
@@ -197,7 +198,7 @@ impl Broker {
         self.change_access(id, AccessChange::SetEnabled(is_enabled)).await
     }
 
-    /// Who may do what, and the log index that the answer contains. Linearizable.
+    /// Returns the read index and all users, tokens and quotas. Linearizable.
     pub async fn access(&self) -> Result<(u64, AccessView), BrokerError> {
         self.require_role(Role::Admin)?;
         let (index, mut view) = self
@@ -219,7 +220,8 @@ impl Broker {
         self.0.consensus.with_state(quorate_core::Broker::is_auth_enabled)
     }
 
-    /// Makes a user an administrator with this password, on this node's authority. Waits for a cluster with a leader.
+    /// Makes a user an administrator with this password, without a permission check. Waits until the cluster
+    /// has a leader.
     pub(crate) async fn reset_admin(&self, name: UserName, password: &[u8]) -> Result<(), BrokerError> {
         if name.as_str() == GUEST || name.as_str().contains(':') {
             return Err(invalid("user", "must not be guest or contain a colon".to_owned()));
@@ -262,7 +264,7 @@ impl Broker {
         .await
     }
 
-    /// Logs the outcome, unless it only sends the caller elsewhere.
+    /// Logs the outcome of an administrative call, unless it is a retryable refusal such as a redirect.
     pub(super) async fn audited<T>(
         &self,
         change: &str,
@@ -278,7 +280,7 @@ impl Broker {
         result
     }
 
-    /// For anyone else the change is refused, and nothing is hashed.
+    /// Hashes a password if the caller is an administrator. Other callers are refused before any hashing.
     async fn hash_for_admin(&self, password: Option<&[u8]>) -> Result<Option<Secret<String>>, BrokerError> {
         match (password, self.require_role(Role::Admin)) {
             (None, _) => Ok(None),

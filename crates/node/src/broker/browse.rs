@@ -16,60 +16,60 @@ use crate::access::Action;
 use crate::content::Content;
 use crate::error::BrokerError;
 
-/// Messages that are looked at in one step, while no entry is applied.
+/// Messages scanned per step. No entry is applied during a step.
 const STEP: usize = 4_096;
-/// Messages that are looked at in one call.
+/// Maximum messages scanned per call.
 const SCAN_MAX: usize = 64 * 1_024;
-/// Messages whose contents are read in one call.
+/// Maximum contents read per call.
 const READS_MAX: usize = 4_096;
-/// Bytes of contents that are read in one call, unless a single one is larger.
+/// Maximum bytes of contents read per call, unless a single content is larger.
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Which messages to look at.
+/// A browse request: which messages to list.
 #[derive(Clone, Debug)]
 pub struct Browse {
     /// The queue.
     pub queue: QueueName,
-    /// What the state machine knows of them.
+    /// Filter on message metadata.
     pub filter: Filter,
-    /// Headers that they have; the node reads contents to see them.
+    /// Required headers. Matching them reads each message's content.
     pub headers: BTreeMap<String, String>,
-    /// From this position on.
+    /// The queue position to start at.
     pub from: u64,
-    /// A page has at most so many.
+    /// Maximum messages in the page.
     pub count_max: usize,
-    /// With their contents.
+    /// Whether to include contents.
     pub with_content: bool,
-    /// In this node's own state, which may be behind the leader's.
+    /// Whether to read this node's own state, which may lag behind the leader's.
     pub local: bool,
 }
 
 /// Messages in the order of their positions.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// Fewer than were asked for, even none, if looking for more took too long.
+    /// May be fewer than requested, or none, if the call reached its scan limit.
     pub messages: Vec<Seen>,
-    /// Where to go on; None if this was the end.
+    /// The position to resume from, or None at the end of the queue.
     pub next: Option<u64>,
 }
 
-/// A message as it was when somebody looked.
+/// A browsed message.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// What the state machine knows of it.
+    /// Its metadata.
     pub view: MessageView,
-    /// Set if it was asked for.
+    /// Its content, if requested.
     pub content: Option<Content>,
 }
 
 impl Broker {
-    /// A page of the messages of a queue, and the log index that it contains.
+    /// Returns the read index and a page of a queue's messages.
     pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
         let (index, ()) = self.look(browse.local, |_| ()).await?;
         Ok((index, self.scan(browse).await?))
     }
 
-    /// One message of a queue, and the log index that the answer contains.
+    /// Returns the read index and one message of a queue.
     pub async fn message(
         &self,
         queue: &QueueName,
@@ -92,13 +92,13 @@ impl Broker {
         let view = found?.ok_or_else(not_found)?;
         let mut seen = Seen { view, content: None };
         if with_content {
-            // It was there, and has left since.
+            // The message may have been removed since the lookup.
             seen.content = Some(self.content_of(&seen.view).await?.ok_or_else(not_found)?);
         }
         Ok((index, seen))
     }
 
-    /// A page in this node's state.
+    /// Reads a page from this node's state.
     pub(super) async fn scan(&self, browse: &Browse) -> Result<Page, BrokerError> {
         self.rights()?.check(Action::Read, &browse.queue)?;
         let reads = browse.with_content || !browse.headers.is_empty();
@@ -107,7 +107,7 @@ impl Broker {
         let mut from = browse.from;
         loop {
             let missing = browse.count_max - page.messages.len();
-            // Of those that headers choose few may be left.
+            // A header filter may reject most messages, so take a whole step.
             let wanted = if browse.headers.is_empty() { missing } else { STEP };
             let step = |state: &quorate_core::Broker| {
                 state.browse(&browse.queue, from, wanted, STEP, &browse.filter)
@@ -134,7 +134,7 @@ impl Broker {
         }
     }
 
-    /// The message, if its headers are those asked for and it has not left.
+    /// Returns the message if its headers match and it still exists.
     async fn see(
         &self,
         view: MessageView,
@@ -155,7 +155,7 @@ impl Broker {
         }))
     }
 
-    /// None if the message has left since it was looked at.
+    /// None if the message has been removed since it was scanned.
     async fn content_of(&self, view: &MessageView) -> Result<Option<Content>, BrokerError> {
         match self.find_content(view.id, view.content_bytes).await {
             Ok(content) => Ok(Some(content)),
@@ -174,18 +174,18 @@ impl Broker {
     }
 }
 
-/// Why there is no content.
+/// Why a content could not be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FindError {
     /// No message refers to it any more.
     #[error("the content is gone")]
     Gone,
-    /// Storage failed, or returned something else than was written.
+    /// Storage failed or returned corrupt data.
     #[error(transparent)]
     Failed(BrokerError),
 }
 
-/// What a call may still look at.
+/// The remaining scan and read limits of a call.
 struct Budget {
     scans_left: usize,
     reads_left: usize,
@@ -203,14 +203,14 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// A step found so many of those wanted. If it found them all it may have
-    /// looked at no more; else it went as far as it goes.
+    /// Charges one step. A step that found all wanted messages is charged only for those; any other is
+    /// charged in full.
     fn scan(&mut self, found: usize, wanted: usize) {
         let scanned = if found == wanted { found } else { STEP };
         self.scans_left = self.scans_left.saturating_sub(scanned);
     }
 
-    /// False: not in this call. The first is always read.
+    /// Charges one read, or returns false if it exceeds the limits. The first read is always allowed.
     fn read(&mut self, view: &MessageView) -> bool {
         let bytes = view.content_bytes as usize;
         let first = self.reads_left == READS_MAX;

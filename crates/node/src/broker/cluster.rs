@@ -12,24 +12,24 @@ use crate::budget::Reservation;
 use crate::config::Limits;
 use crate::error::BrokerError;
 
-/// The outer error says that the caller may not; the inner one is that of the change.
+/// The outer error is an authorization failure; the inner one is a failure of the change itself.
 pub type MembershipChange<T> = Result<Result<T, MembershipError>, BrokerError>;
 
 impl Broker {
-    /// What this node knows of itself and the cluster.
+    /// This node's view of itself and the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
         self.0.consensus.status()
     }
 
-    /// Who leads, now and at each change.
+    /// Watches the current leadership.
     #[must_use]
     pub fn leadership(&self) -> tokio::sync::watch::Receiver<quorate_raft::Leadership> {
         self.0.consensus.leadership()
     }
 
-    /// Resolves when a client's stream has nothing to expect here any more,
-    /// with what to tell it: another node leads, or this one is shutting down or has diverged.
+    /// Resolves with the error that should end a client's stream: another node leads, or this node is
+    /// shutting down or has diverged.
     pub async fn gone(&self) -> BrokerError {
         let here = self.0.consensus.node_id();
         let mut leadership = self.0.consensus.leadership();
@@ -78,7 +78,7 @@ impl Broker {
         Ok(())
     }
 
-    /// Brings in a node that waits at a peer address.
+    /// Adds the node at a peer address to the cluster.
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
         self.change_members(
             &format!("add the node at {peer_address}"),
@@ -117,7 +117,7 @@ impl Broker {
         Ok(result)
     }
 
-    /// Writes a snapshot on this node; the index it covers.
+    /// Writes a snapshot on this node and returns its index.
     pub async fn snapshot(&self) -> Result<u64, BrokerError> {
         self.audited("write a snapshot", async {
             self.require_role(Role::Admin)?;
@@ -130,8 +130,8 @@ impl Broker {
         .await
     }
 
-    /// A backup that holds everything that was confirmed before this call. Leader only, and one at a time: until it is
-    /// dropped, the disk keeps the files that it reads.
+    /// Starts a backup that includes everything confirmed before this call. Leader only, and one at a time,
+    /// because the files that it reads stay on disk until it is dropped.
     pub async fn backup(&self) -> Result<Backup, BrokerError> {
         self.audited("start a backup", self.start_backup()).await
     }
@@ -152,13 +152,13 @@ impl Broker {
         Ok(backup)
     }
 
-    /// Reserves memory for a publish that a gateway is about to receive, until it has been submitted. Refused as
-    /// overloaded at once when there is none.
+    /// Reserves memory for a publish that a gateway is about to receive, until it is submitted. Fails at once
+    /// as overloaded if none is free.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, BrokerError> {
         self.0.receiving.try_take(bytes)
     }
 
-    /// Cluster time: the leader's clock, or what was last applied here.
+    /// Cluster time: the running clock on a leader, and the last applied timestamp on other nodes.
     #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
         self.0
@@ -167,7 +167,7 @@ impl Broker {
             .unwrap_or_else(|| self.0.consensus.with_state(State::now))
     }
 
-    /// Bounds of what may wait in this node.
+    /// This node's buffer and batching limits.
     #[must_use]
     pub fn limits(&self) -> &Limits {
         &self.0.limits

@@ -10,7 +10,7 @@ use crate::access::Action;
 use crate::error::BrokerError;
 
 impl Broker {
-    /// Ensures an exchange. True: it was created.
+    /// Declares an exchange. Returns true if it was created.
     pub async fn declare_exchange(
         &self,
         id: Option<RequestId>,
@@ -42,7 +42,7 @@ impl Broker {
         self.done(id, Command::DeleteExchange { name, if_unused }).await
     }
 
-    /// Ensures a binding. True: it was created.
+    /// Adds a binding unless it exists. Returns true if it was created.
     pub async fn bind(&self, id: Option<RequestId>, binding: Binding) -> Answered<bool> {
         if self.rights()?.allows(Action::Read, &binding.source) {
             self.declare_pubsub_exchange(&binding.source).await;
@@ -55,7 +55,7 @@ impl Broker {
         self.done(id, Command::Unbind(binding)).await
     }
 
-    /// One exchange, and the log index that the answer contains. Linearizable.
+    /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
         self.rights()?.check(Action::Inspect, name)?;
         match self.look(false, |state| state.exchange(name)).await? {

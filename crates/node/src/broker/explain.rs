@@ -6,21 +6,21 @@ use quorate_core::limits::SESSION_LEASE;
 
 use super::Explanation;
 
-/// One thing that is in the way, as every protocol shows it.
+/// One reason why a queue does not deliver, in the form that every protocol shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// For programs, such as `no-consumer`.
+    /// A machine-readable code, such as `no-consumer`.
     pub kind: &'static str,
-    /// For people: what it is, and what to do.
+    /// A description of the problem and its remedy.
     pub message: String,
-    /// How many messages it concerns; 0 if that has no meaning.
+    /// The number of messages affected, or 0 if not applicable.
     pub messages: u64,
-    /// When it ends by itself, if it does.
+    /// When the condition ends on its own, if it does.
     pub until: Option<Timestamp>,
 }
 
 impl Explanation {
-    /// In the order in which to look at them.
+    /// The findings, in the order in which to check them.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let obstacles = self.obstacles.iter();
         let obstacles = obstacles.map(|obstacle| in_words(obstacle, self.queue.counts.dead, self.now));
@@ -64,7 +64,7 @@ fn kind(obstacle: &Obstacle) -> &'static str {
     }
 }
 
-/// Messages concerned, and when it ends by itself.
+/// The number of messages affected, and when the obstacle ends on its own.
 fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
     match *obstacle {
         Obstacle::Paused | Obstacle::Empty | Obstacle::NoCredit { .. } | Obstacle::Full => (0, None),
@@ -77,7 +77,7 @@ fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
     }
 }
 
-/// What it is and what to do, for a queue with so many dead messages.
+/// Describes an obstacle and its remedy. `dead` is the queue's number of dead messages.
 fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
     let messages_of = |number| count(number, "message");
     match *obstacle {
@@ -141,7 +141,7 @@ fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{plural}")
 }
 
-/// How long until then, in the largest unit of which there are two.
+/// The time left, in the largest unit that fits at least twice.
 fn time_left(now: Timestamp, until: Timestamp) -> String {
     const UNITS: [(u64, &str); 4] = [
         (24 * 60 * 60 * 1_000, "d"),

@@ -13,26 +13,25 @@ use crate::content::Content;
 use crate::error::BrokerError;
 use crate::forward;
 
-/// What a Lease asks for.
+/// The parameters of a Lease call.
 #[derive(Clone, Debug)]
 pub struct LeaseOptions {
     /// The queue.
     pub queue: QueueName,
-    /// 1 to 1,000.
+    /// Maximum number of messages: 1 to 1,000.
     pub count_max: u32,
-    /// None = the queue's default.
+    /// Lease duration. None = the queue's default.
     pub lease: Option<Millis>,
     /// Wait this long for a first message.
     pub wait: Millis,
 }
 
-/// What a Lease got.
+/// The result of a Lease call.
 #[derive(Clone, Debug)]
 pub struct Leases {
-    /// Empty if nothing came in time.
+    /// Empty if no message arrived in time.
     pub leased: Vec<Leased>,
-    /// Where in the log they were granted: later than where the Lease stands if
-    /// it waited.
+    /// The log position of the grant. It is later than that of the Lease call if the call waited.
     pub granted: Position,
 }
 
@@ -94,7 +93,7 @@ impl Broker {
                         Some((granted, leased)) => Ok((position, Leases { leased, granted })),
                         None => Err(BrokerError::Unknown("the request was repeated elsewhere".to_owned())),
                     },
-                    // Deliveries would still come, but the client had better wait where the leader is.
+                    // Deliveries would still arrive here, but the client should wait at the leader.
                     _ = leadership.wait_for(|now| !now.leading) => {
                         Err(BrokerError::Unknown("leadership was lost while waiting".to_owned()))
                     }
@@ -107,7 +106,7 @@ impl Broker {
         }
     }
 
-    /// Settles leases, each by itself; results in order.
+    /// Settles each lease independently. Results are in request order.
     pub async fn settle(
         &self,
         id: Option<RequestId>,
@@ -116,8 +115,8 @@ impl Broker {
         self.submit_settle(id, settlements).await?.answer().await
     }
 
-    /// The first half of [`settle`](Self::settle): what is handed in first is in
-    /// the log first, whenever the answer is awaited.
+    /// The first half of [`settle`](Self::settle). Settlements enter the log in submission order, regardless
+    /// of when their responses are awaited.
     pub async fn submit_settle(
         &self,
         id: Option<RequestId>,
@@ -135,9 +134,9 @@ impl Broker {
         Ok(SubmittedSettle(submitted.await?))
     }
 
-    /// Properties and body of a leased message. None, and a line in the log, if
-    /// they cannot be had: then the lease had better not be passed on. Its
-    /// message is gone, or comes again when the lease ends.
+    /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,
+    /// and the caller should not deliver the lease: the message is either gone or is redelivered when the
+    /// lease expires.
     pub async fn content(&self, leased: &Leased) -> Option<Content> {
         match self.find_content(leased.message, leased.content_bytes).await {
             Ok(content) => Some(content),
@@ -148,7 +147,7 @@ impl Broker {
         }
     }
 
-    /// Gives back leases that came for callers who had gone.
+    /// Releases leases that were granted to callers who have stopped waiting.
     pub(crate) async fn release(&self, tokens: Vec<Token>) {
         let settlements = tokens
             .into_iter()
@@ -165,11 +164,11 @@ impl Broker {
     }
 }
 
-/// Settlements that are on their way.
+/// Settlements that are in flight.
 pub struct SubmittedSettle(Submitted);
 
 impl SubmittedSettle {
-    /// Waits until they are applied; results in order.
+    /// Waits until the settlements are applied. Results are in request order.
     pub async fn answer(self) -> Answered<Vec<Result<Settled, Rejection>>> {
         let (position, outcome) = self.0.answer().await?.into_answer();
         match outcome? {

@@ -68,7 +68,7 @@ use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;
 use crate::stalls::Stalls;
 
-/// A node's broker, acting for [one caller](crate::access); a cheap clone.
+/// A handle on a node's broker that acts for [one caller](crate::access). Cheap to clone.
 #[derive(Clone)]
 pub struct Broker(Arc<Inner>, Option<Arc<Login>>);
 
@@ -80,9 +80,9 @@ struct Inner {
     counters: Arc<Counters>,
     limits: Limits,
     draining: AtomicBool,
-    /// Set when leadership is handed over, or could not be: streams end now.
+    /// Set after the attempt to transfer leadership on shutdown. Streams then end.
     closing: watch::Sender<bool>,
-    /// Set when the state knows of this life of the node.
+    /// Set once the state has recorded this node's current incarnation.
     announced: watch::Sender<bool>,
     lease_ids: LeaseIds,
     stalls: Stalls,
@@ -97,20 +97,18 @@ struct Inner {
     backup: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Where in the log an answer stands: in the entry in which the request was
-/// executed, which is an earlier one if it was repeated.
+/// The log position at which a request was executed. For a retry, it is that of the original request.
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
     /// Index of the entry.
     pub index: u64,
-    /// Term of the leader that answers. It is that of the entry unless the
-    /// request was repeated.
+    /// Term of the responding leader. It is the entry's term unless the request was a retry.
     pub term: u64,
     /// Cluster time of the entry.
     pub at: Timestamp,
 }
 
-/// An answer, and where in the log it stands.
+/// A result with its log position.
 pub type Answered<T> = Result<(Position, T), BrokerError>;
 
 impl Broker {
@@ -162,7 +160,7 @@ impl Broker {
             .await
     }
 
-    /// Proposes here or, if another node leads, there.
+    /// Proposes locally if this node leads, and forwards to the leader otherwise.
     pub(crate) async fn propose_anywhere(
         &self,
         proposal: &Proposal,
@@ -181,7 +179,7 @@ impl Broker {
         Ok((position, reply))
     }
 
-    /// The answer to one command. True: the request had been executed before.
+    /// Proposes one command. The flag is true if the request was a duplicate of an earlier one.
     async fn one_or_repeat(
         &self,
         id: Option<RequestId>,
@@ -196,14 +194,14 @@ impl Broker {
         Ok((position, repeated, outcome?))
     }
 
-    /// A command that has nothing to tell.
+    /// Proposes a command whose reply has no data.
     async fn done(&self, id: Option<RequestId>, command: Command) -> Answered<()> {
         let (position, _) = self.one(id, command).await?;
         Ok((position, ()))
     }
 
-    /// Looks at the state as it is at the leader, or as it is here. The index
-    /// is that of what the answer contains.
+    /// Reads the state, linearizably unless `local` is set. Also returns the log index that the read
+    /// includes.
     async fn look<T>(&self, local: bool, look: impl FnOnce(&State) -> T) -> Result<(u64, T), BrokerError> {
         let index = if local {
             self.check_not_diverged()?;
@@ -215,13 +213,13 @@ impl Broker {
         Ok((index.max(applied), seen))
     }
 
-    /// On the leader: the index of a state that holds everything committed so far.
+    /// Returns the index of a state that includes everything committed so far. Leader only.
     pub(crate) async fn read_index_here(&self) -> Result<u64, BrokerError> {
         self.read_barrier().await?;
         Ok(self.0.consensus.with_state(State::index))
     }
 
-    /// The same on any node, within the time of a request.
+    /// Returns the read index on any node, asking the leader if necessary, within the request timeout.
     pub(crate) async fn read_index(&self) -> Result<u64, BrokerError> {
         if self.0.consensus.leadership().borrow().leading {
             return self.read_index_here().await;
@@ -230,7 +228,7 @@ impl Broker {
         asked.await.unwrap_or(Err(BrokerError::NoLeader))
     }
 
-    /// Waits until this node has applied everything committed so far, through a leader change if need be.
+    /// Waits until this node has applied everything committed so far, retrying across leader changes.
     pub(crate) async fn catch_up(&self) -> Result<(), BrokerError> {
         let mut leadership = self.0.consensus.leadership();
         let caught_up = async {
@@ -240,7 +238,7 @@ impl Broker {
                     self.dispatch().wait_applied(index).await;
                     return Ok(());
                 }
-                // Or the leader is of a release that cannot be asked.
+                // The leader may run a release that cannot serve a read index.
                 self.check_version()?;
                 if !forward::may_try_again(&mut leadership, Duration::from_millis(50)).await {
                     return Err(BrokerError::ShuttingDown);
@@ -285,8 +283,8 @@ impl Broker {
         self.0.draining.store(true, Ordering::Release);
     }
 
-    /// The state knows of this life of the node: from now on nothing that hangs
-    /// on the node is taken for a leftover of an earlier one.
+    /// Records that the state knows this node's incarnation, so new sessions and waiting leases are not
+    /// mistaken for those of an earlier one.
     pub(crate) fn set_announced(&self) {
         self.0.announced.send_replace(true);
     }
@@ -339,8 +337,8 @@ impl Broker {
         &self.0.consensus
     }
 
-    /// This life of the node. A data directory that was put back from a copy counts lives again, and the state would
-    /// take their sessions for leftovers.
+    /// This node's incarnation, or the state's if that is higher. A data directory restored from a copy
+    /// reuses incarnation numbers, and the state would treat their sessions as stale.
     pub(crate) fn incarnation(&self) -> Incarnation {
         let consensus = &self.0.consensus;
         let known = consensus.with_state(|state| state.incarnation_of(consensus.node_id()));
@@ -410,7 +408,7 @@ impl Broker {
     }
 }
 
-/// At least one, and no more than one request may have.
+/// Checks that a count is at least one and within the limit for one request.
 pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), BrokerError> {
     if (1..=MESSAGES_PER_REQUEST_MAX).contains(&count) {
         return Ok(());

@@ -15,59 +15,56 @@ use super::{Answered, Broker, Position, check_count, unexpected};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 
-/// Which dead letters to set free, and where to.
+/// Selects dead letters to redrive, and their target.
 #[derive(Clone, Debug)]
 pub struct Redrive {
-    /// The queue that holds them: in its dead set, or because they came to it as
-    /// dead letters.
+    /// The queue that holds them, either in its dead set or as dead letters from another queue.
     pub queue: QueueName,
-    /// Which of them.
+    /// Filter on message metadata.
     pub filter: Filter,
-    /// Headers that they have.
+    /// Required headers.
     pub headers: BTreeMap<String, String>,
-    /// 1 to 4,096.
+    /// Maximum number of messages: 1 to 4,096.
     pub count_max: usize,
-    /// None = back to where each came from.
+    /// The target queue. None = each message's origin.
     pub to: Option<QueueName>,
-    /// From this position on.
+    /// The queue position to start at.
     pub from: u64,
-    /// The [redrive](Redriven::redrive) of which this is a further part; None = a
-    /// new one.
+    /// The [redrive](Redriven::redrive) that this call continues. None starts a new one.
     pub continues: Option<u64>,
 }
 
-/// What became of a redrive.
+/// The result of a redrive.
 #[derive(Clone, Debug, Default)]
 pub struct Redriven {
-    /// None if nothing was chosen.
+    /// None if no message was selected.
     pub position: Option<Position>,
-    /// Names the redrive, to undo it: index of the entry with which it began.
-    /// None if nothing was chosen yet.
+    /// The redrive's id for an undo: the index of its first entry. None if no message was selected yet.
     pub redrive: Option<u64>,
-    /// Messages that were set free.
+    /// Number of messages redriven.
     pub count: u64,
-    /// Those that were refused, with the id, unless the request was repeated.
+    /// The refused messages. Their ids are absent if the request was a retry.
     pub refused: Vec<(Option<MessageId>, Rejection)>,
-    /// The queues where messages were set free, each once.
+    /// The distinct queues that messages were redriven to.
     pub queues: Vec<QueueName>,
-    /// Where to go on; None if there are no more.
+    /// The position to resume from, or None if there are no more messages.
     pub next: Option<u64>,
 }
 
-/// What became of the undoing of a redrive.
+/// The result of undoing a redrive.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Undone {
     /// None if there was nothing to undo.
     pub position: Option<Position>,
-    /// Messages that were put back.
+    /// Number of messages put back.
     pub count: u64,
-    /// Where to go on; None if there are no more.
+    /// The position to resume from, or None if there are no more messages.
     pub next: Option<u64>,
 }
 
 impl Broker {
-    /// Does something with certain messages of a queue, with each by itself;
-    /// results in order: the id of each, or why not.
+    /// Applies an operation to each selected message independently. Returns each message's id or rejection,
+    /// in order.
     pub async fn operate(
         &self,
         id: Option<RequestId>,
@@ -87,13 +84,13 @@ impl Broker {
         }
     }
 
-    /// Sets dead letters of a queue free that a filter chooses.
+    /// Redrives the dead letters of a queue that match a filter.
     pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
         check_count("max_messages", redrive.count_max)?;
         let mut filter = redrive.filter;
         filter.dead_letters_only = true;
         if filter.states.is_empty() {
-            // What somebody holds would be refused.
+            // Leased messages would be refused.
             filter.states = vec![MessageState::Ready, MessageState::Delayed, MessageState::Dead];
         }
         let choice = Browse {
@@ -132,7 +129,7 @@ impl Broker {
         Ok(operated.redriven(&chosen, continues, next))
     }
 
-    /// What the command would have checked, had there been one.
+    /// Checks that a queue exists, for a redrive that selected nothing and so proposes no command that would.
     fn check_exists(&self, queue: &QueueName) -> Result<(), Rejection> {
         let exists = |state: &quorate_core::Broker| state.settings(queue).is_some();
         if self.consensus().with_state(exists) {
@@ -141,9 +138,8 @@ impl Broker {
         Err(Rejection::QueueNotFound(queue.clone()))
     }
 
-    /// Puts messages that a redrive set free, and that still wait in this queue
-    /// from a position on, back to where it found them: so many as one command
-    /// names.
+    /// Puts redriven messages that still wait in this queue back where the redrive found them. Starts at
+    /// position `from`, and handles as many as fit into one command.
     pub async fn undo_redrive(
         &self,
         id: Option<RequestId>,
@@ -166,8 +162,7 @@ impl Broker {
         })
     }
 
-    /// The first messages of a queue, from a position on, that wait since a
-    /// redrive set them free; and where to go on.
+    /// Finds the waiting messages of a redrive, starting at `from`. Also returns the position to resume from.
     async fn set_free_by(
         &self,
         queue: &QueueName,
@@ -200,8 +195,8 @@ impl Broker {
         }
     }
 
-    /// An operation on messages that were chosen in the state. None if there are
-    /// none, and were none when the request was first made.
+    /// Applies an operation to the selected messages. None if there are none, and there were none at the
+    /// request's first attempt.
     async fn operate_chosen(
         &self,
         id: Option<RequestId>,
@@ -211,8 +206,8 @@ impl Broker {
     ) -> Result<Option<Operated>, BrokerError> {
         let command = match (chosen, id) {
             ([], None) => return Ok(None),
-            // A repeated request is answered with what it did at first: after
-            // that, there may be nothing left to choose.
+            // The first attempt may have left nothing to select, so a retry proposes a `Tick` to get its
+            // stored outcome.
             ([], Some(_)) => Command::Tick,
             _ => Command::Operate {
                 queue,
@@ -234,19 +229,19 @@ impl Broker {
     }
 }
 
-/// What became of messages that were chosen.
+/// The result of an operation on selected messages.
 struct Operated {
     position: Position,
-    /// By an earlier request of the same id: the messages are those chosen then.
+    /// The request was a retry, so the results are those of the first attempt's selection.
     repeated: bool,
     results: Vec<Result<MessageId, Rejection>>,
     queues: Vec<QueueName>,
 }
 
 impl Operated {
-    /// Where to go on after what was chosen from a position to another.
+    /// The position to resume from, after a selection that scanned `from` up to `to`.
     fn next(&self, from: u64, to: Option<u64>) -> Option<u64> {
-        // What is chosen now is what was left by what was chosen then.
+        // A retry did not operate on its own selection, so that range must be scanned again.
         if self.repeated { Some(from.max(1)) } else { to }
     }
 

@@ -14,57 +14,56 @@ use crate::content::Content;
 use crate::error::BrokerError;
 use crate::work;
 
-/// Most bytes of bodies and headers in one command: those of the largest message.
+/// Maximum bytes of bodies and headers in one command, equal to the largest message.
 const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
 
 /// One message of a publish.
 #[derive(Clone, Debug, Default)]
 pub struct Publication {
-    /// Headers, body, and what else its receiver is to see of it. The exchange
-    /// is that of the publish, whatever this says.
+    /// Headers, body and the other properties that a consumer sees. The exchange is overwritten with the
+    /// publish's.
     pub content: Content,
-    /// Not delivered before this has passed.
+    /// Delay before the first delivery.
     pub delay: Millis,
-    /// Not delivered before this time; zero = now. Of this and a delay the
-    /// later counts.
+    /// Earliest delivery time; zero = now. If a delay is also set, the later time applies.
     pub deliver_at: Timestamp,
-    /// Zero = the queue's.
+    /// Time to live. Zero = the queue's TTL.
     pub ttl: Millis,
-    /// What a headers exchange compares in place of the text of a header that is not a string.
+    /// For headers that are not strings: the values that a headers exchange matches instead of their text.
     pub typed_headers: BTreeMap<String, String>,
 }
 
 /// A publish with its request id.
 #[derive(Clone, Debug)]
 pub struct Publish {
-    /// Makes it safe to repeat.
+    /// Makes the publish safe to retry.
     pub id: Option<RequestId>,
-    /// Where to.
+    /// The queue or exchange.
     pub target: Target,
     /// All are accepted or none.
     pub messages: Vec<Publication>,
 }
 
-/// What became of the messages of a publish.
+/// The result of a publish.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// In order; of a duplicate that of the first.
+    /// Message ids in order. A duplicate has the id of the original.
     pub ids: Vec<MessageId>,
-    /// Places, from 0, of messages that no binding led anywhere.
+    /// Zero-based indexes of the messages that matched no binding.
     pub unroutable: Vec<u32>,
-    /// Those that were not taken again, in order.
+    /// The messages that were deduplicated, in order.
     pub duplicates: Vec<Duplicate>,
 }
 
 impl Broker {
-    /// Publishes; what became of the messages.
+    /// Publishes messages and waits until they are applied.
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
         let mut answers = self.publish_many(vec![publish]).await?;
         answers.pop().expect("one answer for one publish")
     }
 
-    /// Many publishes, each a command of its own. The answers are in order; an error in place of all of them concerns
-    /// the first.
+    /// Runs several publishes, each as its own command. Results are in order. An outer error is that of the
+    /// first publish.
     pub async fn publish_many(
         &self,
         publishes: Vec<Publish>,
@@ -89,9 +88,9 @@ impl Broker {
         Ok(answers)
     }
 
-    /// Hands publishes in for one entry: all of them, unless routing them is more work than one entry should take. The
-    /// others are left in the iterator. What is handed in first is in the log first, whenever the answer is awaited; and
-    /// once this fails for an order, it fails for all that is handed in after it.
+    /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
+    /// the iterator. Publishes enter the log in submission order, regardless of when their responses are
+    /// awaited. Once a submission fails, all later ones in the same sequence (`order`) fail too.
     pub async fn submit_publishes(
         &self,
         publishes: &mut std::vec::IntoIter<Publish>,
@@ -103,7 +102,7 @@ impl Broker {
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
         let mut refused = Vec::with_capacity(publishes.len());
-        // Of those that are refused too: finding that out has taken this node's time.
+        // Refused publishes count too, because estimating their work has used this node's time.
         let (mut work, mut work_refused) = (0, 0);
         while work + work_refused < self.0.limits.entry_bytes
             && let Some(publish) = publishes.next()
@@ -142,18 +141,18 @@ impl Broker {
         Ok(SubmittedPublishes { submitted, refused })
     }
 
-    /// Why publishes are refused, if they are. The state then holds every publish that was handed in
-    /// before, so that a repeat can be told from a new one.
+    /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are
+    /// applied, so that a retry can be distinguished from a new request.
     pub(super) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
         let Some(alarm) = self.0.consensus.alarm() else {
             return Ok(None);
         };
         self.0.batcher.publishes_answered(self.deadline()).await?;
-        // Another node redirects, and need not have the latest state.
+        // A follower redirects instead, and its state may be stale.
         Ok(self.0.consensus.leadership().borrow().leading.then_some(alarm))
     }
 
-    /// Under an alarm only a repeat passes: its first outcome is its answer.
+    /// Under an alarm only retries pass, and they get their original outcome.
     pub(super) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
         let is_repeat = |id| {
             self.0
@@ -166,9 +165,8 @@ impl Broker {
         }
     }
 
-    /// The queues that the publishes go to whose dead letters an exchange
-    /// routes, now: it may look at the headers. Looks at the state only if there
-    /// are headers.
+    /// The target queues that have a dead-letter exchange, which may route by headers. Reads the state only
+    /// if a message has headers.
     pub(crate) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
         let with_headers = publishes.iter().filter_map(|publish| match &publish.target {
             Target::Queue(name) if publish.messages.iter().any(Publication::has_headers) => Some(name),
@@ -188,16 +186,16 @@ impl Broker {
     }
 }
 
-/// Publishes that are on their way.
+/// Publishes that are in flight.
 pub struct SubmittedPublishes {
     /// None if every one was refused.
     submitted: Option<Submitted>,
-    /// For each publish; those that were refused are answered without taking part.
+    /// One item per publish: the error if it was refused before submission.
     refused: Vec<Option<BrokerError>>,
 }
 
 impl SubmittedPublishes {
-    /// Waits until they are applied; answers in order.
+    /// Waits until the publishes are applied. Results are in request order.
     pub async fn answer(self) -> Result<Vec<Answered<Published>>, BrokerError> {
         let committed = match self.submitted {
             Some(submitted) => Some(submitted.answer().await?),
@@ -242,9 +240,9 @@ impl From<outcome::Published> for Published {
     }
 }
 
-/// Lays the messages of one command out for the log, and keeps it in bounds.
+/// Encodes the messages of one command for the log, and enforces the command's limits.
 pub(crate) struct Encoder<'a> {
-    /// Queues whose messages bring their headers along.
+    /// Queues whose messages need their headers in the state, for dead-letter routing.
     routed: &'a BTreeSet<QueueName>,
     pub(crate) contents: Vec<Bytes>,
     bytes: usize,
@@ -259,7 +257,7 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// One publish of the command; its contents follow those before.
+    /// Encodes one publish of the command, and appends its contents.
     pub(crate) fn publish(&mut self, publish: Publish) -> Result<command::Publish, BrokerError> {
         let Publish { target, messages, .. } = publish;
         check_count("messages", messages.len())?;
@@ -313,7 +311,7 @@ impl Publication {
 }
 
 impl Content {
-    /// What the state machine is to know of it; None if there is nothing.
+    /// The routing fields that the state machine needs, or None if all are empty.
     fn labels(&self, with_headers: bool) -> Option<Box<Labels>> {
         let with_headers = with_headers && !self.headers.is_empty();
         let texts = [&self.routing_key, &self.group, &self.dedup_id];

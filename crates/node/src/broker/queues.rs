@@ -12,25 +12,25 @@ use super::{Answered, Broker, unexpected};
 use crate::access::Action;
 use crate::error::BrokerError;
 
-/// A quorum that does not answer a read for so long makes no leader: whoever
-/// asks why nothing is delivered is told so, before they lose patience.
+/// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
+/// caller gets that report before its own timeout.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
 
-/// What keeps messages of a queue from being delivered.
+/// Why a queue does not deliver messages.
 #[derive(Clone, Debug)]
 pub struct Explanation {
     /// The queue.
     pub queue: QueueView,
-    /// In the order in which to look at them; empty if nothing is in the way.
+    /// In the order in which to check them. Empty if nothing blocks delivery.
     pub obstacles: Vec<Obstacle>,
-    /// There is no leader: the above is what this node knows, and may be old.
+    /// There is no leader, so the other fields come from this node's state and may be stale.
     pub no_leader: bool,
-    /// Cluster time of the answer.
+    /// Cluster time of the response.
     pub now: Timestamp,
 }
 
 impl Broker {
-    /// Ensures a queue. True: it was created.
+    /// Declares a queue. Returns true if it was created.
     pub async fn declare_queue(
         &self,
         id: Option<RequestId>,
@@ -53,12 +53,12 @@ impl Broker {
         self.done(id, Command::UpdateQueue { name, settings }).await
     }
 
-    /// Stops a queue from giving out messages, or lets it go on.
+    /// Pauses or resumes delivery from a queue.
     pub async fn pause_queue(&self, id: Option<RequestId>, name: QueueName, paused: bool) -> Answered<()> {
         self.done(id, Command::PauseQueue { name, paused }).await
     }
 
-    /// Removes the messages in these states; how many.
+    /// Removes the messages in these states and returns their number.
     pub async fn purge_queue(
         &self,
         id: Option<RequestId>,
@@ -71,7 +71,7 @@ impl Broker {
         }
     }
 
-    /// Deletes a queue; how many messages went with it.
+    /// Deletes a queue and returns the number of messages deleted.
     pub async fn delete_queue(
         &self,
         id: Option<RequestId>,
@@ -90,7 +90,7 @@ impl Broker {
         }
     }
 
-    /// One queue, and the log index that the answer contains. Linearizable.
+    /// Returns the read index and one queue. Linearizable.
     pub async fn queue(&self, name: &QueueName) -> Result<(u64, QueueView), BrokerError> {
         self.rights()?.check(Action::Inspect, name)?;
         match self.look(false, |state| state.queue(name)).await? {
@@ -99,13 +99,12 @@ impl Broker {
         }
     }
 
-    /// What keeps messages of a queue from being delivered, and the log index
-    /// that the answer contains. Linearizable while there is a leader; else it
-    /// is what this node knows.
+    /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
+    /// leader; otherwise it reads this node's state.
     pub async fn explain_queue(&self, name: &QueueName) -> Result<(u64, Explanation), BrokerError> {
         self.rights()?.check(Action::Inspect, name)?;
         let read = match self.read_barrier_within(LEADER_PATIENCE).await {
-            // It is slow, not gone.
+            // The leader is slow but alive.
             Err(BrokerError::NoLeader) if self.consensus().hears_leader() => self.read_barrier().await,
             read => read,
         };

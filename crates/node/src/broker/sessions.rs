@@ -12,18 +12,18 @@ use super::{Answered, Broker, unexpected};
 use crate::forward;
 use crate::session::{Ending, Outbox, Session};
 
-/// What a consumer asks for.
+/// The settings of a consumer.
 #[derive(Clone, Debug)]
 pub struct ConsumerOptions {
     /// The queue.
     pub queue: QueueName,
-    /// Most unsettled deliveries: 0 (paused) to 65,535.
+    /// Maximum unsettled deliveries: 0 (paused) to 65,535.
     pub credit: u32,
-    /// None = the queue's default.
+    /// Lease duration. None = the queue's default.
     pub lease: Option<Millis>,
     /// For listings; up to 255 bytes.
     pub name: String,
-    /// It is given nothing while a consumer of a higher one can take it.
+    /// The consumer gets no message while one with a higher priority can take it.
     pub priority: i32,
 }
 
@@ -87,9 +87,9 @@ impl Broker {
         self.done(None, command).await
     }
 
-    /// A connection is gone. What is kept for its client is given nothing until
-    /// that comes back. If nobody can be told of either now,
-    /// [`nodes::end_abandoned`](crate::nodes::end_abandoned) ends it.
+    /// Ends or detaches a session whose connection is gone. A detached session gets no deliveries until its
+    /// client resumes it. If the command cannot be committed now,
+    /// [`nodes::end_abandoned`](crate::nodes::end_abandoned) ends the session later.
     pub(crate) fn end_session(&self, session: SessionId, epoch: u64, outbox: &Arc<Outbox>, ending: Ending) {
         self.dispatch().unregister(session, outbox);
         let abort = Command::AbortSession { session, epoch };

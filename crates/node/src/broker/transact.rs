@@ -10,7 +10,7 @@ use super::{Answered, Broker, check_count, unexpected};
 use crate::error::BrokerError;
 use crate::work;
 
-/// A transaction that was done.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transacted {
     /// In the order of the settlements.
@@ -20,8 +20,8 @@ pub struct Transacted {
 }
 
 impl Broker {
-    /// Settles leases and publishes messages as one command: all of it is done,
-    /// or nothing. The request ids of the publishes do not count.
+    /// Settles leases and publishes messages atomically, as one command. The publishes' own request ids are
+    /// ignored.
     pub async fn transact(
         &self,
         id: Option<RequestId>,
@@ -37,7 +37,8 @@ impl Broker {
         if !settlements.is_empty() {
             check_count("settlements", settlements.len())?;
         }
-        // A stage of a pipeline is a consumer: refusing it would use up the attempts of what it holds.
+        // A transaction that acks at least as many messages as it publishes passes an alarm. It is a consumer
+        // in a pipeline, and refusing it would use up the attempts of its messages.
         let acks = settlements
             .iter()
             .filter(|settlement| settlement.verdict == Verdict::Ack);
@@ -80,7 +81,7 @@ impl Broker {
         }
     }
 
-    /// The settlements of a transaction by themselves: what a mutant does.
+    /// Commits a transaction's settlements separately. Used only by a mutant.
     async fn settle_first(&self, settlements: Vec<Settlement>) -> Result<Vec<Settled>, BrokerError> {
         if settlements.is_empty() {
             return Ok(Vec::new());
