@@ -3,12 +3,12 @@
 use prost::Message;
 use quorate_proto::v1;
 
-/// For the items of one answer. The rest of the 4 MiB is for its other fields.
+/// Maximum bytes of items in one response. The rest of the 4 MiB is for its other fields.
 const ITEMS_BYTES_MAX: usize = 4 * 1024 * 1024 - 64 * 1024;
 /// The tag and the length before each item, at most.
 const ITEM_OVERHEAD: usize = 8;
 
-/// Keeps as many items as fit one answer, and returns the others. A single larger item stays.
+/// Keeps as many items as fit into one response, and returns the rest. The first item is always kept.
 pub(crate) fn split_off<T: Message>(items: &mut Vec<T>) -> Vec<T> {
     let mut bytes = 0;
     let beyond = items.iter().position(|item| {
@@ -18,13 +18,13 @@ pub(crate) fn split_off<T: Message>(items: &mut Vec<T>) -> Vec<T> {
     beyond.map_or_else(Vec::new, |beyond| items.split_off(beyond.max(1)))
 }
 
-/// Cuts items off the end until they fit one answer, and returns the first that was cut.
+/// Drops items from the end until the rest fit into one response, and returns the first dropped item.
 pub(crate) fn truncate<T: Message>(items: &mut Vec<T>) -> Option<T> {
     split_off(items).into_iter().next()
 }
 
-/// For an answer that must have every result: drops the context of errors if they would not fit. Their messages name the
-/// same things.
+/// For a response that must include every result: drops the errors' contexts if they would not fit. The error
+/// messages contain the same names.
 pub(crate) fn shorten(mut results: Vec<v1::OperateResult>) -> Vec<v1::OperateResult> {
     if results
         .iter()

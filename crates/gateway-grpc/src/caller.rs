@@ -31,14 +31,15 @@ use tower::Service;
 use crate::addresses::Addresses;
 use crate::error::{self, invalid};
 
-/// Most logins that one connection remembers, and most vhosts of each. A proxy may carry more, which are checked again.
+/// Maximum cached logins per connection, and vhosts per login. A proxy may carry more, which are then checked
+/// again.
 const REMEMBERED_MAX: usize = 16;
-/// How often a connection looks whether its logins hold.
+/// How often a connection checks that its logins are still valid.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
-/// Then its streams have this long to tell their clients why they end.
+/// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
-/// A connection with what is known of its client. It breaks when one of its logins ends.
+/// A connection and its client's logins. It is closed when one of them is revoked.
 pub(crate) struct Socket {
     io: Cork<Connection>,
     client: Arc<Client>,

@@ -114,7 +114,7 @@ impl v1::cluster_server::Cluster for Service {
             .await
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
-        // The answer names the new leader once this node has heard of it.
+        // The response names the new leader once this node knows it.
         let leader = match tokio::time::timeout(Duration::from_secs(2), broker.gone()).await {
             Ok(BrokerError::NotLeader(leader)) => Some(error::address(&leader, &addresses)),
             _ => None,
@@ -139,7 +139,7 @@ impl v1::cluster_server::Cluster for Service {
         let (answers, stream) = mpsc::channel(2);
         tokio::spawn(async move {
             if let Err(status) = send_backup(&broker, backup, &answers).await {
-                // However long it takes: without it the stream would end as if the file were whole.
+                // No timeout: without the error, the stream would end as if the file were complete.
                 let _ = answers.send(Err(status)).await;
             }
         });

@@ -25,20 +25,21 @@ use tonic::{Status, Streaming};
 use crate::addresses::Addresses;
 use crate::{convert, error};
 
-/// Deliveries in one answer.
+/// Maximum deliveries in one response.
 const DELIVERIES_PER_ANSWER: usize = 256;
-/// Bytes of deliveries in one answer, unless a single one is larger.
+/// Maximum bytes of deliveries in one response, unless a single delivery is larger.
 const BYTES_PER_ANSWER: usize = 1024 * 1024;
-/// Answers that wait for the client to read them.
+/// Maximum responses buffered for the client.
 const ANSWERS_WAITING: usize = 8;
-/// Settles under way per stream; beyond, the stream is not read.
+/// Maximum settle requests in flight per stream. At the limit, the stream is not read.
 const SETTLES_IN_FLIGHT: usize = 256;
-/// A client that reads nothing for this long loses its session: what it holds
-/// is released, instead of failing attempt after attempt without being seen.
+/// A client that reads nothing for this long loses its session, so that its messages are released instead of
+/// using up their attempts unseen.
 const STALL: Duration = Duration::from_secs(15);
-/// Deliveries or settlements of no more than one part in so many of the credit are in no hurry.
+/// A batch of deliveries or settlements no larger than the credit divided by this is not urgent.
 const SPARE_SHARE: usize = 16;
-/// The requests of a client that is gone end at once. One that has only stopped reading is not waited for longer.
+/// How long to drain the requests of a closed stream. Those of a disconnected client end at once; this bounds
+/// the wait for one that only stopped reading.
 const END_WITHIN: Duration = Duration::from_millis(250);
 /// A native stream has one consumer.
 const CONSUMER: ConsumerId = ConsumerId(1);
@@ -73,11 +74,11 @@ pub(crate) fn run(
 
 /// How a stream ends early.
 enum End {
-    /// The session was open: a last answer says why.
+    /// The session was open, and a final response gives the reason.
     Told(BrokerError),
     /// The session was not opened: the status says why.
     Refused(BrokerError),
-    /// There is nobody to tell.
+    /// The client is gone, so no response is sent.
     Gone,
     /// The client's connection broke.
     Broken,
@@ -125,8 +126,8 @@ async fn serve(
     result
 }
 
-/// Hands in the settlements that a client sent before it went. True if its requests end in an error: a close and a cancel
-/// end them without one.
+/// Submits the settlements that a client sent before it left. Returns true if its requests end in an error,
+/// which a close or a cancel does not cause.
 async fn read_to_end(
     broker: &Broker,
     addresses: &Addresses,
@@ -143,7 +144,7 @@ async fn read_to_end(
     false
 }
 
-/// tonic's own complaints, such as of a request that it cannot decode, have no source.
+/// Whether the connection broke. tonic's own errors, such as an undecodable request, have no source.
 fn is_broken(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
@@ -195,13 +196,15 @@ async fn open_session(
 struct Credit(AtomicU32);
 
 impl Credit {
-    /// Lets the confirms of an entry leave before so many of its deliveries or settlements, if the consumer has credit to spare.
+    /// Yields so that an entry's confirms are sent before its `count` deliveries or settlements, if the
+    /// consumer has spare credit.
     ///
-    /// A publisher may wait for its confirm with nothing else to do; then it prepares its next while these are sent. A consumer that
-    /// uses its credit would get fewer messages for every wait, and fall behind.
+    /// A publisher may be idle until its confirm arrives, and can then prepare its next publish while these
+    /// are sent. A consumer that uses all its credit never yields, because each wait would lower its rate.
     async fn give_way(&self, count: usize) {
         if count * SPARE_SHARE <= self.0.load(Ordering::Relaxed) as usize {
-            // In the first turn confirms reach their connection, in the second its cork lets them go.
+            // After the first yield the confirms reach their connection; after the second its cork flushes
+            // them.
             tokio::task::yield_now().await;
             tokio::task::yield_now().await;
         }
@@ -244,7 +247,7 @@ async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &
     Err(End::Told(BrokerError::SessionLost))
 }
 
-/// Takes credit and settlements until the client has no more to say.
+/// Handles credit updates and settlements until the client's requests end.
 async fn take(
     broker: &Broker,
     addresses: &Addresses,
@@ -285,7 +288,7 @@ async fn take(
     }
 }
 
-/// Hands settlements in; the future gives their answer.
+/// Submits settlements, and returns a future of their response.
 async fn submit<'a>(
     broker: &Broker,
     addresses: &'a Addresses,

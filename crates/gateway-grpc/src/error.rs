@@ -72,7 +72,7 @@ pub(crate) fn membership(error: &MembershipError, addresses: &Addresses) -> Stat
         }
         MembershipError::NotLeader { leader: None } => return status(&BrokerError::NoLeader, addresses),
         MembershipError::Unknown(_) => (Code::Unknown, Reason::UnknownOutcome, true),
-        // The node stopped with the change on its way.
+        // The node stopped while the change was in flight.
         MembershipError::Fatal(_) => (Code::Internal, Reason::Internal, true),
         MembershipError::Refused(_) | MembershipError::Unreachable(_) => {
             (Code::FailedPrecondition, Reason::InvalidArgument, false)
@@ -88,8 +88,8 @@ pub(crate) fn membership(error: &MembershipError, addresses: &Addresses) -> Stat
     with_detail(code, detail)
 }
 
-/// Most characters of a message, and of each value of a context. Both travel in
-/// HTTP/2 headers, twice, and a client may drop the connection over large ones.
+/// Maximum characters of an error message and of each context value. Both are sent twice in HTTP/2 headers,
+/// and large headers may make a client drop the connection.
 const TEXT_CHARS_MAX: usize = 512;
 
 fn with_detail(code: Code, mut detail: ErrorDetail) -> Status {

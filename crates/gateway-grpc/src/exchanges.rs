@@ -66,7 +66,7 @@ pub(crate) async fn list_exchanges(
     }
     let size = convert::page_size(request.page_size)?;
     let after = convert::optional(&request.after, |name| convert::exchange_name(&vhost, name))?;
-    // One more than asked for tells whether there is a next page.
+    // Fetching one extra item shows whether there is a next page.
     let (read_index, mut exchanges) = broker.exchanges(&vhost, after.as_ref(), size + 1).await?;
     let more = exchanges.len() > size;
     exchanges.truncate(size);

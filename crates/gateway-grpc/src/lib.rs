@@ -67,13 +67,13 @@ use addresses::Addresses;
 pub use addresses::ClientAliases;
 use caller::Socket;
 
-/// Largest request: a message of the largest body with the largest headers, or
-/// a publish of the most bytes, and what surrounds them.
+/// Maximum bytes of a request: the largest message or publish, plus its framing.
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
 /// Bytes that a client may send on one stream before they are read.
 const STREAM_WINDOW: u32 = 1024 * 1024;
-/// The same on a connection that is accepted while [`LARGE_WINDOW_CONNECTIONS`] are open. An overloaded node reads and
-/// discards a whole window of each stream that it refuses, and hundreds of large ones would leave it no time to answer.
+/// The stream window, in bytes, of a connection that is accepted while [`LARGE_WINDOW_CONNECTIONS`] are open.
+/// An overloaded node reads and discards a whole window of each stream that it refuses, and hundreds of large
+/// windows would leave it no time to respond.
 const SMALL_STREAM_WINDOW: u32 = 64 * 1024;
 const LARGE_WINDOW_CONNECTIONS: usize = 64;
 
@@ -93,9 +93,8 @@ impl std::error::Error for Error {
     }
 }
 
-/// Serves clients over TCP until `shutdown` resolves and the calls under way are
-/// done. A caller that dialled one of the `aliases` is told aliases instead of
-/// advertised addresses.
+/// Serves clients over TCP until `shutdown` resolves and the in-flight calls finish. A caller that dialled
+/// one of the `aliases` sees aliases instead of advertised addresses.
 ///
 /// # Errors
 ///
@@ -106,7 +105,7 @@ pub async fn serve(
     aliases: ClientAliases,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), Error> {
-    // A server has one window for all its connections, so there is one for each size.
+    // A tonic server has one window size for all its connections, so there is one server per size.
     let shutdown = shutdown.shared();
     let start = |window| {
         let (connections, incoming) = mpsc::channel(1);
@@ -155,8 +154,7 @@ pub async fn serve(
     tokio::try_join!(accept, serve_first, serve_later).map(drop)
 }
 
-/// Serves clients over the connections that come, whatever they are made of,
-/// until `shutdown` resolves and the calls under way are done.
+/// Serves clients over any stream of connections, until `shutdown` resolves and the in-flight calls finish.
 ///
 /// # Errors
 ///

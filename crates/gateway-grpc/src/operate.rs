@@ -9,7 +9,7 @@ use crate::{answer_size, convert, error};
 
 type Answer<T> = Result<T, BrokerError>;
 
-/// Messages that a redrive chooses if it is not told how many.
+/// Default number of messages that a redrive selects.
 const REDRIVE_DEFAULT: usize = 1_000;
 
 pub(crate) async fn browse(

@@ -27,11 +27,11 @@ use crate::addresses::Addresses;
 use crate::receive::{Failed, Messages};
 use crate::{STREAM_WINDOW, answer_size, convert, error};
 
-/// Publishes in one frame.
+/// Maximum publishes in one frame.
 const PUBLISHES_PER_FRAME_MAX: usize = 4_096;
-/// Frames under way per stream; beyond, the stream is not read.
+/// Maximum frames in flight per stream. At the limit, the stream is not read.
 const FRAMES_IN_FLIGHT: usize = 256;
-/// Answers that wait for the client to read them; beyond, the stream is not read.
+/// Maximum responses buffered for the client. At the limit, the stream is not read.
 const ANSWERS_WAITING: usize = 64;
 /// A client that reads no confirm for this long is cut off.
 const STALL: Duration = Duration::from_secs(30);
@@ -63,11 +63,11 @@ async fn serve(
     let order = Order::default();
     let mut in_flight = FuturesUnordered::new();
     let mut reading = std::pin::pin!(read(broker, vhost, addresses, frames).fuse());
-    // The frame that is handed in next.
+    // The next frame to submit.
     let mut next: Option<Frame> = None;
-    // The frame that waits for room. Confirms go on meanwhile.
+    // The frame that waits for buffer space. Confirms continue meanwhile.
     let mut entering = std::pin::pin!(Fuse::terminated());
-    // Once there is one, nothing more is handed in.
+    // Once this is set, no more frames are submitted.
     let mut end: Option<Result<(), BrokerError>> = None;
     let mut gone = std::pin::pin!(async {
         tokio::select! {
@@ -133,12 +133,12 @@ async fn serve(
     }
 }
 
-/// What of a frame has not been handed in.
+/// The part of a frame that is not submitted yet.
 struct Frame {
     publishes: std::vec::IntoIter<Publish>,
-    /// One for each of those.
+    /// The sequence number of each publish.
     sequences: Vec<u64>,
-    /// Of publishes that are malformed.
+    /// Error confirms for the malformed publishes.
     refused: Vec<v1::Confirm>,
     _reservation: Reservation,
 }
@@ -196,7 +196,8 @@ fn parse(
     })
 }
 
-/// Hands in as much of a frame as one entry takes. Returns the future of its confirms, and what is left of the frame.
+/// Submits as much of a frame as fits into one entry. Returns the future of its confirms, and the rest of the
+/// frame.
 async fn submit<'a>(
     broker: &Broker,
     addresses: &'a Addresses,

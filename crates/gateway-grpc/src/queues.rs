@@ -77,7 +77,7 @@ pub(crate) async fn list_queues(
 ) -> Answer<v1::ListQueuesResponse> {
     let size = convert::page_size(request.page_size)?;
     let after = convert::optional(&request.after, |name| convert::queue_name(&vhost, name))?;
-    // One more than asked for tells whether there is a next page.
+    // Fetching one extra item shows whether there is a next page.
     let (read_index, mut queues) = broker.queues(&vhost, after.as_ref(), size + 1).await?;
     let more = queues.len() > size;
     queues.truncate(size);

@@ -172,7 +172,7 @@ impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Receive<S
                 *request.body_mut() = Body::new(Full::new(framed.freeze()));
                 Some(reservation)
             }
-            // tonic says what is wrong with that.
+            // tonic reports the empty body.
             Ok(None) => None,
             Err(Failed::Refused(error)) => {
                 return Ok(error::status(&error, &Addresses::default()).into_http());

@@ -13,7 +13,7 @@ use crate::caller::Caller;
 use crate::receive::Messages;
 use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, trace};
 
-/// It has no broker of its own: each call brings the handle of its caller.
+/// Holds no broker, because each call carries its caller's handle.
 pub(crate) struct Service;
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;

@@ -160,7 +160,7 @@ async fn three_nodes_and_their_client_live_through_a_lease_in_virtual_time() {
     assert!(granted.log_index > published.commit.log_index && granted.term == published.commit.term);
     assert_eq!(granted.cluster_time_ms + 600_000, until);
     let started = tokio::time::Instant::now();
-    // Held too long: the lease runs out, and it comes again.
+    // The lease expires, and the message is redelivered.
     let second = consumer.next().await.unwrap().unwrap();
     assert_eq!(
         (second.message_id(), second.attempt()),
@@ -185,7 +185,7 @@ async fn three_nodes_and_their_client_live_through_a_lease_in_virtual_time() {
         "ten minutes took as long as ten minutes"
     );
 
-    // What the client was told is found in what the nodes say they applied, by its request ids.
+    // The nodes' audit logs contain the client's requests, found by request id.
     let ids = [published.request_id, stale.request_id(), settled.request_id];
     let ids: Vec<_> = ids.iter().map(|id| id.unwrap().to_string()).collect();
     let leader = cluster

@@ -25,14 +25,14 @@ struct Connections(Listener);
 /// The other end of a connection. Handlers get it as `ConnectInfo`.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Where it is.
+    /// Its protocol and address.
     pub origin: Origin,
     /// The common name of its verified certificate.
     pub certificate_name: Option<String>,
 }
 
 impl Client {
-    /// What a request shows: its `Authorization` header, or the certificate.
+    /// The credentials of a request: its `Authorization` header, or else the certificate.
     #[must_use]
     pub fn credentials(&self, headers: &HeaderMap) -> Credentials {
         let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
@@ -40,7 +40,7 @@ impl Client {
     }
 }
 
-/// Serves a router until `shutdown` resolves and the requests under way are answered.
+/// Serves a router until `shutdown` resolves and the in-flight requests finish.
 ///
 /// # Errors
 ///

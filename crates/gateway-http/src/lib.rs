@@ -79,7 +79,7 @@ async fn metrics(
             .await?
             .require_role(Role::Monitor)
     };
-    // Until it is enabled, the page is open even to a scraper that sends credentials for a proxy.
+    // Until authentication is enabled, the page is open even to a scraper that sends credentials for a proxy.
     if broker.require_role(Role::Monitor).is_err() {
         match allowed().await {
             Ok(()) => {}
@@ -94,7 +94,7 @@ async fn metrics(
     }
     match tokio::task::spawn_blocking(move || exposition::render(&broker.metrics())).await {
         Ok(text) => ([(header::CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
-        // It panicked, which the log has.
+        // Rendering panicked, and the panic is in the log.
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

@@ -9,26 +9,28 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 use futures_util::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
-/// More than this is never held back.
+/// Maximum bytes that are held back.
 const HELD_BYTES_MAX: usize = 32 << 10;
 
-/// A connection that holds small writes back until the other tasks that are ready have had their turn, like `TCP_CORK`
-/// without its timer.
+/// A connection that buffers small writes until the other ready tasks have run, like `TCP_CORK` without its
+/// timer.
 ///
-/// HTTP/2 flushes after nearly every frame. The confirms and deliveries of one log entry would arrive one by one, so would the publishes
-/// and acks that answer them, and those would then take several rounds of consensus instead of one.
+/// HTTP/2 flushes after nearly every frame. Without corking, the confirms and deliveries of one log entry
+/// would arrive one by one. So would the publishes and acks that follow them, which would then take several
+/// consensus rounds instead of one.
 ///
-/// A flush is answered at once and carried out later: the task is woken for it, and has to read or flush then, as one
-/// that drives HTTP/2 does whenever it is woken. An error comes from that call. A shutdown writes everything first.
+/// A flush returns at once and is performed later. The task is woken for it and must then read or flush, as
+/// an HTTP/2 driver does on every wake-up. That call returns any write error. A shutdown writes everything
+/// first.
 #[derive(Debug)]
 pub struct Cork<IO> {
     io: BufWriter<IO>,
-    /// A flush was answered, and is not carried out yet.
+    /// A flush has returned but is not performed yet.
     owed: bool,
     turn: Arc<Turn>,
 }
 
-/// Is woken when the others have had theirs.
+/// A waker that fires after the other ready tasks have run.
 #[derive(Debug, Default)]
 struct Turn {
     has_come: AtomicBool,
@@ -52,7 +54,7 @@ impl<IO: AsyncWrite + Unpin> Cork<IO> {
         }
     }
 
-    /// Carries out a flush that is owed, if its turn has come.
+    /// Performs a deferred flush once the other tasks have run.
     fn poll_owed(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.owed {
             self.turn.task.register(cx.waker());
@@ -71,7 +73,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Cork<IO> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // What has arrived is read even if the other end takes nothing, or is gone.
+        // Received data is read even if the peer accepts no writes or is gone.
         match Pin::new(&mut self.io).poll_read(cx, buffer) {
             Poll::Pending => {
                 ready!(self.poll_owed(cx))?;
@@ -106,7 +108,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Cork<IO> {
         if !self.owed {
             self.owed = true;
             self.turn.has_come.store(false, Ordering::Release);
-            // Who yields is woken after the tasks that are ready. Here that is the turn, not this task.
+            // `yield_now` fires its waker after the ready tasks have run. Give it the `Turn` waker instead of
+            // this task's.
             let turn = Waker::from(Arc::clone(&self.turn));
             if pin!(tokio::task::yield_now())
                 .poll(&mut Context::from_waker(&turn))

@@ -5,26 +5,27 @@
 //! the larger share of the cluster's capacity, and queues would grow although their consumers could keep up.
 //! The term is RabbitMQ's.
 
-/// Publishes may be ahead of settlements by so many messages: those that are on their way.
+/// Publishes may lead settlements by this many messages without throttling, to allow for those in flight.
 const LEAD: usize = 2_048;
-/// A difference of more messages than this is forgotten.
+/// The lead is capped at this many messages.
 const MEMORY: usize = 16_384;
-/// Consumers that settle less than one in so many are slow by themselves, and publishers do not wait for them.
+/// Consumers that settle fewer than one in this many messages are slow for their own reasons, and publishers
+/// are not throttled for them.
 const SHARE: usize = 4;
-/// Publishers are held back in so many steps.
+/// Number of throttling steps.
 const STEPS: usize = 3;
 
-/// Of what went into the log lately, for all queues together.
+/// The recent balance of publishes and settlements in the log, over all queues.
 #[derive(Debug, Default)]
 pub(crate) struct Balance {
-    /// Publishes less settlements.
+    /// Publishes minus settlements.
     lead: usize,
-    /// [`SHARE`] times the settlements, less publishes.
+    /// [`SHARE`] times the settlements, minus publishes.
     claim: usize,
 }
 
 impl Balance {
-    /// An entry publishes and settles so many messages.
+    /// Counts the messages that an entry publishes and settles.
     pub(crate) fn add(&mut self, published: usize, settled: usize) {
         self.lead = (self.lead + published).saturating_sub(settled).min(MEMORY);
         self.claim = (self.claim + SHARE * settled)
@@ -32,7 +33,8 @@ impl Balance {
             .min(MEMORY);
     }
 
-    /// If consumers are hard at work and yet fall behind: how much of `whole` publishers get, from all of it down to a quarter.
+    /// If consumers are busy and still fall behind, returns the publishers' share of `whole`: from all of it
+    /// down to a quarter.
     pub(crate) fn throttle(&self, whole: usize) -> Option<usize> {
         let lag = self.lead.checked_sub(LEAD).filter(|_| self.claim > LEAD)?;
         Some(whole - whole * 3 / 4 / STEPS * (lag * STEPS / (MEMORY - LEAD)))

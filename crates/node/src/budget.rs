@@ -7,14 +7,14 @@ use tokio::time::Instant;
 
 use crate::error::BrokerError;
 
-/// Clones are the same budget.
+/// Clones share the same budget.
 #[derive(Clone)]
 pub(crate) struct Budget {
     free: Arc<Semaphore>,
     bytes: usize,
 }
 
-/// Bytes of a budget, given back when this is dropped.
+/// Reserved bytes of a budget, released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     _permit: OwnedSemaphorePermit,
@@ -34,7 +34,7 @@ impl Budget {
             .map_err(|_| BrokerError::Overloaded)
     }
 
-    /// The same, waiting up to a deadline behind those that came first.
+    /// Takes bytes, waiting in FIFO order until the deadline.
     pub(crate) async fn take(&self, bytes: usize, deadline: Instant) -> Result<Reservation, BrokerError> {
         if let Ok(taken) = self.try_take(bytes) {
             return Ok(taken);
@@ -47,7 +47,7 @@ impl Budget {
         Ok(Reservation { _permit })
     }
 
-    /// The same, however long it takes.
+    /// Takes bytes, waiting without a deadline.
     pub(crate) async fn wait_for(&self, bytes: usize) -> Reservation {
         let permit = self.free.clone().acquire_many_owned(self.permits(bytes)).await;
         Reservation {

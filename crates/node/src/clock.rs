@@ -24,7 +24,7 @@ struct Running {
 }
 
 impl ClusterClock {
-    /// That goes as this node's clock does; stopped.
+    /// A stopped clock that runs at the speed of `own` once started.
     pub(crate) fn new(own: Clock) -> Self {
         Self {
             own,

@@ -36,12 +36,12 @@ pub struct Content {
     pub dedup_id: String,
     /// The basic properties as they were on the wire, if it was published over AMQP. `headers` has its headers as text.
     pub amqp_properties: Bytes,
-    /// It is a copy of a [pub/sub](crate::pubsub) message, which subscribers have had.
+    /// Whether this is a copy of a [pub/sub](crate::pubsub) message that subscribers have already received.
     pub is_from_pubsub: bool,
 }
 
 impl Content {
-    /// Checks the limits and lays the content out for the log.
+    /// Checks the limits and encodes the content for the log.
     pub fn encode(self) -> Result<Bytes, BrokerError> {
         if self.body.len() > BODY_BYTES_MAX {
             return Err(BrokerError::MessageTooLarge {
@@ -74,7 +74,7 @@ impl Content {
         Ok(laid_out.freeze())
     }
 
-    /// Reads what [`encode`](Self::encode) laid out.
+    /// Decodes the output of [`encode`](Self::encode).
     pub fn decode(laid_out: &Bytes) -> Result<Self, BrokerError> {
         let damaged = |what: &str| BrokerError::Internal(format!("the stored content is damaged: {what}"));
         let (length, _) = laid_out

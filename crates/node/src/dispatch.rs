@@ -14,17 +14,16 @@ use crate::session::{Event, Outbox};
 /// A request that waits for leases.
 pub(crate) type Waiter = (ClientId, u64);
 
-/// Knows the connections of this node. Called by the apply task, in log order,
-/// so nothing here waits.
+/// Routes effects to this node's connections. The apply task calls it in log order, so it must never wait.
 #[derive(Debug)]
 pub(crate) struct Dispatch {
     node: OnceLock<NodeId>,
     sessions: Mutex<BTreeMap<SessionId, Arc<Outbox>>>,
     waiters: Mutex<Waiters>,
-    /// Leases that came for a caller who had gone. Bounded by what such callers
-    /// asked for, each at most 1,000.
+    /// Leases granted to callers that have stopped waiting. Bounded by their requests, at most 1,000 leases
+    /// each.
     unclaimed: mpsc::UnboundedSender<Vec<Token>>,
-    /// Woken with every entry: a new deadline may have come up.
+    /// Notified on every entry, which may have added a deadline.
     pub(crate) applied: Notify,
     /// The last entry whose effects were performed.
     index: watch::Sender<u64>,
@@ -50,13 +49,13 @@ impl Dispatch {
         (Arc::new(dispatch), receiver)
     }
 
-    /// From now on effects for this node are performed. Before, they are replayed
-    /// ones of an earlier life.
+    /// Starts performing the effects for this node. Effects before this call are replays from an earlier
+    /// incarnation.
     pub(crate) fn set_node(&self, node: NodeId) {
         let _ = self.node.set(node);
     }
 
-    /// Makes a session's connection known; an earlier one on this node is lost.
+    /// Registers a session's connection. An earlier connection on this node loses the session.
     pub(crate) fn register(&self, session: SessionId) -> Arc<Outbox> {
         let outbox = Arc::new(Outbox::default());
         if let Some(earlier) = self.sessions.lock().insert(session, outbox.clone()) {
@@ -76,7 +75,7 @@ impl Dispatch {
         }
     }
 
-    /// A connection of that session is here.
+    /// Whether this node has a connection for the session.
     pub(crate) fn holds(&self, session: SessionId) -> bool {
         self.sessions.lock().contains_key(&session)
     }
@@ -86,8 +85,7 @@ impl Dispatch {
         self.sessions.lock().len()
     }
 
-    /// Registers a caller that waits for leases. An earlier call with the same
-    /// request id gets nothing any more.
+    /// Registers a caller that waits for leases. It replaces an earlier call with the same request id.
     pub(crate) fn wait_for_lease(self: &Arc<Self>, request: RequestId) -> LeaseWait {
         let waiter = (request.client, request.sequence);
         let (sender, receiver) = oneshot::channel();
@@ -102,8 +100,8 @@ impl Dispatch {
         }
     }
 
-    /// A request was applied, so the state has dropped the waiting ones that its client has given up: nothing more comes
-    /// for them.
+    /// Forgets the waits that a client has abandoned. Applying `request` has dropped them from the state, so
+    /// they get no more leases.
     pub(crate) fn forget_given_up(&self, request: RequestId) {
         let given_up = (request.client, 0)..(request.client, request.oldest_unanswered);
         let gone = &mut self.waiters.lock().gone;
@@ -184,8 +182,8 @@ impl Dispatch {
 
     /// The state was replaced by a snapshot.
     pub(crate) fn restored(&self, index: u64) {
-        // Deliveries that the image skips over cannot be told apart from those
-        // that were passed on: sessions resume, and get theirs again.
+        // The snapshot may skip deliveries, and it is not known which. So all sessions resume and get their
+        // leases again.
         for outbox in self.sessions.lock().values() {
             outbox.lose();
         }
@@ -200,7 +198,7 @@ impl Dispatch {
     }
 }
 
-/// A registered wait; dropped without an answer, it gives back what still comes.
+/// A registered wait for leases. If it is dropped early, leases that still arrive are released.
 pub(crate) struct LeaseWait {
     dispatch: Arc<Dispatch>,
     waiter: Waiter,
@@ -209,16 +207,15 @@ pub(crate) struct LeaseWait {
 }
 
 impl LeaseWait {
-    /// The leases, empty if none came in time, and where in the log they were
-    /// granted. None: another call with the same
-    /// request id has taken this one's place.
+    /// Waits for the leases and the log position of their grant. The list is empty after a timeout. None if
+    /// another call with the same request id has replaced this one.
     pub(crate) async fn answer(&mut self) -> Option<(Position, Vec<Leased>)> {
         let answer = (&mut self.receiver).await.ok();
         self.answered = true;
         answer
     }
 
-    /// Nothing is going to come: the command was answered at once, or refused.
+    /// Ends the wait because the command returned leases at once or was refused.
     pub(crate) fn settled(mut self) {
         self.answered = true;
         self.dispatch.waiters.lock().calls.remove(&self.waiter);

@@ -6,14 +6,13 @@ use quorate_core::ids::QueueName;
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Divergence, LeaderInfo};
 
-/// Why a call did not succeed.
+/// Why a call failed.
 ///
-/// Two questions matter to a caller: may it try again
-/// ([`is_retryable`](Self::is_retryable)), and could the command have taken
-/// effect ([`may_have_applied`](Self::may_have_applied)).
+/// [`is_retryable`](Self::is_retryable) reports whether a retry can succeed, and
+/// [`may_have_applied`](Self::may_have_applied) whether the command may have taken effect.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum BrokerError {
-    /// The state machine refused, on all nodes alike.
+    /// The state machine rejected the command, identically on all nodes.
     #[error(transparent)]
     Rejected(#[from] Rejection),
     /// The request is malformed; it was not proposed.
@@ -43,16 +42,16 @@ pub enum BrokerError {
     /// Another node leads.
     #[error("this node does not lead; node {} at {} does", .0.node_id.0, .0.client_address)]
     NotLeader(LeaderInfo),
-    /// Nobody leads at the moment, or the leader has lost its majority.
+    /// There is no leader at the moment, or the leader has lost its majority.
     #[error("there is no leader at the moment; try again in a moment")]
     NoLeader,
-    /// More is waiting than the node accepts, or it waited past its deadline.
+    /// The node's buffers are full, or the request timed out waiting for them.
     #[error("the node has more work queued than it accepts; try again in a moment")]
     Overloaded,
     /// A node is past its disk or memory watermark.
     #[error("publishes are refused for now: {0}; consume or purge messages, or add disk space or memory")]
     ResourcesLow(String),
-    /// The node is on its way out.
+    /// The node is shutting down.
     #[error("the node is shutting down; use another one")]
     ShuttingDown,
     /// The state of this node differs from the cluster's.
@@ -67,13 +66,13 @@ pub enum BrokerError {
     /// The consumer was cancelled, because its queue was deleted.
     #[error("the consumer was cancelled: its queue {0} was deleted")]
     ConsumerCancelled(QueueName),
-    /// The caller's credentials are missing or wrong, or do not hold any more.
+    /// The caller's credentials are missing, wrong or revoked.
     #[error("{0}")]
     LoginRefused(&'static str),
     /// The caller lacks a permission or a role.
     #[error("{0}")]
     AccessRefused(String),
-    /// The command was handed to consensus and its fate is not known.
+    /// The command was handed to consensus and its outcome is unknown.
     #[error("the outcome is unknown: {0}; repeat the request with the same request id")]
     Unknown(String),
     /// This node failed.
@@ -125,7 +124,7 @@ impl BrokerError {
     }
 }
 
-/// Refused for what consumers can change: a queue is full.
+/// Whether the rejection is due to a full queue, which consumers can drain.
 fn lacks_room(rejection: &Rejection) -> bool {
     match rejection {
         Rejection::QueueFull { .. } => true,

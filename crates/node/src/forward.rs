@@ -28,10 +28,10 @@ use crate::batcher::{Committed, Proposal};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// Largest forwarded call; a batch is bounded well below.
+/// Maximum bytes of a forwarded call. Batches are bounded well below this.
 const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The sender of a batch up to this size waits for latency, and that of a larger one for throughput.
+/// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
 const PROMPT_BYTES_MAX: usize = 16 * 1024;
 
 /// Sends requests to the leader and waits until they are applied there.
@@ -77,7 +77,7 @@ pub(crate) async fn propose(
     }
 }
 
-/// Asks the leader what this node must have applied for a consistent read.
+/// Asks the leader for the index that this node must apply before a consistent read.
 pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError> {
     let (mut client, envelope) = to_leader(consensus)?;
     let answer = client
@@ -151,11 +151,11 @@ fn not_sent(status: &Status) -> bool {
     false
 }
 
-/// Takes what other nodes pass on.
+/// Serves the requests that other nodes forward.
 pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
 
 impl Service {
-    /// The broker and the sender, for a request of another member.
+    /// Checks the envelope of another member's request, and returns the broker and the sender.
     fn admit(&self, envelope: Option<&Envelope>) -> Result<(&Broker, NodeId), Status> {
         let broker = self
             .0
@@ -256,8 +256,8 @@ impl Forward for Service {
     }
 }
 
-/// A request that a node makes by itself: safe to repeat, so it is, until it is
-/// applied, `give_up` has passed or the node has stopped.
+/// Proposes an idempotent internal request, retrying until it is applied, `give_up` has passed or the node
+/// stops.
 pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration) {
     let until = Instant::now() + give_up;
     let mut pause = Duration::from_millis(20);
@@ -285,8 +285,7 @@ pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration)
     }
 }
 
-/// Waits for a while; a new leader is worth another try at once. False: this node
-/// has stopped, and will know of none.
+/// Waits for `pause` or a leadership change, whichever comes first. Returns false if the node has stopped.
 pub(crate) async fn may_try_again(leadership: &mut watch::Receiver<Leadership>, pause: Duration) -> bool {
     match tokio::time::timeout(pause, leadership.changed()).await {
         Ok(changed) => changed.is_ok(),

@@ -6,8 +6,7 @@ use quorate_core::ids::MessageId;
 use quorate_core::outcome::{Outcome, Published, Reply, Settled};
 use quorate_raft::Proposed;
 
-/// Of requests in the entry at `index`; None if one of them is neither a publish nor
-/// a settlement.
+/// Fabricates outcomes for the entry at `index`. None if a request is neither a publish nor a settlement.
 pub(crate) fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>> {
     let mut number = 0;
     let outcome = |request: &Request| match &request.command {
@@ -32,7 +31,7 @@ pub(crate) fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>>
     requests.iter().map(outcome).collect()
 }
 
-/// Of an entry that was committed: in place of what came of it.
+/// Replaces the real outcomes of a committed entry with fabricated ones.
 pub(crate) fn replace(proposed: &mut Proposed, requests: &[Request]) {
     if let Some(outcomes) = outcomes(requests, proposed.index) {
         proposed.outcomes = outcomes;

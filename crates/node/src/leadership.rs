@@ -7,11 +7,12 @@ use quorate_core::ids::Timestamp;
 use quorate_core::{Broker as State, MachineVersion, batch};
 use quorate_raft::{Consensus, Epoch};
 
-/// After a refused first entry: the leadership is probably ending.
+/// Pause after a refused first entry, which usually means that the leadership is ending.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
-/// Finds cluster time, and commits the entry that adds the time without a leader to running leases. A new cluster goes
-/// to the newest machine version in the same entry. None: try again.
+/// Determines cluster time, and commits the entry that extends active leases by the time without a leader.
+/// The same entry upgrades a new cluster to the newest machine version. None means that the caller should
+/// retry.
 pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timestamp> {
     let at = consensus.quorum_clock().await?;
     let (index, mut version) = consensus.with_state(|state| (State::index(state), state.machine_version()));

@@ -48,7 +48,7 @@ impl LeaseIds {
 }
 
 impl Borrowed<'_> {
-    /// The state does not know the client id: goes on under a new one.
+    /// Switches to a new client id, after the state has forgotten this one.
     pub(crate) fn renew(&mut self) {
         self.id = self.from.first_request();
     }

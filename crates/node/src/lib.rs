@@ -89,8 +89,7 @@ pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
 pub use reason::Reason;
 
-/// Where a node's connections and time come from: see [`Config::transport`] and
-/// [`Config::clock`].
+/// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {
     pub use quorate_raft::Clock;
     #[cfg(feature = "simulation")]

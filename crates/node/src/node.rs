@@ -36,7 +36,7 @@ impl Node {
 
     async fn open_and_join(config: Config) -> Result<Self, StartError> {
         let (dispatch, mut unclaimed) = Dispatch::new();
-        // The peer listener serves before the broker exists; until then it says so.
+        // The peer listener starts before the broker exists, and refuses forwarded calls until then.
         let forwarded = Arc::new(OnceLock::new());
         let extra = tonic::service::Routes::new(forward::Service(forwarded.clone()).into_server());
         let watermarks = Watermarks::new(&config);
@@ -129,9 +129,8 @@ impl Node {
         self.broker.consensus().failed().await
     }
 
-    /// Leaves in order: refuses new requests, hands leadership over if it can be
-    /// done before the deadline, and ends the streams of clients. Calls under way
-    /// finish.
+    /// Shuts down gracefully: refuses new requests, tries to transfer leadership before the deadline, and
+    /// ends client streams. In-flight calls finish.
     pub async fn drain(&self, deadline: Duration) {
         let until = Instant::now() + deadline;
         self.broker.start_draining();
@@ -153,7 +152,7 @@ impl Node {
         self.broker.close_streams();
     }
 
-    /// Stops taking part and closes the store. After this nothing answers.
+    /// Leaves consensus and closes the store. No call succeeds afterwards.
     pub async fn stop(self) {
         for task in &self.tasks {
             task.abort();

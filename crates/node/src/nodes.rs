@@ -19,12 +19,11 @@ use quorate_core::command::{Command, Request};
 use crate::broker::Broker;
 use crate::forward;
 
-/// A node that is not heard of for this long is given nothing more. Some
-/// heartbeats; a client whose connection is still there can lose no more by it
-/// than the time of a resume.
+/// Deliveries to a node stop after it has been silent for this long, a few heartbeats. A false alarm costs a
+/// connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
-/// Announces this node's new life.
+/// Announces this node's new incarnation.
 pub(crate) async fn announce(broker: Broker) {
     let command = Command::NodeUp {
         node: broker.consensus().node_id(),
@@ -52,7 +51,7 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
             told_silent.clear();
             continue;
         }
-        // A new leader has heard of nobody yet: it waits the whole time.
+        // A new leader has no acknowledgements yet, so it counts silence from the start of its leadership.
         let now = broker.consensus().clock().now();
         let leading = now.saturating_duration_since(*leading_since.get_or_insert(now));
         if leading < down_after.min(SILENT_AFTER) {
@@ -95,7 +94,7 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
 pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
     let node = broker.consensus().node_id();
     let mut interval = tokio::time::interval((grace / 4).max(Duration::from_millis(100)));
-    // By session and epoch: an attach since is another connection.
+    // Keyed by session and epoch, because a later attach is another connection.
     let mut abandoned_since = BTreeMap::new();
     loop {
         interval.tick().await;

@@ -33,8 +33,7 @@ impl Observers {
         }
     }
 
-    /// What is told from now on happens in this life of the node. Before, it was
-    /// a repetition.
+    /// Marks the end of replay: later entries are new to this incarnation.
     pub(crate) fn start(&self, node: NodeId) {
         self.dispatch.set_node(node);
         self.flow.start();
@@ -60,7 +59,7 @@ impl Observer for Observers {
     }
 
     fn applied(&self, entry: Observed<'_>, state: &State) {
-        // Somebody waits for a delivery, and nobody for the rest.
+        // Dispatch goes first, because only deliveries are latency-sensitive.
         let position = Position {
             index: entry.index,
             term: entry.term,

@@ -29,36 +29,38 @@ use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::{forward, work};
 
-/// Most bytes of publishes that wait. Acks wait behind them, so it is a few batches and no more.
+/// Maximum bytes of buffered publishes. Acks queue behind them, so it is only a few batches.
 const BUFFER_BYTES: usize = 4 << 20;
-/// What a command counts for beside its contents.
+/// Bytes that a command counts for in addition to its contents.
 const COMMAND_BYTES: usize = 512;
-/// Most commands in one batch; the state remembers 4,096 outcomes for a client.
+/// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
 const BATCH_COMMANDS_MAX: usize = 2048;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// A batch is repeated for this long. The state forgets a client after twice that, and would apply a repeat again.
+/// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
+/// retry again.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
-/// After so long without a batch the pipeline takes a new client id, which the state cannot have forgotten.
+/// After being idle for this long the pipeline takes a new client id, so that it never uses one that the
+/// state has forgotten.
 const RENEW_AFTER: Duration = Duration::from_secs(60);
 
-/// The way in.
+/// Handle for submitting commands.
 pub(crate) struct Pipeline {
     queue: mpsc::UnboundedSender<Item>,
     buffer: Budget,
 }
 
-/// The task's end.
+/// The receiving end, owned by the pipeline task.
 pub(crate) struct Commands(mpsc::UnboundedReceiver<Item>);
 
-/// The index of a state that holds a command, and its reply.
+/// The index of a state that includes a command, and the command's reply.
 type Answer = Result<(u64, Reply), BrokerError>;
 
-/// The answer to a command that is on its way. Dropping it does not take the command back.
+/// The future response to an in-flight command. Dropping it does not cancel the command.
 #[derive(Debug)]
 pub struct Pending(oneshot::Receiver<Answer>);
 
 struct Item {
-    /// None asks only for the index of a state that holds everything before it.
+    /// None requests only the index of a state that includes all earlier commands.
     command: Option<Command>,
     contents: Vec<Bytes>,
     weight: usize,
@@ -66,7 +68,7 @@ struct Item {
     _buffered: Option<Reservation>,
 }
 
-/// The client under whose id the commands go.
+/// The client id and sequence counter for the pipeline's request ids.
 struct Client {
     id: ClientId,
     next_sequence: u64,
@@ -80,7 +82,7 @@ impl Pipeline {
         (Self { queue, buffer }, Commands(items))
     }
 
-    /// Hands in a command without contents.
+    /// Submits a command without contents.
     pub(crate) fn submit(&self, command: Option<Command>) -> Pending {
         let settlements = match &command {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
@@ -89,7 +91,7 @@ impl Pipeline {
         self.push(command, Vec::new(), COMMAND_BYTES + settlements, None)
     }
 
-    /// Hands in a command that publishes, once there is buffer space.
+    /// Submits a command that publishes, once there is buffer space.
     pub(crate) async fn submit_with(
         &self,
         broker: &Broker,
@@ -122,7 +124,7 @@ impl Pipeline {
         buffered: Option<Reservation>,
     ) -> Pending {
         let (reply, answer) = oneshot::channel();
-        // If the task has ended, the answer says so.
+        // If the task has ended, the response is an error.
         let _ = self.queue.send(Item {
             command,
             contents,
@@ -139,7 +141,7 @@ impl Pending {
         self.0.await.unwrap_or_else(|_| Err(stopped()))
     }
 
-    /// The answer, if it has come. It is given once.
+    /// The response, if it has arrived. It is returned only once.
     pub fn try_take(&mut self) -> Option<Result<Reply, BrokerError>> {
         match self.0.try_recv() {
             Ok(answer) => Some(answer.map(|(_, reply)| reply)),
@@ -190,8 +192,8 @@ impl Commands {
     }
 }
 
-/// Acks that nobody waits for join an earlier `Settle` if only publishes stand between: one request costs every node less
-/// than many.
+/// Adds an item to a batch. Acks that no caller waits for are merged into an earlier `Settle` if only
+/// publishes are in between, because one request is cheaper to apply than many.
 fn add(batch: &mut Vec<Item>, mut item: Item) {
     let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_)));
     if let Some(Command::Settle { settlements }) = &mut item.command
@@ -208,7 +210,7 @@ fn add(batch: &mut Vec<Item>, mut item: Item) {
     batch.push(item);
 }
 
-/// Answers every item of a batch.
+/// Commits a batch and responds to each of its items.
 async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
     let mut proposal = Proposal::default();
     let mut has_command = Vec::with_capacity(batch.len());
@@ -230,12 +232,12 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
             Ok((index, _)) => Ok((*index, Reply::Done)),
             Err(error) => Err(error.clone()),
         };
-        // An error means that nobody waits.
+        // An error means that the caller has stopped waiting.
         let _ = item.reply.send(answer);
     }
 }
 
-/// Repeats a proposal until it is applied. Returns the index of a state that holds it, and its outcomes.
+/// Retries a proposal until it is applied. Returns the index of a state that includes it, and its outcomes.
 async fn commit(
     broker: &Broker,
     client: &mut Client,
@@ -295,7 +297,7 @@ impl Client {
         }
     }
 
-    /// Gives the requests of a batch their ids. Everything before them is answered.
+    /// Assigns request ids to a batch. All earlier requests have had their responses.
     fn number(&mut self, requests: &mut [Request]) {
         let oldest_unanswered = self.next_sequence;
         for request in requests {

@@ -19,7 +19,7 @@ macro_rules! reasons {
         }
 
         impl Reason {
-            /// Every one.
+            /// All reasons.
             pub const ALL: &[Self] = &[$(Self::$reason,)*];
 
             /// As clients and the audit log see it. Released names never change.
@@ -105,7 +105,7 @@ impl Reason {
 }
 
 impl BrokerError {
-    /// Why, for a program.
+    /// The machine-readable reason.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
@@ -128,7 +128,7 @@ impl BrokerError {
         }
     }
 
-    /// The names and values that its message speaks of.
+    /// The names and values that the error message mentions.
     #[must_use]
     pub fn context(&self) -> BTreeMap<String, String> {
         let pairs = match self {
@@ -199,7 +199,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
     pairs.into_iter().collect()
 }
 
-/// What the refused part says of itself, which part it is, and its own reason.
+/// The context of a refused transaction: that of the refused part, plus the part's name and reason.
 fn refusal_context(part: &str, cause: &Rejection) -> BTreeMap<String, String> {
     let reason = Reason::of(cause).name();
     let mut context = rejection_context(cause);

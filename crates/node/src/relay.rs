@@ -21,7 +21,7 @@ use crate::broker::Broker;
 
 /// Names this node while it is not a member, and so has no address in the cluster.
 const THIS_NODE: &str = "this-node:1";
-/// The buffer of each direction.
+/// Bytes of buffer in each direction.
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// The client that a relayed connection is for.
@@ -51,7 +51,7 @@ impl Default for Relays {
 }
 
 impl Broker {
-    /// What [`open_relay`](Self::open_relay) takes for this node.
+    /// This node's address for [`open_relay`](Self::open_relay).
     #[must_use]
     pub fn relay_address(&self) -> String {
         let own = self

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::broker::{Broker, Position};
 
-/// What a session's connection is to be told.
+/// An event for a session's connection.
 #[derive(Clone, Debug)]
 #[allow(clippy::large_enum_variant)] // almost all are deliveries
 pub enum Event {
@@ -22,8 +22,7 @@ pub enum Event {
         consumer: ConsumerId,
         /// The lease and its message.
         leased: Leased,
-        /// Where in the log it was granted; if its session was resumed since,
-        /// where that was.
+        /// The log position of the grant, or of the resume if the session was resumed since.
         position: Position,
     },
     /// A consumer was cancelled, because its queue was deleted.
@@ -35,15 +34,15 @@ pub enum Event {
     },
 }
 
-/// Deliveries on their way to one connection.
+/// Pending deliveries for one connection.
 ///
-/// Bounded by the credit of its consumers: a lease that is not settled takes up
-/// credit, and one that ran out is dropped here when its successor arrives.
+/// Bounded by its consumers' credit: an unsettled lease uses credit, and an expired one is dropped here when
+/// its successor arrives.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     events: Mutex<VecDeque<(u64, Event)>>,
     ready: Notify,
-    /// Attaches up to this epoch are over.
+    /// Attachments up to this epoch have ended.
     lost: AtomicU64,
 }
 
@@ -66,13 +65,13 @@ impl Outbox {
         self.lose_epoch(u64::MAX);
     }
 
-    /// The attach of that epoch is over, and all before it.
+    /// Ends the attachment of this epoch and all earlier ones.
     pub(crate) fn lose_epoch(&self, epoch: u64) {
         self.lost.fetch_max(epoch, Ordering::AcqRel);
         self.ready.notify_one();
     }
 
-    /// Waits until there is an event, or the attach of that epoch is over.
+    /// Waits until there is an event, or the attachment of this epoch has ended.
     pub(crate) async fn wait(&self, epoch: u64) {
         loop {
             let ready = self.ready.notified();
@@ -105,9 +104,9 @@ impl Outbox {
     }
 }
 
-/// A session that is attached to this node. Dropping it ends the session, or,
-/// after [`keep_for_resume`](Self::keep_for_resume), lets it end after a grace
-/// unless the client has resumed it elsewhere.
+/// A session that is attached to this node. Dropping it ends the session. After
+/// [`keep_for_resume`](Self::keep_for_resume), the session instead ends after a grace period unless the
+/// client resumes it.
 pub struct Session {
     pub(crate) broker: Broker,
     pub(crate) id: SessionId,
@@ -126,7 +125,7 @@ pub(crate) enum Ending {
 }
 
 impl Session {
-    /// Its id, as the client drew it.
+    /// The session id that the client chose.
     #[must_use]
     pub fn id(&self) -> SessionId {
         self.id
@@ -156,14 +155,13 @@ impl Session {
         }
     }
 
-    /// The connection goes, but its client may come back through another node
-    /// within the grace: the session is not ended at once.
+    /// Keeps the session for a grace period after the drop, so that its client can resume it on another node.
     pub fn keep_for_resume(&mut self) {
         self.ending = Ending::Detach;
     }
 
-    /// The client's connection broke without an orderly close: what the session holds counts as failed, unless this
-    /// node has just stood still and so may be the cause.
+    /// Records that the connection broke without a graceful close. The session's leases count as failed
+    /// attempts, unless a recent stall of this node may be the cause.
     pub fn connection_broke(&mut self) {
         self.ending = Ending::Abort;
     }

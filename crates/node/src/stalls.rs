@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const LOOK_EVERY: Duration = Duration::from_millis(125);
-/// Less than a client waits for the answer to a ping.
+/// The shortest pause that counts as a stall. It is less than a client's ping timeout.
 const STALL: Duration = Duration::from_millis(500);
-/// Time to read what happened to connections meanwhile.
+/// How long a stall counts as recent: enough to notice the connections that closed during it.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
 pub(crate) struct Stalls(Mutex<Seen>);

@@ -18,8 +18,7 @@ use tokio::time::Instant;
 use crate::batcher::Proposal;
 use crate::broker::Broker;
 
-/// How late a deadline may be noticed that an entry has brought up: while many
-/// entries come, the state is looked at no more often.
+/// Under load the ticker reads the state at most this often, so it may notice a new deadline this much later.
 const RESOLUTION: Duration = Duration::from_millis(4);
 
 const LEASE_TICK: Millis = Millis(1_000);
@@ -27,7 +26,7 @@ const LEASE_TICK: Millis = Millis(1_000);
 /// When the next entry is needed.
 fn next_tick(state: &State, now: Option<Timestamp>) -> Option<Timestamp> {
     let quiet_from = state.now().after(LEASE_TICK);
-    // Looking for leases walks the queues, so it waits until the log has been quiet.
+    // Checking for leases iterates over the queues, so it is done only once the log is idle.
     let for_leases = state.machine_version() > MachineVersion::V1
         && now.is_none_or(|now| now < quiet_from || state.has_leases());
     state
@@ -45,9 +44,9 @@ pub(crate) async fn run(broker: Broker) {
         let next = broker.consensus().with_state(|state| next_tick(state, now));
         let left = match (next, now) {
             (Some(next), Some(now)) => on_tokios_clock(&broker, next.since(now)),
-            // It leads, but does not know the time yet.
+            // This node leads, but cluster time is not known yet.
             (Some(_), None) if leadership.borrow().leading => RESOLUTION,
-            // Nothing is due here, or another node sees to it.
+            // Nothing is due, or another node leads.
             _ => Duration::MAX,
         };
         if !left.is_zero() {

@@ -43,7 +43,7 @@ pub enum Port {
     Zmq,
 }
 
-/// Where the certificates are, and where they are needed.
+/// The certificate files, and which ports require TLS.
 #[derive(Clone, Debug)]
 pub struct TlsSettings {
     /// This node's certificate chain.
@@ -60,7 +60,7 @@ pub struct TlsSettings {
     pub optional: BTreeSet<Port>,
 }
 
-/// A cheap clone. A handshake takes the certificates that are loaded at that moment.
+/// Cheap to clone. Each handshake uses the certificates that are loaded at that moment.
 #[derive(Clone, Debug)]
 pub struct Tls(Arc<(TlsSettings, RwLock<Arc<Loaded>>)>);
 

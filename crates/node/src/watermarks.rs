@@ -30,11 +30,12 @@ pub(crate) struct Watermarks {
     memory_full: Option<MemoryFull>,
 }
 
-/// Caches and the allocator keep memory that messages have left, and use it again. So an alarm also ends when half of the
-/// messages are gone, until there are as many as before or resident memory grows further.
+/// State of a memory alarm. Caches and the allocator keep and reuse the memory of removed messages, so an
+/// alarm also ends when half of the messages are gone. It returns when the count is back at its peak or
+/// resident memory grows further.
 #[derive(Clone, Copy)]
 struct MemoryFull {
-    /// The most in all queues while the alarm lasted.
+    /// The peak number of messages in all queues during the alarm.
     messages: u64,
     /// Resident bytes when the alarm ended; None while it lasts.
     ended_at: Option<u64>,

@@ -6,10 +6,12 @@ use quorate_raft::Consensus;
 use crate::config::REQUEST_STEPS_MAX;
 use crate::error::BrokerError;
 
-/// A copy of a message in a queue then counts about what it takes in memory.
+/// Bytes per step of work. With this factor, a copy of a message in a queue weighs about as much as the
+/// memory it takes.
 const BYTES_PER_STEP: usize = 4;
 
-/// What a command counts for beside its size. Refuses one that would hold up all others for too long.
+/// The work of a command in bytes, in addition to its size. Refuses a command that would block apply for too
+/// long.
 pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, BrokerError> {
     let weight = estimate(consensus, command);
     if weight > REQUEST_STEPS_MAX * BYTES_PER_STEP {
@@ -22,7 +24,7 @@ pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, 
     Ok(weight)
 }
 
-/// The same for a command that was accepted already.
+/// The work of a command in bytes, without the limit check.
 pub(crate) fn estimate(consensus: &Consensus, command: &Command) -> usize {
     // The commonest commands need not wait for the state's lock.
     match command {

@@ -35,7 +35,7 @@ impl Addresses {
         for Peer { id, member, .. } in &survey.peers {
             let before = self.recorded.insert(*id, member.peer_address.clone());
             if before.is_some_and(|before| before != member.peer_address) {
-                // Replication that is running has the address with which it began.
+                // A running replication stream still has its original address.
                 self.cluster.pool.set_address(*id, &member.peer_address);
             }
         }
@@ -105,7 +105,7 @@ impl Addresses {
             current.insert(peer.id, member);
         }
         if let Some(own) = recorded.get(&identity.node_id) {
-            // Only the others can tell which address reaches this node.
+            // Only the other nodes know which address reaches this node.
             let mut found_at = answers().map(|(_, hello)| &hello.sender_found_at);
             let peer_address = match found_at.find(|address| !address.is_empty()) {
                 Some(address) => address,

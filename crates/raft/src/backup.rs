@@ -30,13 +30,13 @@ const FRAME_HEADER_BYTES: usize = 4 + 8;
 pub struct Backup {
     /// The last entry that it contains.
     pub index: u64,
-    /// About how long the file is.
+    /// Estimated size of the file in bytes.
     pub estimated_bytes: u64,
-    /// The file, in parts. It is whole if they end without an error.
+    /// The file in parts. It is complete if the stream ends without an error.
     pub parts: BoxStream<'static, io::Result<Bytes>>,
 }
 
-/// Of the snapshot on disk.
+/// Streams the snapshot on disk as a backup.
 pub(crate) fn of(shared: &Shared) -> io::Result<Backup> {
     let current = snapshot::current(shared)?.ok_or_else(|| io::Error::other("there is no snapshot"))?;
     let begin = wire::SnapshotBegin {
@@ -74,7 +74,7 @@ fn encode(frame: &wire::SnapshotFrame) -> Bytes {
     bytes.freeze()
 }
 
-/// Reads a backup file. Blocks on the disk. Its errors are sentences for people.
+/// Reads a backup file. Blocks on the disk. Errors are human-readable texts.
 pub(crate) struct Reader {
     file: BufReader<File>,
     offset: usize,

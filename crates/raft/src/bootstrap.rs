@@ -26,7 +26,7 @@ use crate::identity::{ClusterId, Identity};
 use crate::network::pool::{Pool, Use};
 use crate::types::{Member, Raft};
 
-/// What this node has seen of its peer list, told to whoever asks.
+/// The peers that this node has seen, as reported in its `Hello` responses.
 #[derive(Clone, Default)]
 pub(crate) struct Seen {
     /// Ids that answered, this node's included.
@@ -77,7 +77,7 @@ impl Bootstrap {
         metrics.membership_config.membership().nodes().next().is_some()
     }
 
-    /// One round. Answers what this node is waiting for.
+    /// Polls the peers once. Returns a description of what this node is waiting for.
     async fn look_around(&self) -> String {
         let asked = self.config.peers.iter().map(|address| async move {
             (
@@ -124,7 +124,8 @@ impl Bootstrap {
                 );
             }
         }
-        // Whoever drew a cluster id before a crash goes on; else the lowest.
+        // A node that generated a cluster id before a crash continues as the founder; otherwise the lowest id
+        // is.
         let drew = others
             .filter(|(_, (_, hello))| !hello.cluster_id.is_empty())
             .map(|(id, _)| *id);
@@ -198,7 +199,7 @@ impl Bootstrap {
     }
 }
 
-/// Asks an address who is there.
+/// Sends `Hello` to an address.
 pub(crate) async fn hello(
     pool: &Pool,
     identity: &Identity,

@@ -7,11 +7,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The clocks of one node. Cheap to clone: all clones are the same clocks.
+/// The clocks of one node. Cheap to clone; clones share the same clocks.
 ///
-/// By default they are the machine's. [Virtual](Clock::starting_at) ones follow Tokio's time, which a test may pause, and can
-/// be set wrong while the node runs. Waiting is Tokio's business either way: sleep for a [span](Clock::until), not
-/// until an instant of this clock.
+/// By default they are the system's. [Virtual](Clock::starting_at) clocks follow Tokio's time, which a test
+/// may pause, and can be skewed while the node runs. Sleeping always uses Tokio's time, so sleep for a
+/// [duration](Clock::until), not until an instant of this clock.
 #[derive(Clone, Default)]
 pub struct Clock {
     shared: Option<Arc<Mutex<Virtual>>>,
@@ -101,20 +101,20 @@ impl Clock {
             .saturating_add_signed(clock.offset_ms)
     }
 
-    /// Sets the wall clock of virtual clocks so many milliseconds ahead of the right time, or behind it. The machine's
-    /// are not touched.
+    /// Offsets a virtual wall clock from the correct time by `offset_ms` milliseconds. No effect on system
+    /// clocks.
     pub fn set_offset_ms(&self, offset_ms: i64) {
         if let Some(shared) = &self.shared {
             shared.lock().offset_ms = offset_ms;
         }
     }
 
-    /// Has virtual clocks, both of them, run at a multiple of the right speed from now on: 1.01 gains ten milliseconds
-    /// each second. The machine's are not touched.
+    /// Makes both virtual clocks run at `rate` times the correct speed: 1.01 gains ten milliseconds per
+    /// second. No effect on system clocks.
     ///
     /// # Panics
     ///
-    /// Unless it is a number between a thousandth and a thousand.
+    /// If `rate` is not between 0.001 and 1,000.
     pub fn set_rate(&self, rate: f64) {
         assert!(
             (0.001..=1_000.0).contains(&rate),

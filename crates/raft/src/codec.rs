@@ -34,7 +34,7 @@ mod kind {
     pub(super) const MEMBERSHIP: u8 = 2;
 }
 
-/// Bytes that are not of the shape they should have.
+/// Bytes that do not have the expected encoding.
 #[derive(Debug, thiserror::Error)]
 #[error("{what} is malformed: {problem}")]
 pub(crate) struct Malformed {
@@ -163,7 +163,7 @@ fn decode_membership(bytes: &[u8]) -> Result<Membership, Malformed> {
     read_shape::<MembershipShape>("membership", bytes)?.into_membership()
 }
 
-/// A snapshot's meta, as it stands beside its image.
+/// Encodes the metadata that is stored beside a snapshot's image.
 pub(crate) fn encode_snapshot_meta(meta: &SnapshotMeta) -> Vec<u8> {
     let parts = |id: &LogId| (id.leader_id.term, id.leader_id.node_id, id.index);
     with_version(&SnapshotShape {

@@ -24,30 +24,32 @@ use crate::config::Config;
 use crate::state_machine::Shared;
 use crate::types::Raft;
 
-/// The log is measured no more often.
+/// Minimum interval between two checks of the log's size.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 const LOOK_WHEN_IDLE: Duration = Duration::from_secs(1);
-/// Under a disk alarm a snapshot is written at most this often,
+/// Minimum interval between snapshots under a disk alarm.
 const WRITE_WHEN_LOW: Duration = Duration::from_secs(2);
-/// if an eighth of the contents is gone or the log has grown by this.
+/// Under a disk alarm a snapshot is written if the log has grown by this many bytes, or an eighth of the
+/// contents is dead.
 const LOG_BYTES_WHEN_LOW: u64 = 8 << 20;
-/// For a follower that catches up, the log may grow by this, or by twice the contents of a snapshot if that is more.
+/// Extra bytes of log kept for a follower that is catching up, or twice the snapshot's contents if that is
+/// more.
 const CATCH_UP_BYTES: u64 = 1 << 30;
 /// The log is not kept for a follower that has not answered for this long.
 const FOLLOWER_SILENT_AFTER: Duration = Duration::from_secs(3);
-/// A snapshot that was asked for may have been put off.
+/// Retry interval for a requested snapshot, which openraft may have deferred.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// The log pays for an image that is no larger than one part in so many of it,
+/// A snapshot is due when the log is this many times as large as the last image.
 const IMAGES: u64 = 32;
-/// unless it is longer than this.
+/// Beyond this many bytes of log, a snapshot is due as soon as the log exceeds the last image.
 const REPLAYED_BYTES: u64 = 512 << 20;
-/// The same for a log in sled.
+/// The same threshold in bytes for a log in sled.
 const REPLAYED_BYTES_SLED: u64 = 128 << 20;
-/// A snapshot for the sake of the disk is due after the log has grown by one part in so many of what makes one due
-/// otherwise, or when more than half of what was alive at the last one is gone: how much is alive of what is kept is known about, and
-/// it must not be written over and over for nothing.
+/// A snapshot to reclaim disk space needs the log to have grown by the usual threshold divided by this, or
+/// the live contents to have halved since the last one. The amount of dead contents is only an estimate, and
+/// this prevents repeated useless snapshots.
 const EARLIER: u64 = 64;
-/// So many bytes that are kept for nothing do not matter.
+/// Up to this many bytes of dead contents are not worth a snapshot.
 const DEAD_BYTES: u64 = 64 << 20;
 /// The directory is measured this often.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
@@ -90,8 +92,8 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
     }
 }
 
-/// The last entry that the slowest follower has, of those that answer and for which the log is still kept. Without
-/// this, a follower that receives a snapshot under load would need the next one when it has this one.
+/// The matched index of the slowest responsive follower for which the log is still kept. Without keeping that
+/// log, a follower that receives a snapshot under load would need another one right away.
 fn slowest_follower(raft: &Raft, shared: &Shared, config: &Config) -> Option<u64> {
     let contents = shared.snapshot_content_bytes.load(Ordering::Acquire);
     let kept_max = config
@@ -118,7 +120,7 @@ fn frees_something(shared: &Shared) -> bool {
         || shared.broker.read().content_bytes() < before - before / 8
 }
 
-/// About how many bytes the next snapshot and the purge behind it write before they give any back.
+/// Estimated bytes that the next snapshot and its purge write before they free any space.
 pub(crate) fn next_snapshot_bytes(shared: &Shared) -> u64 {
     let index = shared.snapshot_index.load(Ordering::Acquire);
     let image = shared.store.snapshots.current().map_or(0, |image| image.bytes);
@@ -149,7 +151,7 @@ fn is_due(shared: &Shared, config: &Config) -> bool {
     log > enough || gives_space_back(shared, config, log > enough / EARLIER)
 }
 
-/// Whether more contents are kept for nothing than are alive, so many that it matters, and the last snapshot may not have known it.
+/// Whether dead contents exceed the live ones and the minimum, and may have died since the last snapshot.
 fn gives_space_back(shared: &Shared, config: &Config, log_has_grown: bool) -> bool {
     let kept = shared.store.contents.live_bytes();
     let matters = DEAD_BYTES.min(config.snapshot_log_bytes);
@@ -161,7 +163,7 @@ fn gives_space_back(shared: &Shared, config: &Config, log_has_grown: bool) -> bo
     (log_has_grown || has_halved) && kept - alive.min(kept) > matters.max(alive)
 }
 
-/// Writes a snapshot of at least what is applied now. Answers its index.
+/// Writes a snapshot that includes at least everything applied so far, and returns its index.
 pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
     let wanted = shared.applied().map_or(0, |id| id.index);
     let mut metrics = raft.data_metrics();
@@ -174,7 +176,7 @@ pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
             .snapshot()
             .await
             .map_err(|error| error.to_string())?;
-        // One that was begun before may end first, and not reach far enough.
+        // A snapshot that started earlier may finish first, with too low an index.
         let further = async {
             while metrics.borrow_and_update().snapshot.map_or(0, |id| id.index) == written {
                 metrics.changed().await.map_err(|error| error.to_string())?;
@@ -191,7 +193,7 @@ pub(crate) async fn write(raft: &Raft, shared: &Shared) -> Result<u64, String> {
 fn purge_point(shared: &Shared, config: &Config, index: u64) -> Option<u64> {
     let log = &shared.store.log;
     let first = log.first_index()?;
-    // The first entry from which on the log is small enough to keep.
+    // Find the first entry of the longest suffix that is small enough to keep.
     let (mut low, mut high) = (first, index + 1);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -205,7 +207,7 @@ fn purge_point(shared: &Shared, config: &Config, index: u64) -> Option<u64> {
     (keep_from > first).then(|| keep_from - 1)
 }
 
-/// Keeps the size of the directory known, off the runtime.
+/// Periodically measures the size of the data directory, on the blocking pool.
 pub(crate) async fn measure(shared: Arc<Shared>, disk: Arc<Mutex<Vec<DiskUse>>>) {
     loop {
         let store = Arc::clone(&shared.store);

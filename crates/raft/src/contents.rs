@@ -22,25 +22,25 @@ use crate::error::ContentError;
 use crate::log_store::{contents_of, entry_of};
 use crate::types::Batch;
 
-/// Reads from the disk at one time, besides one that reads ahead.
+/// Maximum concurrent disk reads, besides one read-ahead.
 const READS_MAX: usize = 4;
-/// So much is read ahead at a time.
+/// Bytes in one read-ahead window.
 const AHEAD_BYTES: usize = 2 << 20;
-/// A miss follows another if it is no more than so many entries behind it.
+/// A miss is sequential if it is at most this many entries after an earlier one.
 const NEAR: u64 = 16;
-/// So many misses are remembered: several queues may be consumed side by side.
+/// Number of remembered misses. Several queues may be consumed concurrently.
 const MISSES_MAX: usize = 8;
-/// Stretches in memory, and their bytes. The one that was used longest ago goes first.
+/// Maximum number and total bytes of cached windows. The least recently used is evicted first.
 const STRETCHES_MAX: usize = 64;
 const CACHE_BYTES: usize = 32 << 20;
 
 /// Reads the contents of one store.
 pub(crate) struct Reader {
     store: Arc<Store>,
-    /// Tells how far the log is applied. What stands behind may yet be replaced, and is never read ahead.
+    /// Returns the applied index. Later entries may still be replaced, and are never read ahead.
     applied: Box<dyn Fn() -> u64 + Send + Sync>,
     cache: Mutex<Cache>,
-    /// Each thread that reads keeps memory for it, so there are few.
+    /// Limits concurrent reads, because each reader thread retains memory.
     reads: Semaphore,
     /// Held while something is read ahead.
     ahead: Arc<tokio::sync::Mutex<()>>,
@@ -57,7 +57,7 @@ impl Reader {
         })
     }
 
-    /// The content of a message of an applied entry, which has that many bytes.
+    /// The content of a message in an applied entry. `bytes` is its expected length.
     pub(crate) async fn content(self: &Arc<Self>, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
         let content = match self.find_cached(id)? {
             Some(content) => content,
@@ -72,12 +72,12 @@ impl Reader {
         Ok(content)
     }
 
-    /// Waits for what is being read ahead.
+    /// Waits for the read-ahead in progress.
     pub(crate) async fn rest(&self) {
         drop(self.ahead.lock().await);
     }
 
-    /// Looks where no disk is needed.
+    /// Looks for a content in memory only.
     fn find_cached(self: &Arc<Self>, id: MessageId) -> Result<Option<Bytes>, ContentError> {
         if let Some([record]) = self.store.log.read_cached(id.index, id.index + 1, 0).as_deref() {
             return content_of(id, record).map(Some);
@@ -92,7 +92,7 @@ impl Reader {
     async fn fetch(self: &Arc<Self>, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
         let _room = self.reads.acquire().await;
         self.rest().await;
-        // The reads that were waited for may have brought it.
+        // A read that finished meanwhile may have cached it.
         if let Some(content) = self.find_cached(id)? {
             return Ok(content);
         }
@@ -114,14 +114,14 @@ impl Reader {
         };
         let stretch = Stretch::of_entries(&records);
         let mut cache = self.cache.lock();
-        // Several may have read it side by side.
+        // A concurrent read may have cached it already.
         if cache.find(id).is_none() {
             cache.keep(stretch);
         }
         content_of(id, record)
     }
 
-    /// Has a stretch read in the background. False if another is being read.
+    /// Starts a read-ahead in the background. Returns false if one is already in progress.
     fn read_ahead(self: &Arc<Self>, from: MessageId) -> bool {
         let Ok(turn) = Arc::clone(&self.ahead).try_lock_owned() else {
             return false;
@@ -140,7 +140,8 @@ impl Reader {
         true
     }
 
-    /// Blocks on the disk. What cannot be read is left out: whoever needs it reads it again, and is told why.
+    /// Reads one window. Blocks on the disk. Unreadable contents are skipped; a later direct read reports the
+    /// error.
     fn read_stretch(&self, from: MessageId) -> Stretch {
         let Store { log, contents, .. } = &*self.store;
         if log.purged().is_none_or(|(purged, _)| purged < from.index) {
@@ -171,14 +172,14 @@ impl Reader {
     }
 }
 
-/// Contents that were read together.
+/// A read-ahead window: contents that were read together.
 #[derive(Default)]
 struct Stretch {
     /// In order.
     contents: Vec<(MessageId, Bytes)>,
-    /// Of the memory that they hold, about.
+    /// Approximate bytes of memory that they hold.
     bytes: usize,
-    /// From where to read ahead when this is used.
+    /// Where the next read-ahead starts, on the first hit in this window.
     next: Option<MessageId>,
 }
 
@@ -205,7 +206,7 @@ impl Stretch {
     }
 }
 
-/// What was read lately; the latest first.
+/// Recently read windows, most recent first.
 #[derive(Default)]
 struct Cache {
     stretches: VecDeque<Stretch>,
@@ -232,7 +233,7 @@ impl Cache {
         self.stretches.push_front(stretch);
     }
 
-    /// Takes note of a miss. True if it follows an earlier one, and is the first in its entry.
+    /// Records a miss. Returns true if it is sequential and the first in its entry.
     fn miss(&mut self, index: u64) -> bool {
         if self.misses.contains(&index) {
             return false;
@@ -286,7 +287,7 @@ mod tests {
         format!("{:>1$}", id.to_string(), BYTES as usize).into()
     }
 
-    /// Of a log of which nothing is in memory, and that is applied so far.
+    /// A reader over a log with nothing in memory, applied up to `applied`.
     fn reader(applied: u64) -> (tempfile::TempDir, Arc<Reader>) {
         let dir = tempfile::tempdir().unwrap();
         let options = Options {
@@ -312,7 +313,7 @@ mod tests {
         (dir, Reader::new(Arc::new(store), move || applied))
     }
 
-    /// Reads the contents of entries in order. Those entries for which it had to wait.
+    /// Reads the contents of entries in order, and returns the entries that missed the cache.
     async fn consume(reader: &Arc<Reader>, entries: RangeInclusive<u64>) -> Vec<u64> {
         let mut missed = Vec::new();
         for id in ids(entries) {

@@ -20,7 +20,7 @@ use crate::versions;
 
 /// How long a comparison waits for this node to apply what the other has applied.
 const CATCH_UP_WITHIN: Duration = Duration::from_millis(500);
-/// A node that is further behind this one is compared when it has caught up.
+/// Number of recent hashes kept. A node that lags by more entries is compared once it has caught up.
 const HASHES_MAX: usize = 8_192;
 
 /// This node and another have different states at one index.
@@ -161,7 +161,7 @@ impl Round {
     }
 }
 
-/// None if the peer told no hash, or this node has none for that index.
+/// None if the peer reported no hash, or this node has none for that index.
 async fn compare(cluster: &Membership, peer: &Peer) -> Option<Comparison> {
     let hello = peer.hello.as_ref()?;
     let index = hello.state_index;

@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use quorate_storage::{Log, LogEngine, Store};
 
-/// Work between two rests, unless one step is longer.
+/// Work between two pauses, unless a single step takes longer.
 const BURST: Duration = Duration::from_micros(500);
-/// A rest is so many times as long as the burst before it,
+/// A pause is this many times as long as the preceding burst.
 const REST: u32 = 7;
-/// up to this: a longer burst has mostly waited, for the disk or for a core.
+/// The longest pause. A longer burst was mostly spent waiting for the disk or a CPU.
 const REST_MAX: Duration = Duration::from_millis(40);
-/// A log that has not grown for so long stands still.
+/// A log that has not grown for this long is idle.
 const QUIET: Duration = Duration::from_millis(100);
-/// By so many bytes may the log behind a snapshot be ahead of what is written of it.
+/// Bytes by which the log after a snapshot may exceed the written part of the snapshot before pauses stop.
 const LEAD_BYTES: u64 = 64 << 20;
 
 /// The pace of one snapshot. For a thread that may block.
@@ -29,7 +29,7 @@ pub(crate) struct DutyCycle<'a> {
     written_bytes: u64,
     /// Whether the log may grow by what is written of the snapshot. A log in sled may not: its file keeps the peak size.
     credits_written_bytes: bool,
-    /// Of the log behind it, and when they were last seen to grow.
+    /// Bytes of log after the snapshot, and when they last grew.
     log_bytes: u64,
     grown_at: Instant,
     burst_began: Instant,
@@ -49,7 +49,7 @@ impl<'a> DutyCycle<'a> {
         }
     }
 
-    /// Takes note of a small step that writes so many bytes, and sleeps if it is time to; never in a simulation.
+    /// Records a small step that writes `bytes`, and sleeps if a pause is due. Never sleeps in a simulation.
     pub(crate) fn step(&mut self, bytes: usize) {
         if self.credits_written_bytes {
             self.written_bytes += bytes as u64;

@@ -11,12 +11,12 @@ pub enum StartError {
     /// The settings contradict each other.
     #[error("invalid setting: {0}")]
     Config(String),
-    /// The peer port cannot be had.
+    /// The peer port cannot be bound.
     #[error("listen for peers on {address}: {source}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: std::net::SocketAddr,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
     /// The data directory cannot be used.
@@ -25,7 +25,7 @@ pub enum StartError {
     /// The recovery that was asked for does not fit the data directory or the running nodes. Nothing was changed.
     #[error("{0}")]
     RecoveryRefused(String),
-    /// The file is no backup, or is not whole.
+    /// The file is not a backup, or is incomplete.
     #[error("restore {}: {problem}", path.display())]
     Backup {
         /// The file.
@@ -47,8 +47,7 @@ pub enum StartError {
 /// Why a running node must stop.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// A write or a sync failed, or what was read is damaged. Nothing was
-    /// confirmed on the strength of it.
+    /// A write or a sync failed, or data read back is corrupt. No confirm depended on the failed operation.
     #[error("the storage failed: {0}; check the disk, then start the node again")]
     Storage(String),
     /// A stored message is not what was written.
@@ -92,11 +91,11 @@ pub enum Failure {
 pub struct UpgradeBlocked {
     /// The version that was asked for.
     pub version: MachineVersion,
-    /// One for each member that stands in the way, with its name.
+    /// One reason for each blocking member, with its name.
     pub reasons: Vec<String>,
 }
 
-/// A proposal was not answered with outcomes.
+/// A proposal failed or has an unknown outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Certainly not appended: this node does not lead, or no longer in the
@@ -104,15 +103,14 @@ pub enum ProposeError {
     /// proposals waiting.
     #[error("not the leader")]
     NotLeader {
-        /// Who leads, if known. None is often brief: ask again.
+        /// The leader, if known. None is usually brief, so retry.
         leader: Option<LeaderInfo>,
     },
-    /// May still be committed, or not: leadership changed while it was on its
-    /// way. Only a repeat with the same request ids is safe.
+    /// The proposal may or may not be committed, because leadership changed while it was in flight. Only a
+    /// retry with the same request ids is safe.
     #[error("it is unknown whether the proposal is committed: {0}")]
     Unknown(String),
-    /// This node has stopped. The proposal may still be committed, if it was
-    /// on its way.
+    /// This node has stopped. A proposal that was in flight may still be committed.
     #[error("the node has stopped: {0}")]
     Fatal(String),
 }
@@ -120,8 +118,8 @@ pub enum ProposeError {
 /// A read could not be made linearizable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Ask there; or again, if nobody is known to lead: so it is also while a
-    /// leader cannot confirm that it still leads.
+    /// This node does not lead, or cannot confirm that it still does. Retry at the leader, or later if none
+    /// is known.
     #[error("not the leader")]
     NotLeader {
         /// Who leads, if known.
@@ -159,7 +157,7 @@ pub enum ContentError {
 /// The members of the cluster were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipError {
-    /// Ask there.
+    /// This node does not lead. Retry at the leader.
     #[error("not the leader")]
     NotLeader {
         /// Who leads, if known.
@@ -171,8 +169,8 @@ pub enum MembershipError {
     /// The other node could not be reached; nothing was changed.
     #[error("{0}")]
     Unreachable(String),
-    /// Another change is under way, leadership moved, or a new node has not
-    /// caught up yet: look at the status, then ask again.
+    /// Another change is in progress, leadership moved, or a new node has not caught up yet. Check the
+    /// status, then retry.
     #[error("the change may still take place: {0}")]
     Unknown(String),
     /// This node has stopped.

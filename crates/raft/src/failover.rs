@@ -69,7 +69,7 @@ pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: C
         let Some((leader, ended)) = contact.ended.lock().take() else {
             continue;
         };
-        // Streams also end in the course of things: then heartbeats go on.
+        // Streams also end in normal operation, and then heartbeats continue.
         tokio::time::sleep(config.heartbeat * 3 / 2).await;
         if contact.heard_at(leader).is_some_and(|at| at > ended) {
             continue;
@@ -103,20 +103,20 @@ async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, 
                 "the leader's port refuses connections: standing for election early"
             );
         }
-        // Another stream of a new leader, or of this one come back, moves this on.
+        // Any later request from that leader postpones the end of the lease.
         let heard = contact.heard_at(leader).unwrap_or_else(Instant::now);
         let lease_end = heard + config.election_timeout_max + Duration::from_millis(2);
         tokio::time::sleep_until(lease_end).await;
         if raft.trigger().elect(true).await.is_err() {
             return;
         }
-        // Time for two round trips and the flushes between, apart for each node.
+        // Allow for two round trips and their flushes, with jitter so that nodes do not collide.
         let jitter = rand::random_range(0..=config.heartbeat.as_millis() as u64);
         tokio::time::sleep(config.heartbeat + Duration::from_millis(jitter)).await;
     }
 }
 
-/// True only if somebody answered that nobody listens there.
+/// True only if the connection was actively refused.
 async fn is_refused(transport: &dyn Transport, address: &str, limit: Duration) -> bool {
     match tokio::time::timeout(limit, transport.connect(address)).await {
         Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,

@@ -87,7 +87,7 @@ pub(crate) fn check(
     }
 }
 
-/// An index at which the sender of a request has another entry than the one that is applied here, if the request shows one.
+/// An index at which the request shows that its sender's entry differs from the one applied here, if any.
 fn fork(
     state: &Shared,
     leaderships: &[wire::LeadershipStart],

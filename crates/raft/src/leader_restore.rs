@@ -290,7 +290,7 @@ async fn a_leader_that_lost_its_unflushed_entries_does_not_lead_on() {
     replay(false).await;
 }
 
-/// That the above can fail: run it when openraft is updated.
+/// Shows that the test above can fail. Run it when openraft is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "shows what openraft does with its default, which may change"]
 #[should_panic(expected = "was given the place of")]

@@ -27,8 +27,8 @@ pub struct Leadership {
     /// This node leads, a quorum has confirmed it within the lease, and this
     /// node's state holds everything that was committed before.
     pub leading: bool,
-    /// Names this leadership among all there ever were. A proposal carries it,
-    /// and is appended under this leadership or not at all.
+    /// Identifies this leadership uniquely. A proposal carries it, and is appended under this leadership or
+    /// not at all.
     pub epoch: Epoch,
 }
 
@@ -71,9 +71,9 @@ impl fmt::Debug for Epoch {
 pub struct LeaderInfo {
     /// Its id.
     pub node_id: NodeId,
-    /// For clients.
+    /// Its address for clients.
     pub client_address: String,
-    /// For nodes.
+    /// Its address for other nodes.
     pub peer_address: String,
 }
 
@@ -95,7 +95,7 @@ fn observe(raft: &Raft, state: &Shared, lease: Duration) -> Leadership {
         let metrics = raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        // Without others a leader is its own quorum, and nobody renews its acknowledgement.
+        // A single voter is its own quorum, and no peer renews its acknowledgement.
         let alone = membership.voter_ids().all(|voter| voter == state.node_id);
         (
             metrics.vote.leader_id,
@@ -160,7 +160,7 @@ pub(crate) async fn run(
                 () = tokio::time::sleep(lease / 4) => false,
             }
         } else if leads {
-            // About to be confirmed: do not waste a millisecond of it.
+            // The leadership is about to be confirmed, so react to every change.
             tokio::select! {
                 changed = server.changed() => changed.is_err(),
                 changed = data.changed() => changed.is_err(),

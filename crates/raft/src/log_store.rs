@@ -41,12 +41,12 @@ pub struct LogStore {
     appended: watch::Sender<Appended>,
 }
 
-/// The batches that were appended in this life of the node, durable or not, by whomever they were proposed.
+/// The batches appended to the log in this incarnation, durable or not, whichever node proposed them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Appended {
     /// The leadership under which the last of them was proposed.
     pub epoch: Epoch,
-    /// How many there were.
+    /// The number of batches.
     pub batches: u64,
 }
 
@@ -60,7 +60,7 @@ impl LogStore {
         }
     }
 
-    /// The batches that were appended, now and at each change.
+    /// Watches the count of appended batches.
     #[must_use]
     pub fn appended(&self) -> watch::Receiver<Appended> {
         self.appended.subscribe()
@@ -101,7 +101,7 @@ impl LogStore {
     }
 }
 
-/// The entry of a record, which must stand where it says.
+/// Decodes the entry of a record, and checks that their indexes match.
 pub(crate) fn entry_of(record: &Record) -> Result<Entry, codec::Malformed> {
     let entry = codec::decode_record(&record.bytes)?;
     if entry.log_id.index != record.index {
@@ -142,10 +142,10 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
-    /// From `start`, or nothing. openraft purges what it believes nobody needs, when a call to a follower has
-    /// failed and what asks for its entries here has not heard of that. To send others under the log id before
-    /// `start` would tear a hole into the follower's log. Of no entries openraft makes a heartbeat; the sending
-    /// side (`Network::lacks`) knows it for what it is, and fails.
+    /// Returns entries from `start`, or none. After a call to a follower has failed, openraft may purge
+    /// entries that the replication task still requests here. Sending later entries in their place would
+    /// leave a hole in the follower's log. openraft turns an empty result into a heartbeat, which the sending
+    /// side (`Network::lacks`) detects and fails.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.entries(start, end, APPEND_BYTES_MAX).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
@@ -154,7 +154,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         Ok(entries)
     }
 
-    /// Piece by piece: a state machine far behind must not load it all.
+    /// Streams in pieces, so that a state machine that is far behind does not load the whole range.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -219,8 +219,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    /// Only if the log agrees: what it speaks of may have been lost with the
-    /// unflushed end of the log, or replaced since.
+    /// Returns the stored commit id only if the log has that entry. It may have been lost with the unflushed
+    /// tail, or replaced since.
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         let Some(bytes) = self.log.committed().filter(|bytes| !bytes.is_empty()) else {
             return Ok(None);
@@ -281,7 +281,7 @@ pub(crate) async fn flush(log: &Log) -> io::Result<()> {
     ordered(log, |log, done| log.append(Vec::new(), done)).await
 }
 
-/// Gives an order to the writer and waits for its answer.
+/// Submits a write to the writer thread and waits for its result.
 pub(crate) async fn ordered(log: &Log, order: impl FnOnce(&Log, quorate_storage::Done)) -> io::Result<()> {
     let (done, answer) = oneshot::channel();
     order(log, Box::new(move |result| drop(done.send(result))));

@@ -23,7 +23,7 @@ use crate::network::pool::{Pool, Use};
 use crate::state_machine::members;
 use crate::types::Raft;
 
-/// A leader that applies one entry for longer is taken to hang, and may be replaced.
+/// A leader that applies one entry for longer than this is considered hung, and may be replaced.
 const APPLY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The index of the entry that is being applied; 0 between entries.

@@ -25,17 +25,16 @@ use crate::state_machine::{Shared, members};
 use crate::types::{LogId, Member, Raft, StoredMembership, TypeConfig};
 use crate::versions::Versions;
 
-/// A change that is not committed after this may still be.
+/// Timeout for committing a change. The change may still commit afterwards.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
-/// A learner that makes no progress for this long is given up; asking again
-/// goes on where it was.
+/// Adding a learner fails after this long without progress. A retry resumes it.
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
-/// A learner this close to the end has caught up.
+/// A learner within this many entries of the log's end has caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
 /// Handing over takes two round trips and a few flushes.
 const TRANSFER_WITHIN: Duration = Duration::from_millis(1_500);
 const HELLO_WITHIN: Duration = Duration::from_secs(3);
-/// A voter that runs answers its leader many times within this.
+/// A running voter responds to its leader many times within this time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -107,7 +106,7 @@ impl Membership {
         }
     }
 
-    /// Brings in the node at an address.
+    /// Adds the node at an address.
     pub(crate) async fn add(&self, address: &str) -> Result<NodeId, MembershipError> {
         let membership = self.lead()?;
         let refused = |text: String| Err(MembershipError::Refused(text));
@@ -170,8 +169,8 @@ impl Membership {
         Ok(NodeId(id))
     }
 
-    /// Waits until a learner has nearly all of the log, and what made it a member at least: if it is removed soon, it must
-    /// know that it was one.
+    /// Waits until a learner has nearly all of the log, and at least the entry that added it: if it is
+    /// removed soon, it must know that it was a member.
     async fn caught_up(&self, id: u64) -> Result<(), MembershipError> {
         let member_at = self.lead()?.log_id().map_or(0, |id| id.index);
         let mut metrics = self.raft.data_metrics();
@@ -209,7 +208,7 @@ impl Membership {
         }
     }
 
-    /// Removes a voter or learner, for good.
+    /// Removes a voter or learner permanently.
     pub(crate) async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         let membership = self.lead()?;
         let id = node.0;
@@ -233,7 +232,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Refuses voters of which so few answer now that they could decide nothing.
+    /// Refuses a set of voters unless a quorum of them responds.
     async fn quorum_answers(&self, voters: &BTreeSet<u64>) -> Result<(), MembershipError> {
         let asked = Instant::now();
         let needed = voters.len() / 2 + 1;
@@ -327,10 +326,9 @@ impl Membership {
             .max_by_key(|id| (answers(id), matched(id), *id))
     }
 
-    /// A change takes two entries, and a leader may have died between them: the
-    /// next one finishes it.
+    /// Completes a membership change whose leader died between its two entries.
     pub(crate) async fn finish_changes(self) {
-        /// Longer than a change that is under way takes.
+        /// Longer than a normal change takes.
         const SETTLED: Duration = Duration::from_secs(3);
         let mut metrics = self.raft.server_metrics();
         let mut joint: Option<(Option<LogId>, Instant)> = None;
@@ -369,11 +367,9 @@ impl Membership {
         }
     }
 
-    /// Finds out whether the cluster removed this node while it was away: a
-    /// removed node is not told, so one that hears nothing from a leader asks.
-    /// So does one that has the change in its own log and cannot know whether it
-    /// was committed.
-    /// Returns when it was.
+    /// Returns when the cluster turns out to have removed this node. A removed node is not notified, so a
+    /// node without leader contact asks the others. That includes a node that has its removal in its log but
+    /// does not know whether it was committed.
     pub(crate) async fn removed_elsewhere(self, contact: Arc<Contact>) {
         const ASK_AFTER: Duration = Duration::from_secs(2);
         loop {

@@ -13,9 +13,10 @@ use crate::membership::Membership;
 use crate::survey::Survey;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// A node is behind if it lacks what the leader had applied so many rounds ago.
+/// A node is behind if it has not applied what the leader had applied this many rounds ago.
 const BEHIND_AFTER_ROUNDS: usize = 3;
-/// Nodes that fill up together raise their alarms within so many rounds; then no other would lead better.
+/// Rounds that a leader with an alarm waits before it transfers leadership. Nodes that fill up together all
+/// raise their alarms within this time, and then a transfer would not help.
 const HAND_OVER_AFTER_ROUNDS: u32 = 3;
 
 /// What the last round found.
@@ -23,7 +24,7 @@ const HAND_OVER_AFTER_ROUNDS: u32 = 3;
 pub(crate) struct Findings {
     /// By how many entries this node is behind the leader, if it does not keep up.
     pub(crate) behind: Option<u64>,
-    /// The alarm of another member, if the voters that answer and have none are no majority.
+    /// Another member's alarm, if the responsive voters without an alarm are not a majority.
     pub(crate) alarm: Option<String>,
 }
 

@@ -183,7 +183,7 @@ impl Stopped {
         entries.try_fold(in_snapshot, later).await
     }
 
-    /// The first address at which a node gives such an answer.
+    /// The first address whose `Hello` response satisfies `counts`.
     async fn first_running<'a>(
         &self,
         addresses: impl Iterator<Item = &'a String>,

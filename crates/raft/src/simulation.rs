@@ -25,8 +25,8 @@ use crate::codec;
 use crate::log_store::entry_of;
 use crate::types::LogId;
 
-/// Carries out what is ordered of a disk: each flush takes what `latency` says when it begins. Runs for ever, over all
-/// the lives of the nodes that use the disk; a crash in the middle of a flush is a crash of the disk.
+/// Drives a simulated disk. Each flush takes the time that `latency` returns when it starts. Runs forever,
+/// across all incarnations of the node; a crash during a flush is a crash of the disk.
 pub async fn run_disk(disk: Disk, mut latency: impl FnMut() -> Duration) {
     let work = Arc::new(Notify::new());
     let waker = Arc::clone(&work);
@@ -35,13 +35,13 @@ pub async fn run_disk(disk: Disk, mut latency: impl FnMut() -> Duration) {
         match disk.step() {
             Step::Idle => work.notified().await,
             Step::Written => tokio::time::sleep(latency()).await,
-            // Others first: what they order next may share the next flush.
+            // Yield, so that other tasks' writes can share the next flush.
             Step::Flushed | Step::Purged => tokio::task::yield_now().await,
         }
     }
 }
 
-/// Names an entry among all that there ever were: where it stands, and whose it is.
+/// Identifies an entry uniquely, by its index and its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
     /// Its place in the log.
@@ -77,7 +77,7 @@ pub struct DurableLog {
 }
 
 impl DurableLog {
-    /// Reads it, be a node running there or not. Costs a walk over the whole log.
+    /// Reads the durable log, whether or not a node runs on the disk. Scans the whole log.
     pub fn of(disk: &Disk) -> io::Result<Self> {
         let found = disk.durable_log().map_err(io::Error::other)?;
         let vote = found.vote.as_ref().map(|vote| codec::decode_vote(vote));

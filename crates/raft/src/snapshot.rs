@@ -50,10 +50,9 @@ type RaftSnapshot = Snapshot<LeaderId, u64, Member, SnapshotData>;
 
 /// What openraft passes around as a snapshot: a handle.
 pub enum SnapshotData {
-    /// An image that a store's pointer names, or did until just now.
+    /// A stored image that is the store's current snapshot, or was until recently.
     Stored(Arc<Store>, SnapshotInfo),
-    /// One that arrived whole, is written and read back into a state, and waits
-    /// for its pointer.
+    /// A snapshot that is fully received, written and restored, but whose pointer is not set yet.
     Received(Box<Received>),
 }
 
@@ -61,7 +60,7 @@ pub enum SnapshotData {
 pub struct Received {
     broker: Broker,
     writer: SnapshotWriter,
-    /// No older volume has contents of it that this one and newer ones have not.
+    /// This volume and newer ones hold all of the snapshot's contents.
     volume: u64,
 }
 
@@ -69,7 +68,7 @@ pub struct Received {
 
 /// The contents that a state refers to.
 struct Live {
-    /// Their names, in order.
+    /// Their ids, sorted.
     ids: Vec<(u64, u32)>,
     /// Their bytes, for each entry after the one that the last snapshot covered.
     bytes: BTreeMap<u64, u64>,
@@ -96,8 +95,8 @@ impl Live {
     }
 }
 
-/// Sees to it that contents of log entries after `covered` stay when the log is purged: keeps segments of the log, and copies
-/// what is in others.
+/// Preserves the contents of entries after `covered` for when the log is purged, by keeping some log segments
+/// and copying from the others.
 fn save_contents(store: &Store, live: &Live, covered: u64, duty: &mut DutyCycle<'_>) -> io::Result<()> {
     const READ_BYTES: usize = 4 << 20;
     let later = &live.ids[live.ids.partition_point(|(index, _)| *index <= covered)..];
@@ -168,7 +167,7 @@ pub struct Builder {
     work: Option<View>,
 }
 
-/// The state at one index, and where and when that is.
+/// The state at one index, with its cluster time and metadata.
 pub(crate) struct View {
     pub(crate) state: quorate_core::Snapshot,
     pub(crate) at: Timestamp,
@@ -267,7 +266,7 @@ pub(crate) fn current(shared: &Shared) -> io::Result<Option<RaftSnapshot>> {
 pub(crate) fn install(shared: &Arc<Shared>, meta: &SnapshotMeta, data: SnapshotData) -> io::Result<()> {
     let _maintenance = shared.maintenance.lock();
     let index = meta.last_log_id.map_or(0, |id| id.index);
-    // A start after this one does not tell again what was told here.
+    // The next start will not replay the entries applied so far, so the observer must persist their events.
     let let_keep = || shared.let_keep(shared.applied().map_or(0, |id| id.index));
     let (broker, received, volume) = match data {
         SnapshotData::Stored(store, info) if Arc::ptr_eq(&store, &shared.store) => {
@@ -331,8 +330,8 @@ const FRAME_BYTES: usize = 1 << 20;
 /// Frames read ahead of the network.
 const FRAMES_AHEAD: usize = 4;
 
-/// The frames of a snapshot, read as fast as they are taken; and a counter that
-/// moves with each, and closes when all are out.
+/// Streams the frames of a snapshot with backpressure. Also returns a counter that advances with each frame
+/// and closes after the last.
 pub(crate) fn send(
     begin: wire::SnapshotBegin,
     data: SnapshotData,
@@ -350,7 +349,7 @@ pub(crate) fn send(
             });
         });
     } else {
-        // Nobody could wait for room: all is read at once.
+        // A simulation has no thread that could block on the channel, so all frames are read at once.
         let mut all = Vec::new();
         send_all(begin, &store, &info, &mut |frame| {
             all.push(frame);
@@ -368,7 +367,7 @@ pub(crate) fn send(
     (ReceiverStream::new(stream), progress)
 }
 
-/// Takes a frame; false when nobody reads any more.
+/// Sends a frame. Returns false once the receiver is gone.
 type Put<'a> = &'a mut dyn FnMut(wire::SnapshotFrame) -> bool;
 
 fn send_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put: Put<'_>) {
@@ -387,8 +386,8 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
         return Ok(());
     }
 
-    // Before the image is opened: if it is the current one then, nothing that it
-    // refers to was dropped yet, and what this walks stays until it is done.
+    // Start the iterator before opening the image. If the image is still current then, none of its contents
+    // has been dropped, and the iterator keeps them until it is done.
     let stored = store.contents.range((0, 0));
     let mut sums = Sums::default();
     let mut image = Vec::with_capacity(FRAME_BYTES);
@@ -408,8 +407,8 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
         return Ok(());
     }
 
-    // All that is stored up to the index: what the image refers to, and perhaps
-    // some that it does not any more, which go with their volume there as here.
+    // Send all stored contents up to the index. Some may be unreferenced; the receiver drops those with their
+    // volume, as this node does.
     let mut contents = Vec::new();
     let mut bytes = 0;
     for content in stored {
@@ -492,7 +491,7 @@ impl Receiver {
         }
     }
 
-    /// Receives, checks and installs one snapshot. Answers this node's vote.
+    /// Receives, checks and installs one snapshot. Returns this node's vote.
     pub(crate) async fn receive(
         &self,
         identity: &Identity,

@@ -36,42 +36,38 @@ use crate::snapshot::{self, Builder, SnapshotData, View};
 use crate::status::Alarm;
 use crate::types::{Answer, Batch, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// After so many bytes of entries other tasks get a turn: a node that is far behind answers heartbeats while it catches up.
+/// Apply yields after this many bytes of entries, so that a node that is far behind handles heartbeats while
+/// it catches up.
 const BYTES_PER_TURN: usize = 64 << 10;
-/// What each change of a message counts for in that: a small entry can change many.
+/// Bytes that each message event counts for in that limit, because a small entry can change many messages.
 const BYTES_PER_EVENT: usize = 16;
 
-/// Is told what the state machine does, in log order, also for entries that are
-/// applied again after a restart. Called by the task that applies: must not
-/// block, and should return at once.
+/// Observes the state machine in log order, including entries replayed after a restart. Called by the apply
+/// task, so it must not block and should return quickly.
 pub trait Observer: Send + Sync + 'static {
-    /// The node's data is open; comes before everything else, and once. What
-    /// follows from the log can be kept in the journal beside it.
+    /// Called once, before all other methods, when the node's data is open. The journal can store data
+    /// derived from the log.
     fn opened(&self, node: NodeId, journal: Journal);
-    /// An entry was applied, `state` is what came of it, and nobody has been told
-    /// yet: what is done here is done before the proposer has its answer, and
-    /// delays it. Comes for every entry, also for those that are not about the
-    /// broker.
+    /// Called after an entry is applied and before its proposer gets the response, which this delays. `state`
+    /// is the resulting state. Called for every entry, including blank and membership entries.
     fn answering(&self, _entry: Answering<'_>, _state: &Broker) {}
-    /// An entry was applied, and `state` is what came of it.
+    /// An entry was applied, and `state` is the resulting state.
     fn applied(&self, entry: Observed<'_>, state: &Broker);
-    /// The state was replaced by `state`, from a snapshot: effects and events of
-    /// the entries up to `index`, which the leader of `term` wrote, that were not
-    /// applied here will not come.
+    /// The state was replaced by a snapshot whose last entry has `index` and `term`. Effects and events of
+    /// the entries that it skips will never be reported.
     fn restored(&self, index: u64, term: u64, state: &Broker);
-    /// A later start is about to begin after `index`, so that effects and events
-    /// up to there, which were all told, will not come again. What is to
-    /// outlast that must be durable before this returns. On a thread that may
+    /// A restart is about to begin after `index`, so the effects and events reported up to there will not be
+    /// replayed. Data derived from them must be durable before this returns. Called on a thread that may
     /// block.
     fn keep(&self, index: u64);
 }
 
-/// An entry that was applied, before its proposer is told.
+/// An applied entry, before its proposer gets the response.
 #[derive(Clone, Copy, Debug)]
 pub struct Answering<'a> {
-    /// Where it stands in the log.
+    /// Its log index.
     pub index: u64,
-    /// Of the leader that wrote it.
+    /// Term of the leader that wrote it.
     pub term: u64,
     /// What it holds.
     pub payload: Payload<'a>,
@@ -80,35 +76,34 @@ pub struct Answering<'a> {
 /// What an entry holds.
 #[derive(Clone, Copy, Debug)]
 pub enum Payload<'a> {
-    /// Nothing: a leader has begun.
+    /// The blank entry of a new leader.
     Blank,
-    /// Who is a member from here on.
+    /// A new membership.
     Members {
-        /// The sets of voters of which each must agree: one, or two while they
-        /// change.
+        /// The voter sets that each need a quorum: one, or two during a membership change.
         voters: &'a [BTreeSet<u64>],
-        /// Those that only follow.
+        /// The non-voting members.
         learners: &'a [u64],
     },
-    /// Requests, and what came of them.
+    /// Requests and their results.
     Batch {
         /// In order.
         requests: &'a [Request],
-        /// Those of the requests' messages, in order.
+        /// The contents of the requests' messages, in order.
         contents: &'a [bytes::Bytes],
-        /// One for each request, and all else.
+        /// The outcome of each request, with the entry's effects and events.
         applied: &'a Applied,
     },
 }
 
-/// What came of an entry, as an [`Observer`] is told.
+/// The results of an entry, as reported to an [`Observer`].
 #[derive(Debug)]
 pub struct Observed<'a> {
-    /// Where it stands in the log.
+    /// Its log index.
     pub index: u64,
-    /// Of the leader that wrote it.
+    /// Term of the leader that wrote it.
     pub term: u64,
-    /// What is to be done, in order.
+    /// The effects to perform, in order.
     pub effects: Vec<Effect>,
     /// What happened to messages, in order.
     pub events: &'a [Event],
@@ -202,8 +197,7 @@ impl Shared {
         self.position.lock().applied
     }
 
-    /// The next start is about to begin after an entry that was applied here.
-    /// Blocks on the disk.
+    /// Lets the observer persist its data up to `index`, where the next start will begin. Blocks on the disk.
     pub(crate) fn let_keep(&self, index: u64) {
         self.observer.keep(index);
     }
@@ -216,7 +210,7 @@ impl Shared {
         self.removed.send_replace(true);
     }
 
-    /// What the next snapshot is written of.
+    /// The view of the state for the next snapshot.
     fn view(&self) -> View {
         let position = self.position.lock().clone();
         let (state, at, content_bytes) = {
@@ -237,7 +231,7 @@ impl Shared {
     /// Replaces the state.
     pub(crate) fn replace(&self, broker: Broker, meta: &SnapshotMeta) {
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        // Before the state: who sees the new state also sees where it came from.
+        // Set before the state is replaced, so that a reader of the new state also sees its snapshot index.
         self.snapshot_index.store(index, Ordering::Release);
         self.snapshot_at.store(broker.now().0, Ordering::Release);
         self.snapshot_content_bytes
@@ -246,7 +240,7 @@ impl Shared {
         hashes.record(&broker);
         *self.hashes.lock() = hashes;
         self.history.lock().record(&broker);
-        // The old state goes after the lock: dropping millions of messages takes time.
+        // Drop the old state outside the lock, because freeing millions of messages takes time.
         let old = std::mem::replace(&mut *self.broker.write(), broker);
         *self.position.lock() = Position {
             applied: meta.last_log_id,
@@ -284,7 +278,7 @@ impl Shared {
         Ok((batch, applied))
     }
 
-    /// Tells that the proposer of an entry is about to be answered.
+    /// Notifies the observer before the entry's proposer gets its response.
     fn tell_answering(&self, id: LogId, payload: Payload<'_>) {
         let entry = Answering {
             index: id.index,

@@ -10,15 +10,14 @@ use crate::divergence::Divergence;
 use crate::identity::ClusterId;
 use crate::leadership::LeaderInfo;
 
-/// One look at a node. Its parts are read one after the other, so they may be
-/// a few entries apart.
+/// A node's status. The fields are read one after another, so they may be a few entries apart.
 #[derive(Clone, Debug)]
 pub struct Status {
     /// None while the node belongs to no cluster.
     pub cluster_id: Option<ClusterId>,
     /// This node.
     pub node_id: NodeId,
-    /// What it does.
+    /// Its Raft role.
     pub role: Role,
     /// Its term.
     pub term: u64,
@@ -37,11 +36,11 @@ pub struct Status {
     /// Last batch in its state: two nodes with equal index have equal hash, or
     /// one is broken.
     pub state_index: u64,
-    /// Of its state.
+    /// The hash of its state.
     pub state_hash: u128,
-    /// Of its state.
+    /// The cluster time of its state.
     pub cluster_time: Timestamp,
-    /// In force in its state.
+    /// The machine version in force in its state.
     pub machine_version: MachineVersion,
     /// The newest machine version that it agrees to.
     pub machine_version_max: MachineVersion,
@@ -58,34 +57,34 @@ pub struct Status {
     pub disk_bytes: u64,
     /// What occupies its disk, as last measured.
     pub disk: Vec<quorate_storage::DiskUse>,
-    /// Since its start.
+    /// Time since its start.
     pub uptime: Duration,
-    /// As it knows them.
+    /// The members, as this node knows them.
     pub members: Vec<MemberStatus>,
-    /// What its log has written so far.
+    /// Write statistics of its log.
     pub log: quorate_storage::LogStats,
-    /// How its journal is doing.
+    /// Statistics of its journal.
     pub journal: quorate_storage::JournalStats,
     /// Bytes of the image of its newest snapshot.
     pub snapshot_bytes: u64,
     /// Cluster time there; None if it has no snapshot.
     pub snapshot_at: Option<Timestamp>,
-    /// How often another leader, or none, was known than before.
+    /// How often the known leader has changed, including changes to and from none.
     pub leader_changes: u64,
-    /// Since a quorum last answered it; leader only.
+    /// Time since a quorum last acknowledged it. Leader only.
     pub quorum_ack_age: Option<Duration>,
 }
 
 /// A node is past a watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alarm {
-    /// For people; it names the node.
+    /// A human-readable reason that names the node.
     pub reason: String,
-    /// It is short of disk space, and so writes snapshots as soon as they give some back.
+    /// The node is short of disk space, so it writes a snapshot as soon as that frees some.
     pub disk: bool,
 }
 
-/// What a node does.
+/// A node's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Decides on the order of entries.
@@ -121,17 +120,17 @@ impl fmt::Display for Role {
 pub struct MemberStatus {
     /// Its id.
     pub node_id: NodeId,
-    /// For people.
+    /// A human-readable name.
     pub name: String,
-    /// For clients.
+    /// Its address for clients.
     pub client_address: String,
-    /// For nodes.
+    /// Its address for other nodes.
     pub peer_address: String,
     /// False: a learner.
     pub voter: bool,
     /// Highest index known to be in its log; from a leader only.
     pub matched_index: Option<u64>,
-    /// Since it last answered the leader; from a leader only.
+    /// Time since it last responded to the leader. Reported by a leader only.
     pub ack_age: Option<Duration>,
     /// It leads.
     pub leader: bool,

@@ -41,8 +41,8 @@ impl Peer {
 }
 
 impl Membership {
-    /// The answer at an address, if it is of node `id` and of no other cluster. With `dial_as`, the address may be
-    /// replaced by the one at which that node is dialled.
+    /// The `Hello` response at an address, if it comes from node `id` and not from another cluster. With
+    /// `dial_as`, that node's address overrides apply.
     pub(crate) async fn ask(
         &self,
         id: u64,

@@ -22,18 +22,18 @@ use tonic::transport::server::Connected;
 
 /// Makes the connections between nodes.
 pub trait Transport: fmt::Debug + Send + Sync + 'static {
-    /// Connects to a `host:port`. An error of the kind [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) says that
-    /// somebody is there who answers that nobody listens; a node then thinks of the process there as dead.
+    /// Connects to a `host:port`. [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) must mean that the
+    /// host is up and the port is closed, because a node then considers the process there dead.
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>>;
     /// Listens. Port 0 picks one.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Listener>>;
 }
 
-/// What [`Transport::listen`] answers. Dropped, it listens no more.
+/// The result of [`Transport::listen`]. Dropping it stops listening.
 pub struct Listener {
     /// Where it is bound.
     pub address: SocketAddr,
-    /// Accepted connections. An error is of one of them, not of the listener.
+    /// Accepted connections. An error concerns one connection, not the listener.
     pub incoming: BoxStream<'static, io::Result<Connection>>,
 }
 
@@ -124,7 +124,7 @@ impl Transport for Tcp {
     }
 }
 
-/// A transport as what tonic dials with.
+/// Adapts a transport to tonic's connector interface.
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) transport: Arc<dyn Transport>,

@@ -36,19 +36,19 @@ pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Type
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Batch(pub Bytes);
 
-/// What the state machine answers to the proposer of an entry.
+/// The state machine's response to the proposer of an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
     /// One for each command of the batch, in its order.
     pub outcomes: Vec<Outcome>,
-    /// Those of them that had been executed before, in order.
+    /// The commands that were duplicates of earlier requests, in order.
     pub repeated: Vec<Repeated>,
 }
 
 /// A node as the membership in the log knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// For people.
+    /// A human-readable name.
     pub name: String,
     /// `host:port` of its client gRPC listener.
     pub client_address: String,

@@ -13,7 +13,7 @@ use quorate_proto::v1::quota::Owner;
 use super::{at_ms, named};
 use crate::error::invalid;
 
-/// Most characters of a connection's name, which its client chooses.
+/// Maximum characters of a connection's name, which its client chooses.
 const NAME_CHARS_MAX: usize = 255;
 
 pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::ConnectionInfo {

@@ -25,7 +25,7 @@ pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Br
     })
 }
 
-/// All but the headers, which are not the state machine's.
+/// Converts a filter without its headers, which the state machine does not match.
 pub(crate) fn filter(wanted: v1::MessageFilter) -> Result<Filter, BrokerError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
     let states = wanted.states.into_iter().map(held_state);

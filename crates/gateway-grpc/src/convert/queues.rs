@@ -130,7 +130,7 @@ fn counts(counts: &QueueCounts) -> v1::QueueCounts {
     }
 }
 
-/// No state stands for those that wait to be leased.
+/// An empty list means the states that wait to be leased.
 pub(crate) fn purge_states(states: &[i32]) -> Result<PurgeStates, BrokerError> {
     if states.is_empty() {
         return Ok(PurgeStates::WAITING);

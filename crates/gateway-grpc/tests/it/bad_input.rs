@@ -8,7 +8,7 @@ use crate::scene::{Scene, detail, message, publish};
 
 const MESSAGES_MAX: usize = 4_096;
 
-/// Certainly not applied, and of no use to repeat.
+/// Asserts that the request was refused, certainly not applied, and not retryable.
 fn refused<T>(answer: Result<Response<T>, Status>, field: &str, text: &str) {
     let Err(status) = answer else {
         panic!("{field}: it was accepted")

@@ -11,7 +11,7 @@ use quorate_proto::v1::broker_client::BrokerClient;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Long enough for a loaded machine; nothing waits that long when all is well.
+/// Long enough for a loaded machine; a passing test never waits this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A node with a gateway, and a client of it.
@@ -30,7 +30,7 @@ impl Scene {
             data_dir: dir.path().join("data"),
             peer_listen: peers,
             peers: vec![peers.to_string()],
-            // A busy machine is no reason to lose the leadership.
+            // Long timeouts, so that a busy machine does not cause an election.
             election_timeout_min: Duration::from_secs(2),
             election_timeout_max: Duration::from_secs(3),
             ..Config::default()
@@ -97,8 +97,7 @@ pub(crate) fn detail(status: &Status) -> v1::ErrorDetail {
     v1::ErrorDetail::decode(&*any.value).unwrap()
 }
 
-/// A loopback address that nobody listens on, outside of the range from which
-/// the system takes ports for outgoing connections.
+/// An unused loopback address outside the ephemeral port range.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + u16::try_from(std::process::id() % 900).unwrap() * 10;

@@ -23,12 +23,12 @@ const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 const WRONG_TOKEN: &str = "the API token is unknown, revoked or expired";
 
-/// What a caller shows.
+/// The credentials that a caller presents.
 #[derive(Clone, Debug)]
 pub enum Credentials {
-    /// Nothing.
+    /// No credentials.
     None,
-    /// A user name and its password. An API token of that user is taken for its password too.
+    /// A user name and password. An API token of that user is also accepted as the password.
     Password(String, Secret<Vec<u8>>),
     /// An API token.
     Token(Secret<Vec<u8>>),
@@ -38,7 +38,7 @@ pub enum Credentials {
     Foreign,
 }
 
-/// Where a caller is.
+/// The protocol and address of a caller.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
     /// As listings and logs show it, such as `amqp`.
@@ -56,10 +56,10 @@ pub(crate) struct Login {
 
 pub(super) struct Identity {
     pub(super) name: UserName,
-    /// As it was at the login.
+    /// The user record at login time.
     user: Arc<User>,
     pub(super) key: hmac::Key,
-    /// The digest of the API token, if that was shown.
+    /// The digest of the API token, if the login used one.
     token: Option<Secret<[u8; 32]>>,
 }
 
@@ -92,7 +92,7 @@ impl Credentials {
     }
 }
 
-/// A token for its user, and its digest for the state.
+/// Generates a token for the user, and its digest for the state.
 pub(crate) fn new_api_token() -> (Secret<String>, Secret<[u8; 32]>) {
     let token = format!(
         "{TOKEN_PREFIX}{}",
@@ -149,7 +149,7 @@ impl Broker {
             }
         });
         if let Err(BrokerError::LoginRefused(why)) = &handle {
-            // What is typed for a name may be long, or a token.
+            // The claimed name may be very long, or a token entered by mistake.
             let user = claimed.map(|user| {
                 if user.starts_with(TOKEN_PREFIX) {
                     "(a token)".to_owned()
@@ -163,8 +163,8 @@ impl Broker {
         handle
     }
 
-    /// [`login`](Self::login) for a protocol that has no place for a vhost: the user may be given as `vhost:user`. Without
-    /// a user and a password, the certificate counts.
+    /// [`login`](Self::login) for a protocol without a vhost field: the user may be given as `vhost:user`.
+    /// Without a user and a password, the client certificate is used.
     pub async fn login_to_vhost(
         &self,
         password: Option<(&[u8], &[u8])>,
@@ -201,7 +201,7 @@ impl Broker {
             })
     }
 
-    /// The user as it is now; None = anonymous. Fails if the login does not hold any more.
+    /// The current user record, or None if anonymous. Fails if the login is not valid any more.
     pub(super) fn user_in<'a>(&self, state: &'a State) -> Result<Option<&'a Arc<User>>, BrokerError> {
         let refused = |why| Err(BrokerError::LoginRefused(why));
         let Some(identity) = self.identity() else {
@@ -221,7 +221,7 @@ impl Broker {
         if state.is_auth_enabled() && identity.name.as_str() == GUEST {
             return refused("guest cannot log in while authentication is enabled");
         }
-        // Cluster time stands still while nothing is written.
+        // Cluster time does not advance while nothing is written.
         let now = || state.now().0.max(self.consensus().clock().wall_ms());
         match identity.token.map(|digest| state.api_tokens().get(&digest)) {
             Some(None) => refused(WRONG_TOKEN),
@@ -286,7 +286,7 @@ impl Broker {
         identity.ok_or(wrong)
     }
 
-    /// Looks again after catching up, if this node does not have it.
+    /// Looks up an identity. On a miss, catches up with the leader and retries.
     async fn find(&self, look: impl Fn(&State) -> Option<Identity>) -> Option<Identity> {
         if let Some(found) = self.consensus().with_state(&look) {
             return Some(found);
@@ -297,7 +297,7 @@ impl Broker {
 
     pub(crate) async fn catch_up_if_possible(&self) {
         if self.consensus().hears_leader() {
-            // Otherwise this node's state decides.
+            // If catching up fails, the local state decides.
             let _ = tokio::time::timeout(CATCH_UP_WITHIN, Box::pin(self.catch_up())).await;
         }
     }

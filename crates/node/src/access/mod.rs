@@ -30,12 +30,12 @@ use crate::broker::Broker;
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";
 
-/// A connection of the line, Redis or ZeroMQ port that needs a login is closed if it has none after this time.
+/// A line, Redis or ZeroMQ connection that needs a login is closed if it has not logged in within this time.
 pub const LOGIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
-/// The largest request of such a connection.
+/// Maximum bytes of a request before that login.
 pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
 
-/// What a node keeps to check its callers.
+/// A node's caches and rate limits for authentication and authorization.
 #[derive(Default)]
 pub(crate) struct Checks {
     pub(crate) passwords: passwords::Passwords,

@@ -17,13 +17,13 @@ use ring::hmac;
 
 use crate::error::BrokerError;
 
-/// Stands for a password and the hash that it is tried against.
+/// A keyed digest of a password and the hash that it is checked against.
 pub(super) type Guess = [u8; 32];
 
 pub(crate) struct Passwords {
-    /// It never leaves this process.
+    /// The key of the digests. It never leaves this process.
     key: hmac::Key,
-    /// By user.
+    /// The last correct guess of each user.
     verified: Arc<Mutex<BTreeMap<String, Guess>>>,
     hashing: Arc<tokio::sync::Mutex<()>>,
 }
@@ -59,7 +59,8 @@ impl Passwords {
         self.verified.lock().get(user) == Some(&guess)
     }
 
-    /// Without a hash it takes as long and fails, so that the time does not tell which users exist.
+    /// Verifies a password. Without a hash it fails after the same time, so that timing does not reveal which
+    /// users exist.
     pub(super) async fn verify(
         &self,
         user: &str,
@@ -68,7 +69,7 @@ impl Passwords {
     ) -> Result<bool, BrokerError> {
         let guess = self.guess(hash, password);
         let turn = self.hashing.clone().lock_owned().await;
-        // Many connections of one client come at once, and the first has done the work.
+        // A client often opens many connections at once, and the first may have filled the cache.
         if self.is_verified(user, guess) {
             return Ok(true);
         }

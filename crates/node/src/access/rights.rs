@@ -16,13 +16,13 @@ use regex_lite::{Regex, RegexBuilder};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// The exchange that routes by queue name. Whoever may write to it may write to every queue of its vhost.
+/// The exchange that routes by queue name. Write permission on it allows writing to every queue of its vhost.
 pub const DEFAULT_EXCHANGE: &str = "amq.default";
 /// The queues of direct replies have this name, a dot and a random suffix. They need no permission.
 pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
-/// How often a stream looks whether its caller may go on.
+/// How often a stream rechecks its caller's permissions.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
-/// Most compiled patterns that are kept, and most bytes of one.
+/// Maximum number of cached compiled patterns, and maximum bytes of each.
 const PATTERNS_MAX: usize = 1_024;
 const COMPILED_BYTES_MAX: usize = 64 * 1024;
 
@@ -43,10 +43,10 @@ pub(crate) trait Resource {
     fn vhost_and_name(&self) -> (&str, &str);
 }
 
-/// What a caller may do, as of one moment.
+/// A snapshot of a caller's permissions.
 pub(crate) struct Rights<'a> {
     broker: &'a Broker,
-    /// None: everything.
+    /// The user whose permissions apply. None = unrestricted.
     limited: Option<Arc<User>>,
 }
 
@@ -105,7 +105,7 @@ impl Broker {
 }
 
 impl Rights<'_> {
-    /// A command that the caller may run, as it goes into the log.
+    /// Authorizes a command and builds the request that goes into the log.
     pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
         self.command(&command)?;
         let command = self.broker.with_declarer(command);
@@ -147,7 +147,8 @@ impl Rights<'_> {
         self.allows_name(action, vhost, name)
     }
 
-    /// A consumer of a connection. Its gateway has checked that a queue of direct replies is that connection's.
+    /// Checks a connection's consumer. The gateway has already checked that a direct-reply queue belongs to
+    /// that connection.
     pub(crate) fn subscriber(&self, queue: &QueueName) -> Checked {
         if is_for_replies(queue.as_str()) {
             Ok(())
@@ -267,7 +268,7 @@ impl Rights<'_> {
         self.check(Action::Write, exchange)
     }
 
-    /// Dead letters leave one queue and enter others, on the word of whoever sets the target.
+    /// Setting a dead-letter target requires read permission on the queue and write permission on the target.
     fn dead_letter_targets(&self, queue: &QueueName, patch: &SettingsPatch) -> Checked {
         let sets_target = matches!(patch.dead_letter_queue, Some(Some(_)))
             || matches!(patch.dead_letter_exchange, Some(Some(_)));
@@ -310,7 +311,7 @@ impl Rights<'_> {
         let targets: BTreeSet<QueueName> = match operation {
             Operation::Delete | Operation::Reschedule { .. } | Operation::UndoRedrive { .. } => return Ok(()),
             Operation::Move { to } | Operation::Redrive { to: Some(to), .. } => [to.clone()].into(),
-            // One of the dead set stays in its queue; any other goes back to where it died.
+            // A message in the dead set stays in its queue; any other returns to its origin.
             Operation::Redrive { to: None, .. } => self.look(|state| {
                 let found = messages.iter().filter_map(|message| state.find(queue, message));
                 found

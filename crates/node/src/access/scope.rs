@@ -14,7 +14,7 @@ use ring::hmac;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// Keeps the MACs of different things apart.
+/// Domain separation for the MACs.
 #[derive(Clone, Copy)]
 enum Purpose {
     Lease,
@@ -36,11 +36,11 @@ impl Broker {
         text
     }
 
-    /// Reads what [`token_text`](Self::token_text) wrote.
+    /// Parses the output of [`token_text`](Self::token_text).
     ///
     /// # Errors
     ///
-    /// If it is malformed or, while authentication is enabled, was written for another user.
+    /// If the text is malformed or, while authentication is enabled, was issued to another user.
     pub fn parse_token(&self, text: &str) -> Result<Token, BrokerError> {
         let (plain, mac) = match text.match_indices('.').nth(3) {
             Some((dot, _)) if text.len() - dot == 17 => {

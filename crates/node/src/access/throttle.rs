@@ -13,26 +13,28 @@ use tokio::time::Instant;
 
 use super::passwords::Guess;
 
-/// After so many guesses or failures, the pauses begin.
+/// Guesses or failures allowed before throttling starts.
 const FREE_ATTEMPTS: u32 = 5;
-/// Between two further guesses of one pair.
+/// Interval between throttled guesses of one address and user.
 const GUESS_EVERY: Duration = Duration::from_millis(500);
-/// A guess that would wait longer is refused untried.
+/// A guess that would wait longer than this is refused without being checked.
 const WAIT_MAX: Duration = Duration::from_secs(5);
-/// Before a further failure of one address is answered. It is shorter than the Rust client's wait for a node's status.
+/// Delay of the response to a throttled failure. It is shorter than the Rust client's timeout for a node's
+/// status.
 const FAILURE_PAUSE: Duration = Duration::from_millis(250);
 /// An address that has not guessed or failed for this long is forgotten.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// Most addresses, and most unknown user names of one. Beyond, the others share one entry.
+/// Maximum tracked addresses, and maximum unknown user names per address. Further ones share one entry.
 const ADDRESSES_MAX: usize = 1_024;
 const USERS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Throttle(Mutex<BTreeMap<Option<IpAddr>, Arc<Source>>>);
 
-/// What one address has tried.
+/// The login attempts of one address.
 pub(super) struct Source {
-    /// Held while one of its passwords is hashed, so that it takes one place in the queue for that.
+    /// Held while one of its passwords is hashed, so that an address takes only one place in the hashing
+    /// queue.
     pub(super) hashing: tokio::sync::Mutex<()>,
     state: Mutex<Attempts>,
 }
@@ -80,7 +82,7 @@ impl Guesses {
 }
 
 impl Source {
-    /// A user who exists never shares an entry, so that made-up names do not hold that user up.
+    /// Gives an existing user a separate entry, so that guesses with invented names do not delay that user.
     pub(super) fn count_apart(&self, user: &str) {
         self.state
             .lock()
@@ -89,7 +91,8 @@ impl Source {
             .or_insert_with(Guesses::new);
     }
 
-    /// Waits until a password may be looked at, even in the cache. False: too many wait.
+    /// Waits until a password may be checked, even against the cache. Returns false if too many guesses are
+    /// waiting.
     pub(super) async fn wait_for_turn(&self, user: &str, guess: Guess) -> bool {
         let now = Instant::now();
         let turn = self.with(user, |guesses| {
@@ -128,7 +131,7 @@ impl Source {
         });
     }
 
-    /// Counts a failed login of any kind, and waits until it may be answered.
+    /// Counts a failed login of any kind, and delays the response if there have been too many.
     pub(super) async fn fail(&self) {
         let failures = {
             let mut state = self.state.lock();

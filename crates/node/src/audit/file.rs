@@ -8,25 +8,25 @@ use parking_lot::Mutex;
 
 use super::{AuditSink, Record};
 
-/// Appends each record as one line of JSON, with one call to the operating system, so that a killed process
-/// loses nothing of what it has answered. It is never synced: a loss of power may cost the end of it.
+/// Appends each record as one JSON line with one system call, so that a killed process loses no record of a
+/// request that it has responded to. The file is never synced, so a power loss may truncate it.
 #[derive(Debug)]
 pub struct AuditFile(Mutex<Open>);
 
 #[derive(Debug)]
 struct Open {
-    /// None: writing failed, and the rest would have a hole before it.
+    /// None after a write error, because later records would follow a gap.
     file: Option<File>,
     line: Vec<u8>,
 }
 
 impl AuditFile {
-    /// Opens a file to append to, or makes it. A line that an earlier process left torn is ended, so that it
-    /// stays one bad line, which a reader takes for absent.
+    /// Opens or creates a file for appending. A torn last line is terminated, so that it stays a single bad
+    /// line that readers skip.
     ///
     /// # Errors
     ///
-    /// When it cannot be opened or written.
+    /// If the file cannot be opened or written.
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut file = OpenOptions::new().append(true).create(true).open(path)?;
         if file.metadata()?.len() > 0 {

@@ -26,10 +26,10 @@ use quorate_raft::Answering;
 pub use file::AuditFile;
 pub use record::Record;
 
-/// Takes the records of a node's audit log, in order.
+/// Receives the records of a node's audit log, in order.
 pub trait AuditSink: Send + Sync + 'static {
-    /// Takes one. Called before the proposer of the entry is answered, by the task that applies, which waits
-    /// for it: what is kept when this returns was kept before anybody heard of it.
+    /// Stores one record. The apply task calls this synchronously, before the entry's proposer gets its
+    /// response.
     fn record(&self, record: &Record);
 }
 
@@ -38,7 +38,7 @@ pub trait AuditSink: Send + Sync + 'static {
 pub struct Audit(Option<Arc<dyn AuditSink>>);
 
 impl Audit {
-    /// To a sink.
+    /// Sends the audit log to a sink.
     #[must_use]
     pub fn to(sink: Arc<dyn AuditSink>) -> Self {
         Self(Some(sink))

@@ -15,7 +15,7 @@ pub const FORMAT: u32 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Record {
-    /// A process began to use its data. What it applies again follows, from its last snapshot on.
+    /// A process opened the data directory. The entries replayed after its last snapshot follow.
     Opened(Opened),
     /// The state was replaced by that of a snapshot, on start or because the log was too far behind.
     Restored(Restored),
@@ -23,7 +23,7 @@ pub enum Record {
     Entry(Entry),
 }
 
-/// The beginning of a life of a node.
+/// The start of a node's incarnation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opened {
     /// See [`FORMAT`].
@@ -32,10 +32,10 @@ pub struct Opened {
     pub node: String,
 }
 
-/// The state of a snapshot, which took the place of what was there.
+/// The state was replaced by a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// The last entry that it contains.
+    /// Index of the snapshot's last entry.
     pub index: u64,
     /// Term of the leader that wrote that entry.
     pub term: u64,
@@ -45,10 +45,10 @@ pub struct Restored {
     pub hash: String,
 }
 
-/// An entry of the replicated log, and what came of it.
+/// An entry of the replicated log, with its results.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its place in the log. One more than that of the line before, but after a restart or a snapshot.
+    /// Its log index. One more than in the previous record, except after a restart or a snapshot.
     pub index: u64,
     /// Term of the leader that wrote it.
     pub term: u64,
@@ -56,23 +56,23 @@ pub struct Entry {
     pub at_ms: u64,
     /// State hash after it: 32 hexadecimal digits.
     pub hash: String,
-    /// The members from here on, if it is about them.
+    /// The new membership, if this is a membership entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub members: Option<Members>,
     /// In the order in which they were applied.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub requests: Vec<Request>,
-    /// What happened to messages, in order: first what was due, then request by request.
+    /// Message events in order: first those of due deadlines, then those of each request.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub events: Vec<Event>,
 }
 
-/// Who belongs to the cluster.
+/// The cluster's membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// The sets of voters of which each must agree: one, or two while they change.
+    /// The voter sets that each need a quorum: one, or two during a membership change.
     pub voters: Vec<Vec<String>>,
-    /// Those that only follow.
+    /// The non-voting members.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub learners: Vec<String>,
 }
@@ -80,21 +80,23 @@ pub struct Members {
 /// One request of a client, or of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// `client-sequence`, both decimal; absent for what nodes ask by themselves, or on behalf of a stream.
+    /// `client-sequence`, both decimal. Absent for requests that a node makes itself or on behalf of a
+    /// stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// What was asked.
+    /// The command and its reply.
     #[serde(flatten)]
     pub command: Command,
-    /// Why it was refused, by the name that the API gives to the reason, such as `QUEUE_FULL`; absent = done.
+    /// The API's reason code if the request was refused, such as `QUEUE_FULL`. Absent on success.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// It had been executed before, in this entry: it changed nothing, and was answered with the outcome of then.
+    /// For a retry: the index of the entry that executed the request. The retry changed nothing and got the
+    /// original outcome.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeats: Option<u64>,
 }
 
-/// What was asked, under `kind`, and what it was answered. What is answered is absent if it was refused.
+/// A command, tagged by `kind`, with its reply. The reply's fields are absent if the command was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 #[allow(missing_docs)] // as in the API
@@ -107,17 +109,17 @@ pub enum Command {
         lease_ms: Option<u64>,
         #[serde(default, skip_serializing_if = "is_zero")]
         wait_ms: u64,
-        /// Tokens of what was leased at once. What comes later is in the events only.
+        /// Tokens of the leases granted immediately. Later grants appear only in the events.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         leased: Vec<String>,
-        /// Nothing was free: it waits.
+        /// No message was available, so the call waits.
         #[serde(default, skip_serializing_if = "is_false")]
         waits: bool,
     },
     Settle {
         settlements: Vec<Settlement>,
     },
-    /// All of it was done, or all of it was refused.
+    /// Applied or refused as a whole.
     Transact {
         settlements: Vec<Settlement>,
         publishes: Vec<Publish>,
@@ -132,13 +134,13 @@ pub enum Command {
         queue: String,
         #[serde(default, skip_serializing_if = "is_false")]
         created: bool,
-        /// As they are after the entry; absent if the queue is gone by then.
+        /// The settings after the entry. Absent if the queue was deleted by then.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         settings: Option<Settings>,
     },
     UpdateQueue {
         queue: String,
-        /// As they are after the entry; absent if there is no such queue.
+        /// The settings after the entry. Absent if there is no such queue.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         settings: Option<Settings>,
     },
@@ -222,7 +224,7 @@ pub enum Command {
         node: String,
         incarnation: u64,
     },
-    /// Nothing but the passage of time.
+    /// Only advances cluster time.
     Tick,
     /// The machine version is raised.
     Upgrade {
@@ -251,32 +253,32 @@ pub enum Command {
     },
 }
 
-/// Messages that go to one place.
+/// Messages for one queue or exchange.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publish {
-    /// To a queue,
+    /// The target, if it is a queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<String>,
-    /// or to an exchange.
+    /// The target, if it is an exchange.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exchange: Option<String>,
-    /// How many.
+    /// Number of messages.
     pub count: u32,
-    /// What is asked of each; left out if nothing is asked of any.
+    /// The options of each message. Omitted if all are defaults.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub messages: Vec<Asked>,
     /// Id of the first, `index-number`; the others have the numbers after it. Absent if it was refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<String>,
-    /// Those that had been published before, by their dedup id, and were not taken again.
+    /// The messages that were deduplicated by their dedup id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub duplicates: Vec<Duplicate>,
-    /// Places of those that no binding led anywhere.
+    /// Indexes of the messages that matched no binding.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unroutable: Vec<u32>,
 }
 
-/// What a publisher asks of one message, besides its content.
+/// The publish options of one message.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs)] // as in the API
@@ -297,31 +299,31 @@ pub struct Asked {
     pub ttl_ms: u64,
 }
 
-/// A message that was not taken again.
+/// A message that was deduplicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Duplicate {
-    /// Its place in the publish, from 0.
+    /// Its zero-based index in the publish.
     pub place: u32,
-    /// Id of the one that was taken.
+    /// Id of the original message.
     pub first: String,
-    /// What has become of that one: `ready`, `leased`, `acked`, …
+    /// State of the original message: `ready`, `leased`, `acked`, …
     pub state: String,
 }
 
-/// What a holder said of its lease.
+/// The settlement of one lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settlement {
     /// `queue.position.attempt.fence`, decimal.
     pub token: String,
     /// `ack`, `nack`, `release`, `dead-letter`, `extend`.
     pub verdict: String,
-    /// Of a nack: ready again after this; of an extend: the lease from now. Absent = as the queue says.
+    /// The redelivery delay of a nack, or the new duration of an extend. Absent = the queue's setting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
-    /// Why this one was refused, as in [`Request::refused`]; absent = done.
+    /// Why this settlement was refused, as in [`Request::refused`]. Absent on success.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// Of an extend: when the lease ends now.
+    /// The new lease deadline after an extend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
 }
@@ -332,10 +334,10 @@ pub struct Operated {
     /// Its id; absent if it was named by its dedup id and not found.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Set if it was named by it.
+    /// Its dedup id, if it was selected by that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dedup_id: Option<String>,
-    /// Why this one was refused; absent = done.
+    /// Why the operation was refused for this message. Absent on success.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
 }
@@ -343,20 +345,20 @@ pub struct Operated {
 /// From an exchange to a queue or an exchange.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {
-    /// Routes.
+    /// The source exchange.
     pub exchange: String,
-    /// Is routed to: a queue,
+    /// The destination, if it is a queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to_queue: Option<String>,
-    /// or an exchange.
+    /// The destination, if it is an exchange.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to_exchange: Option<String>,
-    /// Its key.
+    /// The binding key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub routing_key: String,
 }
 
-/// Settings of a queue that decide about its messages; zero = off, or without bound.
+/// The queue settings that affect messages. Zero = off or unlimited.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs)] // as in the API
@@ -381,21 +383,21 @@ pub struct Settings {
     pub dead_letter_exchange: Option<String>,
 }
 
-/// Something happened to a message.
+/// A message event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Its id, `index-number`.
     pub message: String,
     /// Name of the queue where it happened.
     pub queue: String,
-    /// Id of that queue, which differs between two that had the same name one after the other.
+    /// Id of that queue. A queue that is recreated with the same name has a new id.
     pub queue_id: u64,
-    /// What.
+    /// The kind of event and its details.
     #[serde(flatten)]
     pub change: Change,
 }
 
-/// What happened, under `change`, by the words of the trace in the API.
+/// A kind of event, tagged by `change` with the name that the API's trace uses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "change", rename_all = "kebab-case")]
 #[allow(missing_docs)] // as in the API
@@ -416,9 +418,9 @@ pub enum Change {
         /// How it left that one: `dead-lettered`, `moved`.
         exit: String,
     },
-    /// Another publish had its dedup id, and was not taken.
+    /// Another publish with its dedup id was deduplicated.
     Duplicate {
-        /// The id that the other would have had.
+        /// The id that the duplicate would have had.
         refused: String,
     },
     /// Its delay has passed.
@@ -434,7 +436,7 @@ pub enum Change {
         #[serde(flatten)]
         holder: Holder,
     },
-    /// The lease ends at another time.
+    /// The lease deadline was changed.
     Extended {
         until_ms: u64,
     },
@@ -443,9 +445,9 @@ pub enum Change {
     Released(Returned),
     SessionEnded(Returned),
     ConnectionBroke(Returned),
-    /// An operator put it off, or called it in.
+    /// An operator changed its delivery time.
     Rescheduled {
-        /// Ready from here; absent = at once.
+        /// When it becomes ready. Absent = at once.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         until_ms: Option<u64>,
     },
@@ -456,10 +458,10 @@ pub enum Change {
     },
     Redriven,
     RedriveUndone,
-    /// Its holder was done with it.
+    /// It was acknowledged.
     Acked,
     Expired,
-    /// To the queues, of which there may be none.
+    /// It was dead-lettered to these queues, possibly none.
     DeadLettered {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
@@ -468,18 +470,18 @@ pub enum Change {
     },
     Dropped,
     Deleted,
-    /// To the queues.
+    /// It was moved to these queues.
     Moved {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         to: Vec<String>,
     },
 }
 
-/// A lease ended, and the message comes again.
+/// A lease ended, and the message will be redelivered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Returned {
-    /// Ready from here; absent = at once.
+    /// When it becomes ready. Absent = at once.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<u64>,
 }

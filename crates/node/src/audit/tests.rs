@@ -15,7 +15,7 @@ use quorate_raft::{Answering, Payload};
 use super::record::{Change, FORMAT};
 use super::*;
 
-/// Keeps what it is told.
+/// An audit sink that stores records in memory.
 #[derive(Default)]
 struct Kept(parking_lot::Mutex<Vec<Record>>);
 
@@ -25,7 +25,7 @@ impl AuditSink for Kept {
     }
 }
 
-/// A state machine that is told of as raft does.
+/// A state machine that reports to the audit log as the raft crate does.
 struct Life {
     audit: Audit,
     state: State,
@@ -111,7 +111,7 @@ fn dedup(id: &str) -> NewMessage {
     }
 }
 
-/// A bit of everything that a checker meets: what a queue lives through, refusals, repetitions, members, a
+/// Produces a sample of what a checker sees: queue operations, refusals, retries, membership changes and a
 /// restart from a snapshot.
 fn life_of_a_queue(audit: Audit) {
     let mut life = Life::begin(audit.clone());
@@ -137,7 +137,7 @@ fn life_of_a_queue(audit: Audit) {
         messages: vec![NewMessage::default()],
     }));
     life.apply(1_010, &[publish.clone(), again, nowhere]);
-    // The client did not hear of it, and asks again.
+    // The client got no response and retries.
     life.apply(1_020, &[publish]);
 
     let (session, consumer) = (SessionId(21), ConsumerId(1));
@@ -212,7 +212,7 @@ fn sample() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../jepsen-lite/core/samples/audit.jsonl")
 }
 
-/// The checkers read the same file. `UPDATE_GOLDENFILES=1` writes it anew: read what changed.
+/// The checkers read the same file. `UPDATE_GOLDENFILES=1` regenerates it; review the diff.
 #[test]
 fn the_file_is_the_kept_sample() {
     let dir = tempfile::tempdir().unwrap();

@@ -18,7 +18,7 @@ pub(super) fn hash(state: &State) -> String {
     format!("{:032x}", state.state_hash())
 }
 
-/// An entry, and what came of it.
+/// Converts an entry and its results.
 pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
     let told = Entry {
         index: entry.index,
@@ -77,7 +77,7 @@ fn refused<T>(outcome: &Result<T, Rejection>) -> Option<String> {
         .map(|why| Reason::of(why).name().to_owned())
 }
 
-/// A command and its outcome. A reply that belongs to another command tells nothing.
+/// Converts a command and its outcome. A reply of the wrong kind is ignored.
 fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
     let reply = outcome.as_ref().ok();
     let created = match reply {

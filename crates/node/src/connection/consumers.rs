@@ -18,27 +18,27 @@ use crate::broker::unexpected;
 use crate::error::BrokerError;
 use crate::session::{Ending, Event, Outbox};
 
-/// What single leases are counted under. No consumer has this id.
+/// The consumer id for leases from `get`. No real consumer has it.
 const GET: ConsumerId = ConsumerId(0);
 /// Events taken from the outbox under one lock.
 const EVENTS_AT_ONCE: usize = 64;
 
-/// What a consumer asks for.
+/// The settings of a consumer.
 #[derive(Clone, Debug)]
 pub struct Subscription {
-    /// Not zero, and not that of a consumer whose leases the connection still holds.
+    /// Must not be zero, or the id of a consumer whose leases the connection still holds.
     pub consumer: ConsumerId,
     /// The queue.
     pub queue: QueueName,
-    /// Most unsettled deliveries.
+    /// Maximum unsettled deliveries.
     pub credit: u32,
-    /// None = until the connection ends.
+    /// Lease duration. None = until the connection ends.
     pub lease: Option<Millis>,
     /// For listings; up to 255 bytes.
     pub name: String,
-    /// It is given nothing while a consumer of a higher one can take it.
+    /// The consumer gets no message while one with a higher priority can take it.
     pub priority: i32,
-    /// It admits no other consumer of the queue.
+    /// Whether it must be the queue's only consumer.
     pub exclusive: bool,
 }
 
@@ -79,7 +79,7 @@ impl Connection {
         attached.map(|_| id)
     }
 
-    /// True: the session existed.
+    /// Attaches the session. Returns true if it already existed.
     async fn attach(&mut self) -> Result<bool, BrokerError> {
         let session = self.session.as_mut().ok_or(BrokerError::SessionLost)?;
         session.events.clear();
@@ -222,14 +222,14 @@ impl Connection {
         }
     }
 
-    /// The next delivery or cancellation, if there is one. No lease comes twice.
+    /// The next delivery or cancellation, if there is one. No lease is returned twice.
     pub fn next_event(&mut self) -> Option<Event> {
         let session = self.session.as_mut()?;
         loop {
             if session.events.is_empty() {
                 let now = self.broker.cluster_time();
                 let events = session.outbox.take(session.epoch, EVENTS_AT_ONCE, now);
-                // What follows a snapshot has a gap before it.
+                // After a snapshot is installed, earlier events may be missing.
                 if session.outbox.has_lost(session.epoch) {
                     return None;
                 }
@@ -253,7 +253,7 @@ impl Connection {
         }
     }
 
-    /// It gets no events until it is [attached again](Self::reattach).
+    /// Whether the session is detached. It then gets no events until it is [reattached](Self::reattach).
     #[must_use]
     pub fn is_detached(&self) -> bool {
         self.session
@@ -261,7 +261,7 @@ impl Connection {
             .is_some_and(|session| session.outbox.has_lost(session.epoch))
     }
 
-    /// Goes on with the same session. Fails if that has ended: others may hold its messages by now.
+    /// Resumes the session. Fails if it has ended, because other consumers may hold its messages by now.
     pub async fn reattach(&mut self) -> Result<(), BrokerError> {
         let (true, Some(session)) = (self.attach().await?, &mut self.session) else {
             return Err(BrokerError::SessionLost);

@@ -44,12 +44,13 @@ const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 pub struct Connection {
     broker: Broker,
     entry: Registration,
-    /// It gets a session with its first consumer, lease or exclusive queue.
+    /// Opened by the first consumer, lease or exclusive queue.
     session: Option<Attachment>,
 }
 
 impl Broker {
-    /// Opens a connection for this handle's user. It writes nothing to the log. `name` is what the client calls itself.
+    /// Opens a connection for this handle's user, without writing to the log. `name` is the client's own name
+    /// for it.
     pub async fn connect(&self, vhost: VhostName, name: String) -> Result<Connection, BrokerError> {
         self.check_serving().map_err(|error| match error {
             BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
@@ -69,13 +70,13 @@ impl Broker {
 }
 
 impl Connection {
-    /// Who it is.
+    /// The connected client.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.entry.0.client
     }
 
-    /// Whether it may publish, and whether it must close: now and at each change.
+    /// Watches whether the connection is open, blocked or closed.
     #[must_use]
     pub fn availability(&self) -> watch::Receiver<Availability> {
         self.entry.0.availability.subscribe()
@@ -108,27 +109,27 @@ impl Connection {
         self.broker.registry().open_channel(&self.entry.0)
     }
 
-    /// Counts a channel less.
+    /// Counts a closed channel.
     pub fn close_channel(&self) {
         self.entry.0.close_channel();
     }
 
-    /// Ok if its user may know of the queue.
+    /// Checks that the user may inspect the queue.
     pub fn check_may_inspect_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
         self.broker.rights()?.check(Action::Inspect, name)
     }
 
-    /// Ok if its user may know of the exchange.
+    /// Checks that the user may inspect the exchange.
     pub fn check_may_inspect_exchange(&self, name: &ExchangeName) -> Result<(), BrokerError> {
         self.broker.rights()?.check(Action::Inspect, name)
     }
 
-    /// A name in its vhost.
+    /// Parses a queue name in the connection's vhost.
     pub fn queue_name(&self, name: &str) -> Result<QueueName, BrokerError> {
         QueueName::in_vhost(&self.client().vhost, name).map_err(|error| invalid("queue", &error))
     }
 
-    /// A name in its vhost.
+    /// Parses an exchange name in the connection's vhost.
     pub fn exchange_name(&self, name: &str) -> Result<ExchangeName, BrokerError> {
         ExchangeName::in_vhost(&self.client().vhost, name).map_err(|error| invalid("exchange", &error))
     }
@@ -149,7 +150,7 @@ impl Connection {
             .await
     }
 
-    /// This node may lag, so a refusal counts only if it stands after catching up.
+    /// Checks permissions. This node may lag, so a refusal is rechecked after catching up.
     async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
         if self.broker.rights()?.command(&command).is_err() {
             Box::pin(self.broker.catch_up_if_possible()).await;
@@ -182,7 +183,8 @@ impl Connection {
         self.execute(declare).await
     }
 
-    /// Declares a queue with the default settings, unless it exists. Only that needs the permission to configure it.
+    /// Declares a queue with default settings unless it exists. Only creating it requires the configure
+    /// permission.
     pub async fn ensure_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
         let exists = || self.queue_settings(name, |_| ()).is_some();
         if exists() {
@@ -207,8 +209,8 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Hands in a publish, waiting for buffer space. The gateway holds it back while the connection is
-    /// [blocked](Availability::Blocked).
+    /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
+    /// is [blocked](Availability::Blocked).
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed);
@@ -221,7 +223,7 @@ impl Connection {
             .await
     }
 
-    /// Settles leases without waiting. One that is no longer current needs no settlement.
+    /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
             let settlements = part.to_vec();
@@ -242,7 +244,7 @@ impl Connection {
             .submit(Some(Command::Settle { settlements }))
     }
 
-    /// Settles and publishes as one: all of it is done, or nothing. Leases that have ended are left out.
+    /// Settles and publishes atomically. Leases that have already ended are skipped.
     pub async fn transact(
         &self,
         mut settlements: Vec<Settlement>,
@@ -272,18 +274,18 @@ impl Connection {
             .await
     }
 
-    /// Something of the settings of a queue, as this node has them.
+    /// Reads a queue's settings from this node's state.
     pub fn queue_settings<T>(&self, name: &QueueName, read: impl FnOnce(&Settings) -> T) -> Option<T> {
         self.look(|state| state.settings(name).map(read))
     }
 
-    /// What a queue holds, as this node has it.
+    /// A queue's message counts in this node's state.
     #[must_use]
     pub fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
         self.look(|state| state.counts(name))
     }
 
-    /// The kind and settings of an exchange, as this node has them.
+    /// An exchange's kind and settings in this node's state.
     #[must_use]
     pub fn exchange(&self, name: &ExchangeName) -> Option<(ExchangeKind, ExchangeSettings)> {
         self.look(|state| {
@@ -304,11 +306,12 @@ impl Connection {
         self.broker.content(leased).await
     }
 
-    /// An orderly close: when it returns, what the connection held is released and its exclusive and auto-delete queues are deleted.
+    /// Closes the connection gracefully. On return its leases are released, and its exclusive and auto-delete
+    /// queues are deleted.
     pub async fn close(&mut self) {
         let queues = self.consumed_queues();
         if let Some(closed) = self.end_session(Ending::Close) {
-            // If it fails, this node ends the session later, as one that is abandoned.
+            // If this fails, the node later ends the session as abandoned.
             let _ = closed.await;
             let _ = self.finish_auto_deletes(&queues).await;
         }
@@ -321,7 +324,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // A node that has just stood still may have caused the break.
+        // A recent stall of this node may have caused the disconnect.
         let ending = if self.broker.stalls().is_recent() {
             Ending::Close
         } else {

@@ -18,21 +18,21 @@ use crate::error::BrokerError;
 use crate::session::Outbox;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
-/// Longer than an election takes, so that publishers are not told of each.
+/// Longer than an election, so that publishers are not blocked by every leader change.
 const BLOCK_WITHOUT_LEADER_AFTER: Duration = Duration::from_secs(2);
 
-/// Who is connected.
+/// A connected client.
 #[derive(Clone, Debug)]
 pub struct Client {
     /// As listings show it, such as `amqp`.
     pub protocol: &'static str,
-    /// Where from.
+    /// The client's address.
     pub address: SocketAddr,
-    /// What it calls itself; may be empty.
+    /// The name that the client gave; may be empty.
     pub name: String,
-    /// Who has logged in; `guest` if nobody has.
+    /// The logged-in user, or `guest` if anonymous.
     pub user: UserName,
-    /// Where its queues and exchanges are.
+    /// The vhost of its queues and exchanges.
     pub vhost: VhostName,
 }
 
@@ -42,7 +42,7 @@ pub struct Registration(pub(super) Arc<Entry>);
 /// What a connection may do. The texts are for its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Availability {
-    /// Everything.
+    /// It may publish and consume.
     Open,
     /// It must not publish for now: a node is past a watermark, or there is no leader.
     Blocked(String),
@@ -53,15 +53,15 @@ pub enum Availability {
 /// A connection, for listings.
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
-    /// Who it is.
+    /// The connected client.
     pub client: Client,
-    /// By this node's clock.
+    /// When it connected, by this node's clock.
     pub connected_at: Timestamp,
     /// Its open channels, if its protocol has any.
     pub channels: usize,
-    /// Its consumers hang on this.
+    /// The session of its consumers.
     pub session: Option<SessionId>,
-    /// What it may do.
+    /// Whether it is open, blocked or closed.
     pub availability: Availability,
 }
 
@@ -74,7 +74,7 @@ pub(crate) struct Registry {
 
 pub(super) struct Entry {
     id: u64,
-    /// It acts for the connection's user.
+    /// The handle that acts for the connection's user.
     broker: Broker,
     pub(super) client: Client,
     connected_at: Timestamp,
@@ -84,7 +84,8 @@ pub(super) struct Entry {
 }
 
 impl Broker {
-    /// Counts a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect) does it by itself.
+    /// Registers a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect)
+    /// calls this itself.
     pub fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
         let origin = self
             .origin()
@@ -186,7 +187,7 @@ impl Entry {
         self.channels.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// One limit of the quotas of its vhost and its user.
+    /// Reads one kind of limit from the quotas of the connection's vhost and user.
     fn limits(&self, limit: fn(&Quota) -> Option<u64>) -> Vec<(QuotaOwner, u64)> {
         let owners = [
             QuotaOwner::Vhost(self.client.vhost.clone()),
@@ -206,7 +207,7 @@ impl Entry {
         *self.session.lock() = session;
     }
 
-    /// Why this one must close, if it must. Wakes it if its session was detached.
+    /// Returns why the connection must close, if it must. Also wakes it if its session was detached.
     fn check(&self, is_cut_off: bool) -> Option<String> {
         let (consensus, vhost) = (self.broker.consensus(), &self.client.vhost);
         if consensus.with_state(|state| state.check_vhost(vhost)).is_err() {
@@ -226,7 +227,7 @@ impl Entry {
         is_cut_off.then(|| "this node has lost contact with the cluster; connect to another one".to_owned())
     }
 
-    /// Its user may still use its vhost, and read what it consumes.
+    /// Checks that the user may still use the vhost and read the consumed queues.
     fn check_rights(&self, session: Option<SessionId>) -> Result<(), BrokerError> {
         let rights = self.broker.rights()?;
         rights.vhost(&self.client.vhost)?;
@@ -239,8 +240,9 @@ impl Entry {
     }
 }
 
-/// A leader ends the sessions of a node that is silent for `down_after`, and gives their messages to others. So a
-/// node that hears no leader closes the connections that have a session a little sooner.
+/// Updates the availability of all connections. A leader ends the sessions of a node that is silent for
+/// `down_after` and redelivers their messages, so a node without leader contact closes its connections that
+/// have a session slightly earlier.
 pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
     let mut heard_at = Instant::now();
     loop {

@@ -31,7 +31,7 @@ use quorate_core::outcome::Exit;
 
 const VERSION: u8 = 1;
 
-/// In the tag, beside the kind.
+/// Bits of the tag: the kind, and the flags beside it.
 const KIND: u8 = 0x0f;
 const SAME_QUEUE: u8 = 0x10;
 const SAME_ENTRY_NEXT: u8 = 0x20;
@@ -75,16 +75,16 @@ pub(super) struct Recorded {
     /// Time of that entry.
     pub(super) at: Timestamp,
     pub(super) event: Event,
-    /// What the consumer that leased it calls itself.
+    /// The name of the consumer that leased the message.
     pub(super) consumer_name: Arc<str>,
 }
 
-/// A chunk does not make sense.
+/// A chunk cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a chunk of the journal is malformed: {0}")]
 pub(super) struct Malformed(&'static str);
 
-/// What writer and reader both know at any point of a chunk.
+/// The delta-encoding state, which the writer and the reader keep in step.
 #[derive(Debug, Default)]
 struct Context {
     index: u64,
@@ -145,8 +145,8 @@ impl Writer {
         self.bytes
     }
 
-    /// Adds the events of an entry; its index is above those before.
-    /// `consumer_name` says what a consumer calls itself.
+    /// Adds the events of an entry, whose index must be above all earlier ones. `consumer_name` looks up a
+    /// consumer's name.
     pub(super) fn entry(
         &mut self,
         index: u64,
@@ -205,7 +205,7 @@ impl Writer {
         number
     }
 
-    /// Writes what belongs to a change; answers its kind and flags.
+    /// Writes the fields of a change, and returns its kind and flags.
     fn change(&mut self, change: &Change, consumer_name: &impl Fn(SessionId, ConsumerId) -> String) -> u8 {
         match change {
             Change::Published {
@@ -300,7 +300,7 @@ impl Writer {
         }
     }
 
-    /// Writes a part if it is there; answers the flag that says so.
+    /// Writes an optional field, and returns `flag` if it is present.
     fn flagged<T: ?Sized>(&mut self, flag: u8, value: Option<&T>, write: impl FnOnce(&mut Self, &T)) -> u8 {
         match value {
             Some(value) => {
@@ -388,11 +388,11 @@ fn said(text: &str) -> Option<&str> {
 
 // ------------------------------------------------------------------------ reading
 
-/// Reads the body of a chunk, event by event. Of no use after an error.
+/// Reads the body of a chunk, event by event. Unusable after an error.
 pub(super) struct Reader<'a> {
     rest: &'a [u8],
     context: Context,
-    /// Of the entry under way.
+    /// Events left in the current entry.
     events_left: u64,
     ordinal: u32,
     queues: Vec<(QueueId, QueueName)>,
@@ -418,8 +418,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next event that is wanted. Of the others little more is read than
-    /// where they end.
+    /// Returns the next event that `wanted` accepts. Other events are skipped without resolving their names.
     pub(super) fn next_wanted(
         &mut self,
         mut wanted: impl FnMut(MessageId, &Change) -> bool,
@@ -462,7 +461,7 @@ impl<'a> Reader<'a> {
         Ok((message, change, holder))
     }
 
-    /// Writes out what was named by a number.
+    /// Builds an event, resolving its interned queue and holder.
     fn recorded(&self, ordinal: u32, message: MessageId, change: Change, holder: u64) -> Read<Recorded> {
         let (queue, queue_name) = known(&self.queues, self.context.queue)?;
         let consumer_name = match holder {
@@ -686,7 +685,7 @@ impl<'a> Reader<'a> {
 
 const NOT_GIVEN: Malformed = Malformed("undefined reference");
 
-/// What was written out under a number, from 1.
+/// The interned value with this one-based number.
 fn at<T>(all: &[T], number: u64) -> Option<&T> {
     all.get(usize::try_from(number).ok()?.checked_sub(1)?)
 }

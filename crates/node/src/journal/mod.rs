@@ -29,13 +29,13 @@ use tokio::sync::Semaphore;
 
 pub use self::trace::{Trace, TraceOf, Traced};
 
-/// Searches at one time; others wait for their turn.
+/// Maximum concurrent searches. Others wait.
 const SEARCHES_MAX: usize = 2;
 
 /// The journal of a node.
 #[derive(Debug)]
 pub(crate) struct Journal {
-    /// Not set: there is none.
+    /// Unset if the journal is disabled.
     chunks: OnceLock<Chunks>,
     tail: Mutex<Tail>,
     searches: Arc<Semaphore>,
@@ -51,8 +51,7 @@ impl Default for Journal {
     }
 }
 
-/// What is not sealed yet. It covers the entries from `first` up to, not
-/// including, `next`.
+/// The unsealed events. They cover the entries `first..next`.
 #[derive(Debug)]
 struct Tail {
     first: u64,
@@ -64,7 +63,7 @@ struct Tail {
     until: Timestamp,
 }
 
-/// All that can be read, at one moment.
+/// A snapshot of the readable chunks and the tail.
 struct View {
     chunks: Vec<Coverage>,
     /// What the tail covers, if anything.
@@ -102,7 +101,7 @@ impl Tail {
         }
     }
 
-    /// Goes on at another entry.
+    /// Starts an empty tail at entry `first`.
     fn begin(&mut self, first: u64) {
         *self = Self {
             first,
@@ -112,21 +111,21 @@ impl Tail {
         };
     }
 
-    /// Makes a chunk of what there is.
+    /// Seals the tail as a chunk.
     fn seal(&mut self, chunks: &Chunks) {
         if self.is_empty() {
             return;
         }
         let coverage = self.coverage();
         let writer = std::mem::replace(&mut self.writer, codec::Writer::new());
-        // If it is lost, the chunks show the gap, and the storage says why.
+        // A lost chunk shows as a gap, and the storage logs the cause.
         chunks.append(coverage, writer.into_bytes().into());
         self.begin(self.next);
     }
 }
 
 impl Journal {
-    /// The storage is open: goes on where the last chunk ends.
+    /// Resumes after the last stored chunk, once the storage is open.
     pub(crate) fn opened(&self, chunks: Chunks) {
         if !chunks.is_on() {
             return;
@@ -140,17 +139,17 @@ impl Journal {
         let _ = self.chunks.set(chunks);
     }
 
-    /// There is one.
+    /// Whether the journal is enabled.
     fn is_on(&self) -> bool {
         self.chunks.get().is_some()
     }
 
-    /// Takes the events of an entry, unless they are there already.
+    /// Records the events of an entry, unless they are already recorded.
     pub(crate) fn applied(&self, index: u64, events: &[Event], state: &State) {
         let Some(chunks) = self.chunks.get() else {
             return;
         };
-        // One that is gone already has none.
+        // A consumer that was already removed has no name.
         let name = |session, consumer| {
             state
                 .name_of_consumer(session, consumer)
@@ -174,8 +173,8 @@ impl Journal {
         }
     }
 
-    /// The state is now that of a snapshot: what happened in the entries up to
-    /// there, beyond what is known, will not be told.
+    /// The state was replaced by a snapshot at `index`. Entries up to it that are not recorded yet become a
+    /// gap.
     pub(crate) fn restored(&self, index: u64) {
         let Some(chunks) = self.chunks.get() else {
             return;
@@ -195,29 +194,28 @@ impl Journal {
         tail.begin(index + 1);
     }
 
-    /// Makes durable what is known of the entries up to `index`, all of which
-    /// were applied. Blocks on the disk.
+    /// Makes the events up to the applied entry `index` durable. Blocks on the disk.
     pub(crate) fn keep(&self, index: u64) {
         let Some(chunks) = self.chunks.get() else {
             return;
         };
-        // First what waits, so that there is room for the tail.
+        // Drain the pending chunks first, so that the write queue has capacity for the tail.
         chunks.sync();
         {
             let mut tail = self.tail.lock();
-            // Those of the entries that change no message are not told.
+            // Entries without commands are not reported to the journal, but count as covered.
             tail.next = tail.next.max(index + 1);
             tail.seal(chunks);
         }
         chunks.sync();
     }
 
-    /// Whether everything up to an entry is in it, as far as it ever will be.
+    /// Whether the journal has processed all entries up to `index`.
     fn has_reached(&self, index: u64) -> bool {
         self.chunks.get().is_none() || self.tail.lock().next > index
     }
 
-    /// Time of the first thing in it.
+    /// Time of the journal's first event.
     pub(crate) fn begins(&self) -> Option<Timestamp> {
         let (_, at) = self.view(self.chunks.get()?).begins()?;
         Some(at)
@@ -235,7 +233,7 @@ impl Journal {
 }
 
 impl View {
-    /// The entries within reach of which nothing is known.
+    /// The ranges of entries that are missing between chunks.
     fn gaps(&self) -> Vec<RangeInclusive<u64>> {
         let firsts = self.chunks.iter().skip(1).map(|chunk| chunk.first);
         let lasts = self.chunks.iter().map(|chunk| chunk.last);
@@ -246,7 +244,7 @@ impl View {
             .collect()
     }
 
-    /// Where it begins.
+    /// Index and time of the journal's start.
     fn begins(&self) -> Option<(u64, Timestamp)> {
         let tail = self.tail.as_ref().map(|(coverage, _)| coverage);
         let first = self.chunks.first().or(tail)?;

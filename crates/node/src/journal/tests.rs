@@ -23,7 +23,7 @@ fn written(entries: &[Entry]) -> Vec<u8> {
     writer.into_bytes()
 }
 
-/// All that a chunk tells.
+/// Decodes all events of a chunk.
 fn read(bytes: &[u8]) -> Result<Vec<Recorded>, Malformed> {
     let mut reader = Reader::new(bytes)?;
     let mut all = Vec::new();
@@ -222,8 +222,7 @@ fn every_kind_of_event_comes_back() {
     assert_eq!(read(&written(&entries)).unwrap(), expected(&entries));
 }
 
-/// What a release has written, every later one reads. A new version of the
-/// format adds a sample of its own.
+/// Every release must read what earlier ones wrote. A new format version adds its own sample.
 #[test]
 fn the_sample_of_version_1_is_read_and_written() {
     let sample = include_str!("samples/chunk_v1.hex");
@@ -416,7 +415,7 @@ fn apply(journal: &Journal, indexes: RangeInclusive<u64>) {
     }
 }
 
-/// Which entries the journal tells of, and which it knows that it does not.
+/// The entries that the journal has events for, and its gaps.
 fn known(journal: &Journal) -> (Vec<u64>, Vec<RangeInclusive<u64>>) {
     let trace = journal.trace_dedup("");
     let told = trace.events.iter().map(|traced| traced.index).collect();
@@ -598,8 +597,8 @@ fn without_a_journal_nothing_is_known_and_nothing_breaks() {
     assert_eq!(journal.trace_dedup(""), Trace::default());
 }
 
-/// What the journal costs on the way of a message, and what a search costs. Run
-/// with `--release --ignored --nocapture`.
+/// Measures the journal's cost per message and the cost of a search. Run with
+/// `--release --ignored --nocapture`.
 #[test]
 #[ignore = "measures"]
 fn measure() {

@@ -18,9 +18,9 @@ use crate::access::Action;
 use crate::broker::{Broker, Browse};
 use crate::error::BrokerError;
 
-/// Most events of one answer.
+/// Maximum events in one trace.
 const EVENTS_MAX: usize = 10_000;
-/// Most messages that one question is about.
+/// Maximum messages in one trace.
 const MESSAGES_MAX: usize = 1_000;
 /// Queues that are listed under one lock of the state.
 const QUEUES_PAGE: usize = 64;
@@ -41,55 +41,54 @@ pub enum TraceOf {
     },
 }
 
-/// What is known of messages.
+/// The recorded history of the matching messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     /// By message, then in order.
     pub events: Vec<Traced>,
-    /// Entries of the log of which nothing is known, between those that are.
+    /// Ranges of log entries that are missing from the journal.
     pub gaps: Vec<RangeInclusive<u64>>,
-    /// Where the journal begins; None if it has nothing, or there is none.
+    /// Index and time of the journal's start. None if it is empty or disabled.
     pub begins: Option<(u64, Timestamp)>,
-    /// It ends with this entry; 0 if there is no journal.
+    /// The last entry that the journal covers, or 0 if it is disabled.
     pub read_index: u64,
-    /// There is more than fits into one answer, or could be found in time.
+    /// Whether the search hit its size or time limit.
     pub truncated: bool,
 }
 
-/// Something that happened.
+/// One event of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Traced {
-    /// In this entry.
+    /// Log index of its entry.
     pub index: u64,
     /// Among the events of that entry, from 0.
     pub ordinal: u32,
     /// Cluster time of the entry.
     pub at: Timestamp,
-    /// What.
+    /// The event.
     pub event: Event,
-    /// Of a lease: what the consumer calls itself; empty if it has no name.
+    /// For a lease: the consumer's name, or empty if it has none.
     pub consumer_name: String,
 }
 
-/// Decides which events belong into an answer.
+/// Selects the events of a trace.
 struct Search {
     vhost: VhostName,
     messages: BTreeSet<MessageId>,
-    /// Messages published with this belong to it, too.
+    /// Messages published with this dedup id match too.
     dedup_id: Option<String>,
     found: Vec<Traced>,
     truncated: bool,
 }
 
 impl Broker {
-    /// What happened to messages of a vhost, as far as this node's journal reaches, in the queues that the caller
-    /// may read. Any node answers.
+    /// Returns the events of a vhost's messages from this node's journal, for the queues that the caller may
+    /// read. Works on any node.
     ///
     /// # Errors
     ///
-    /// If other searches take too long, the search itself broke, or a content
-    /// that it had to look at cannot be read. A damaged journal is no error, but
-    /// a gap.
+    /// If the wait for other searches times out, the search fails, or a content cannot be read. A damaged
+    /// journal is reported as a gap, not an error.
     pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
         self.check_not_diverged()?;
         let patience = self.limits().request_timeout;
@@ -110,7 +109,7 @@ impl Broker {
         };
         self.told().await;
         let journal = Arc::clone(self.journal());
-        // The turn is over when the search is, even if nobody waits for it any more.
+        // The search holds its permit until it ends, even if the caller has stopped waiting.
         let on_disk = journal.is_on();
         let search = move || {
             let _turn = turn;
@@ -129,14 +128,14 @@ impl Broker {
         Ok(trace)
     }
 
-    /// The node that answers.
+    /// This node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         self.consensus().node_id()
     }
 
-    /// Whoever asked may have seen the answer of an entry whose events are about
-    /// to be told: waits until they are.
+    /// Waits until the journal has reached the applied index, because a caller can get a response just before
+    /// its events are recorded.
     async fn told(&self) {
         const LOOK_EVERY: Duration = Duration::from_millis(1);
         let index = self.consensus().with_state(quorate_core::Broker::index);
@@ -146,8 +145,8 @@ impl Broker {
         }
     }
 
-    /// Messages that have a header now, and whether there may be more: all
-    /// queues of the vhost are searched, until the time of a call is up.
+    /// Finds the stored messages with a header, searching all queues of the vhost until the request timeout.
+    /// The flag is true if there may be more.
     async fn messages_with(
         &self,
         vhost: &VhostName,
@@ -200,8 +199,7 @@ impl Broker {
 }
 
 impl Journal {
-    /// Reads what may hold something of interest. Blocks on the disk; holds one
-    /// chunk at a time.
+    /// Searches the chunks that may match, one at a time. Blocks on the disk.
     fn trace(&self, mut search: Search) -> Trace {
         let Some(chunks) = self.chunks.get() else {
             return Trace {
@@ -216,7 +214,7 @@ impl Journal {
             .iter()
             .try_for_each(|coverage| self.search(chunks, coverage, &mut search));
         if let (ControlFlow::Continue(()), Some((_, body))) = (sealed, tail) {
-            // What this process has just written makes sense.
+            // This process has just encoded the tail, so it decodes.
             let read = Reader::new(&body).and_then(|events| search.take(events));
             debug_assert!(read.is_ok(), "{read:?}");
         }
@@ -231,12 +229,12 @@ impl Journal {
         }
     }
 
-    /// Breaks when the answer is full.
+    /// Searches one chunk. Breaks when the trace is full.
     fn search(&self, chunks: &Chunks, coverage: &Coverage, search: &mut Search) -> ControlFlow<()> {
         if !search.concerns(coverage) {
             return ControlFlow::Continue(());
         }
-        // One that is gone was pruned, or is now known to be damaged.
+        // A missing chunk was pruned or found to be damaged.
         let Some(body) = chunks.read(coverage.first) else {
             return ControlFlow::Continue(());
         };
@@ -270,7 +268,7 @@ impl Search {
                 .is_some_and(|(first, last)| first.index <= coverage.last && coverage.lowest <= last.index)
     }
 
-    /// Takes what belongs to the answer out of one chunk.
+    /// Collects the matching events of one chunk.
     fn take(&mut self, mut events: Reader<'_>) -> Result<ControlFlow<()>, Malformed> {
         while let Some(recorded) = events.next_wanted(|message, change| self.wants(message, change))? {
             if recorded.event.queue_name.vhost() != self.vhost.as_str() {

@@ -7,14 +7,14 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 
 use super::Accepted;
 
-/// Nothing more is delivered while so much waits to be written.
+/// Deliveries pause while this many bytes of output are buffered.
 const DELIVERY_BUFFER_BYTES: usize = 256 * 1024;
-/// Nothing more is read while so much waits to be written: the client does not read its answers. It is above the largest
-/// message, or a client that writes and reads in turn could wait for itself.
+/// Reading pauses while this many bytes of output are buffered, because the client is not reading its
+/// responses. It exceeds the largest message, or a client that alternates writes and reads could deadlock.
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
-/// The read buffer of an idle connection, and of a busy one.
+/// Bytes of the read buffer of an idle and of a busy connection.
 const READ_BYTES: (usize, usize) = (4 * 1024, 64 * 1024);
-/// How long [`Buffered::close`] waits for a client to take its last answers.
+/// How long [`Buffered::close`] waits for a client to read its last responses.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// A gateway takes from `input` and appends to `output` without waiting, and [`step`](Self::step) moves the bytes.
@@ -61,19 +61,20 @@ impl Buffered {
         }
     }
 
-    /// The client keeps up with its output.
+    /// Whether the client keeps up with its output.
     #[must_use]
     pub fn can_deliver(&self) -> bool {
         !self.is_write_closed && self.output.len() < DELIVERY_BUFFER_BYTES
     }
 
-    /// So much output waits that nothing is read.
+    /// Whether so much output is buffered that reading is paused.
     #[must_use]
     pub fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES_MAX
     }
 
-    /// Output is discarded. What the client sent before it went is still read.
+    /// Whether writing has failed. Output is then discarded, but input that the client already sent is still
+    /// read.
     #[must_use]
     pub fn is_write_closed(&self) -> bool {
         self.is_write_closed
@@ -110,7 +111,7 @@ impl Buffered {
         }
     }
 
-    /// Waits for something else while output goes on. Nothing is read meanwhile.
+    /// Awaits `work` while output continues to be written. Nothing is read meanwhile.
     pub async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {

@@ -24,9 +24,9 @@ use crate::tls::{Port, Tls};
 /// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
 const WARN_EVERY: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 16;
-/// The pause after `accept` failed, which it may go on doing.
+/// Pause after a failed `accept`, which may keep failing.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// For the TLS handshake and the opening of the protocol together.
+/// Timeout for the TLS handshake and the protocol's opening bytes together.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 /// When the node shuts down, connections have this long to release what they hold and to tell their clients.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -39,8 +39,9 @@ pub type Task = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 /// How the connections of a protocol begin.
 #[derive(Clone, Copy, Debug)]
 pub struct Opening {
-    /// Whether the gateway can take over after these bytes. It must hold after a few KiB at most. None: it takes over at
-    /// once, and its clients may be silent, unless their first byte has to tell whether they speak TLS.
+    /// Whether these bytes are enough for the gateway to take over. Must be true after a few KiB at most.
+    /// With None the gateway takes over at once and clients may stay silent, unless their first byte is
+    /// needed to detect TLS.
     pub is_complete: Option<fn(&[u8]) -> bool>,
     /// Tells a client, in the protocol, that it must use TLS.
     pub needs_tls: &'static [u8],
@@ -96,7 +97,7 @@ impl Listener {
         }
     }
 
-    /// With TLS as that kind of port has it, if the node has certificates.
+    /// Enables TLS with the settings for that kind of port, if the node has certificates.
     #[must_use]
     pub fn with_tls(self, tls: Option<&Tls>, port: Port) -> Self {
         Self {
@@ -105,7 +106,7 @@ impl Listener {
         }
     }
 
-    /// For another protocol.
+    /// Sets the opening of a protocol other than HTTP/2.
     #[must_use]
     pub fn with_opening(self, opening: Opening) -> Self {
         Self { opening, ..self }
@@ -135,7 +136,7 @@ impl Listener {
                 Some(Ok((from, opened))) = self.handshakes.join_next() => match opened {
                     Ok(Some(accepted)) => {
                         if self.tls.is_none() && accepted.unread().first() == Some(&TLS_HANDSHAKE) {
-                            // The gateway answers in its protocol, which tells the client the same.
+                            // The gateway responds in its own protocol, which shows the client the mismatch.
                             self.warn(Some(from), "received a TLS handshake on a plain-text port; give this node --tls-cert, or connect without TLS".to_owned());
                         }
                         return (accepted, from);
@@ -199,7 +200,7 @@ impl Listener {
     }
 }
 
-/// None: the client went without a word, as a probe of the port does.
+/// Performs the handshake. None if the client closed without sending anything, as a port probe does.
 async fn open(
     mut connection: Accepted,
     tls: Option<(Tls, Port)>,

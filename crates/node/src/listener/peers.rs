@@ -17,11 +17,11 @@ use crate::tls::{Port, Tls};
 /// Each other node opens a few. They come out of the node's reserve of file descriptors.
 const CONNECTIONS_MAX: usize = 256;
 
-/// The transport of a server.
+/// The peer transport of a real node.
 #[derive(Debug)]
 pub struct PeerTransport {
     tls: Option<Tls>,
-    /// A certificate names the address that its node advertises. By the address that is dialled instead.
+    /// Maps a dialled address back to the advertised one, which the peer's certificate names.
     advertised: BTreeMap<String, String>,
     warnings: Arc<Mutex<Warnings>>,
 }

@@ -14,7 +14,7 @@ use crate::tls::{Port, Tls};
 /// It counts against its listener's limit until it is dropped.
 pub struct Accepted {
     stream: Connection,
-    /// Was read to see how the connection begins, and is read again first.
+    /// Bytes read ahead to detect the protocol. Reads return them first.
     unread: Vec<u8>,
     certificate_name: Option<String>,
     _permit: Option<OwnedSemaphorePermit>,

@@ -10,18 +10,18 @@ use quorate_core::outcome::Exit;
 
 use super::histogram::Spans;
 
-/// Most queues that are counted by themselves; the others are counted together.
+/// Maximum queues with their own counts. The others share one.
 const QUEUES_MAX: usize = 10_000;
 
 /// Why messages enter a queue.
 pub(super) const ENTRIES: [&str; 3] = ["published", "dead_lettered", "moved"];
-/// Why leased messages come again.
+/// Why a lease ends and its message is redelivered.
 pub(super) const RETURNS: [&str; 4] = ["nacked", "lease_expired", "released", "session_ended"];
 
 /// Counts of all queues.
 #[derive(Debug, Default)]
 pub(crate) struct Flow {
-    /// Entries that are applied again at a start were counted in an earlier life.
+    /// False during replay at startup: an earlier incarnation has counted those entries.
     counting: AtomicBool,
     queues: Mutex<Queues>,
 }
@@ -46,7 +46,7 @@ pub(super) struct Counts {
 }
 
 impl Flow {
-    /// From now on.
+    /// Starts counting.
     pub(crate) fn start(&self) {
         self.counting.store(true, Ordering::Relaxed);
     }
@@ -63,8 +63,8 @@ impl Flow {
         }
     }
 
-    /// A copy of all counts. Nothing else is locked meanwhile: entries are applied
-    /// under a look at the state, and wait for this.
+    /// Copies all counts. It takes no other lock, because apply waits for this one while it holds the
+    /// state's.
     pub(super) fn copy(&self) -> Copied {
         let queues = self.queues.lock();
         Copied {
@@ -77,7 +77,7 @@ impl Flow {
         }
     }
 
-    /// Queues that are gone: their places are free.
+    /// Drops the counts of deleted queues.
     pub(super) fn forget(&self, gone: &[QueueId]) {
         let mut queues = self.queues.lock();
         for queue in gone {
@@ -89,7 +89,7 @@ impl Flow {
 /// Counts at one moment.
 pub(super) struct Copied {
     pub(super) queues: BTreeMap<QueueId, (QueueName, Counts)>,
-    /// Of queues that are not counted by themselves.
+    /// The sum of the queues without their own counts.
     pub(super) others: Counts,
 }
 

@@ -12,13 +12,13 @@ pub struct Histogram {
     pub sum: f64,
 }
 
-/// Upper bounds of the spans of messages, in milliseconds: from what a fast
-/// consumer takes to what a person should look at.
+/// Bucket bounds for message latencies, in milliseconds: from a fast consumer's up to one that needs an
+/// operator's attention.
 const SPAN_BOUNDS_MS: [u64; 13] = [
     1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 60_000, 300_000, 3_600_000, 86_400_000,
 ];
 
-/// A histogram of spans of cluster time.
+/// A histogram of durations in cluster time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Spans {
     counts: [u64; SPAN_BOUNDS_MS.len() + 1],

@@ -26,7 +26,7 @@ pub use self::process::Usage;
 pub use self::table::METRICS;
 use crate::broker::Broker;
 
-/// Most queues that have series of their own.
+/// Maximum queues that have their own series.
 pub const QUEUES_MAX: usize = 1_000;
 
 /// How a metric behaves.
@@ -34,9 +34,9 @@ pub const QUEUES_MAX: usize = 1_000;
 pub enum Kind {
     /// Goes up and down.
     Gauge,
-    /// Only grows, except when it begins again at zero.
+    /// Only grows, except when it is reset to zero.
     Counter,
-    /// Counts by size.
+    /// Counts values in buckets.
     Histogram,
 }
 
@@ -47,16 +47,16 @@ pub struct Metric {
     pub name: &'static str,
     /// How it behaves.
     pub kind: Kind,
-    /// One line for a person.
+    /// One line of help text.
     pub help: &'static str,
 }
 
 /// A metric with its values.
 #[derive(Clone, Debug)]
 pub struct Family {
-    /// Which.
+    /// The metric.
     pub metric: &'static Metric,
-    /// Each with other labels.
+    /// One sample per label set.
     pub samples: Vec<Sample>,
 }
 
@@ -69,7 +69,7 @@ pub struct Sample {
     pub value: Value,
 }
 
-/// What a sample says.
+/// The value of a sample.
 #[derive(Clone, Debug)]
 pub enum Value {
     /// Of a gauge or a counter.
@@ -117,8 +117,8 @@ impl Families {
 }
 
 impl Broker {
-    /// Values for monitoring, by name; metrics without a value are left out.
-    /// Walks through all queues, in pages: not for an async task.
+    /// All metrics that have a value, sorted by name. Iterates over all queues in pages, so do not call it
+    /// from an async task.
     #[must_use]
     pub fn metrics(&self) -> Vec<Family> {
         let mut families = Families::new();
@@ -130,7 +130,7 @@ impl Broker {
     }
 }
 
-/// Counted on the way of a proposal.
+/// Counters of the entries that this node proposes.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     entries: AtomicU64,

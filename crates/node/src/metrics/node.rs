@@ -11,7 +11,7 @@ use crate::broker::Broker;
 
 /// The smallest bound of the histogram of flushes: 2^6 microseconds.
 const FLUSH_BUCKET_FIRST: usize = 6;
-/// What a float holds of the state's hash without loss.
+/// The bits of the state hash that a float holds exactly.
 const HASH_MASK: u128 = (1 << 52) - 1;
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
@@ -108,7 +108,7 @@ fn journal(broker: &Broker, status: &Status, families: &mut Families) {
     }
 }
 
-/// Of milliseconds.
+/// Converts milliseconds to seconds.
 pub(super) fn seconds(ms: u64) -> f64 {
     ms as f64 / 1e3
 }

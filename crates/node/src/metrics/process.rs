@@ -18,7 +18,7 @@ pub struct Usage {
     pub written_bytes: u64,
     /// Resident memory now.
     pub resident_bytes: u64,
-    /// The most of it there ever was.
+    /// Peak resident memory.
     pub resident_peak_bytes: u64,
 }
 

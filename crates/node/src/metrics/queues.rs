@@ -10,7 +10,7 @@ use super::node::seconds;
 use super::{Families, QUEUES_MAX, table as metric};
 use crate::broker::Broker;
 
-/// Queues that are looked at under one lock of the state.
+/// Queues read per lock of the state.
 const PAGE: usize = 256;
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
@@ -29,7 +29,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
             .unwrap_or_default();
         flow(&queue_labels(&queue.name), &counts, families);
     }
-    // What is left belongs to queues without series, or to such as are gone.
+    // The remaining counts belong to queues without their own series, or to deleted queues.
     let gone = gone(broker, &queues);
     broker.flow().forget(&gone);
     gone.iter().for_each(|id| drop(queues.remove(id)));
@@ -77,7 +77,7 @@ fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand)> + '_ {
     pages.flatten()
 }
 
-/// Those of the queues that there are not any more.
+/// Those of `queues` that were deleted.
 fn gone(broker: &Broker, queues: &BTreeMap<QueueId, (QueueName, Counts)>) -> Vec<QueueId> {
     let all: Vec<_> = queues.iter().map(|(id, (name, _))| (*id, name)).collect();
     let gone = all.chunks(PAGE).flat_map(|page| {
@@ -109,7 +109,7 @@ fn totals(broker: &Broker, families: &mut Families) {
     }
 }
 
-/// The first exchanges, as many as queues.
+/// Metrics of the first exchanges by name, with the same limit as for queues.
 fn exchanges(broker: &Broker, families: &mut Families) {
     let counts = broker
         .consensus()
@@ -131,7 +131,7 @@ fn by_state(counts: &QueueCounts) -> [(&'static str, u64); 4] {
     ]
 }
 
-/// What the state says of a queue.
+/// A queue's metrics from the replicated state.
 fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Families) {
     let (counts, labels) = (&queue.counts, queue_labels(&queue.name));
     for (state, count) in by_state(counts) {
@@ -165,7 +165,7 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
     }
 }
 
-/// What this process saw happen in a queue.
+/// A queue's metrics from the events that this process applied.
 fn flow(labels: &[Label<'_>], counts: &Counts, families: &mut Families) {
     for (reason, count) in ENTRIES.iter().zip(counts.entered) {
         families.count(metric::QUEUE_ENTERED, &with(labels, ("reason", reason)), count);

@@ -20,7 +20,7 @@ pub const EXCHANGE: &str = "amq.pubsub";
 const DECLARE_WITHIN: Duration = Duration::from_secs(2);
 
 impl Broker {
-    /// A vhost gets [`EXCHANGE`] when it is first needed. Any other name is left alone.
+    /// Declares [`EXCHANGE`] in a vhost on first use. Does nothing for any other name.
     pub(crate) async fn declare_pubsub_exchange(&self, name: &ExchangeName) {
         let is_missing = || {
             self.consensus()
@@ -36,14 +36,14 @@ impl Broker {
                 kind: ExchangeKind::Topic,
                 settings: ExchangeSettingsPatch::default(),
             }));
-            // Pub/sub works without it, and a bind tells that it is missing.
+            // Pub/sub works without the exchange, and a bind reports that it is missing.
             let _ = tokio::time::timeout(DECLARE_WITHIN, declared).await;
         }
     }
 }
 
 impl PubSub {
-    /// A channel as a routing key, if that leads to a queue.
+    /// The channel as a routing key, if a queue is bound to it.
     pub(super) fn bound_key<'a>(&self, channel: &'a [u8]) -> Option<&'a str> {
         let key = str::from_utf8(channel)
             .ok()
@@ -54,7 +54,7 @@ impl PubSub {
             .then_some(key)
     }
 
-    /// Hands a copy to the log, without waiting for its confirm.
+    /// Publishes a copy through the log, without waiting for its confirm.
     pub(super) async fn copy_to_queues(&self, key: &str, body: Bytes) -> Result<(), BrokerError> {
         let content = Content {
             body,
@@ -79,7 +79,8 @@ impl PubSub {
 }
 
 impl Subscriptions {
-    /// Delivers what an entry has published to [`EXCHANGE`], unless subscribers have had it from its publisher.
+    /// Delivers an entry's publishes to [`EXCHANGE`], except copies of pub/sub messages that subscribers
+    /// already have.
     pub(crate) fn applied(&self, requests: &[Request], mut contents: &[Bytes], applied: &Applied) {
         if self.is_empty() {
             return;

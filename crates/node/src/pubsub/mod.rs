@@ -42,10 +42,10 @@ use crate::error::BrokerError;
 pub const CHANNEL_BYTES_MAX: usize = 1024;
 /// The longest pattern. Matching takes up to its length times that of the channel.
 pub const PATTERN_BYTES_MAX: usize = 255;
-/// Most subscriptions of one connection, and most different patterns, or prefixes, of a vhost on one node.
+/// Maximum subscriptions per connection, and maximum distinct patterns or prefixes per vhost on one node.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
 
-/// What is published.
+/// A pub/sub message.
 #[derive(Debug)]
 pub struct Message {
     /// The channel and the body, unless a ZeroMQ publisher sent another number of frames.
@@ -65,7 +65,8 @@ pub struct PubSub {
 }
 
 impl Message {
-    /// With copies of the frames: a slice would keep its whole read buffer while it waits for a slow subscriber.
+    /// Copies the frames, because a slice would keep its whole read buffer alive while it waits for a slow
+    /// subscriber.
     #[must_use]
     pub fn copied(frames: &[impl AsRef<[u8]>], is_sharded: bool) -> Self {
         let frames = frames
@@ -96,7 +97,7 @@ impl Message {
         }
     }
 
-    /// What it counts for in a buffer.
+    /// Bytes that the message counts for in a buffer.
     fn weight(&self) -> usize {
         64 + self.frames.iter().map(|frame| 32 + frame.len()).sum::<usize>()
     }
@@ -107,7 +108,7 @@ impl Broker {
     pub async fn connect_pubsub(&self, vhost: VhostName) -> Result<PubSub, BrokerError> {
         let connection = self.connect(vhost, String::new()).await?;
         let exchange = connection.exchange_name(EXCHANGE)?;
-        // Its publishes then meet every binding that was made before it connected.
+        // Its publishes then see every binding that was made before it connected.
         self.catch_up_if_possible().await;
         self.declare_pubsub_exchange(&exchange).await;
         Ok(PubSub {
@@ -121,7 +122,7 @@ impl Broker {
 }
 
 impl PubSub {
-    /// Who it is.
+    /// The connected client.
     #[must_use]
     pub fn client(&self) -> &Client {
         self.connection.client()
@@ -191,13 +192,14 @@ impl PubSub {
         &self.subscribed[kind as usize]
     }
 
-    /// What anybody in its vhost is subscribed to on this node, each with the number of subscribers.
+    /// The channels or patterns that have subscribers in this vhost on this node, with their subscriber
+    /// counts.
     pub fn subscribers(&self, kind: Kind) -> Result<BTreeMap<Bytes, usize>, BrokerError> {
         self.check_may_read()?;
         Ok(self.broker.subscriptions().counts(&self.client().vhost, kind))
     }
 
-    /// The oldest deliveries that wait, up to about so many bytes.
+    /// Takes the oldest pending deliveries, up to about `bytes`.
     pub fn take(&self, bytes: usize) -> Result<Vec<Delivery>, Overflowed> {
         self.mailbox.take(bytes)
     }
@@ -213,7 +215,7 @@ impl PubSub {
         self.connection.availability()
     }
 
-    /// Why it must close, if it must. A gateway asks before it passes deliveries on.
+    /// Why the connection must close, if it must. A gateway checks this before it sends deliveries.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
         if let Availability::Closed(why) = &*self.availability().borrow() {

@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use super::{MAILBOX_BYTES_MAX, Message, Subscriptions};
 
-/// A batch is closed at this size.
+/// A batch is closed at this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// After a batch that was not full. A call for each message would cost more than its local deliveries.
+/// Pause after a batch that was not full. One call per message would cost more than its local deliveries.
 const PAUSE: Duration = Duration::from_millis(1);
 /// A node that is down would otherwise be dialled for each message.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// A batch that is not answered by then is given up.
+/// Timeout for sending a batch, which is then dropped.
 const SEND_WITHIN: Duration = Duration::from_secs(5);
 /// How long the list of members is used before it is read again.
 const MEMBERS_FOR: Duration = Duration::from_millis(200);
@@ -33,12 +33,12 @@ pub(crate) struct Peers(Mutex<Members>);
 #[derive(Default)]
 struct Members {
     read_at: Option<Instant>,
-    /// The queue of each, and the bytes that are free in it.
+    /// Each member's send queue and its free bytes.
     queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<Semaphore>)>,
 }
 
 impl Peers {
-    /// A node for which [`MAILBOX_BYTES_MAX`] wait misses the message.
+    /// Queues a message for every other node. A node with a backlog of [`MAILBOX_BYTES_MAX`] misses it.
     pub(super) fn send(&self, consensus: &Consensus, vhost: &VhostName, message: &Arc<Message>) {
         let weight = u32::try_from(message.weight()).unwrap_or(u32::MAX);
         let mut members = self.0.lock();

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use super::{CHANNEL_BYTES_MAX, Message, SUBSCRIPTIONS_MAX, pattern};
 
-/// A subscriber is dropped when more waits for it.
+/// A subscriber is dropped when its backlog exceeds this many bytes.
 pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
 
 /// What a subscription names.
@@ -22,7 +22,8 @@ pub enum Kind {
     Shard,
     /// The channels that a [glob pattern](super::matches) matches.
     Pattern,
-    /// The messages whose first frame begins so. A subscriber gets a message once, however many of its prefixes fit.
+    /// The messages whose first frame has this prefix. A subscriber gets a message once, however many of its
+    /// prefixes match.
     Prefix,
 }
 
@@ -31,18 +32,19 @@ pub enum Kind {
 pub struct Delivery {
     /// Shared by all its subscribers.
     pub message: Arc<Message>,
-    /// What matched it, for [`Kind::Pattern`].
+    /// The matching pattern, for [`Kind::Pattern`].
     pub pattern: Option<Bytes>,
 }
 
-/// More than [`MAILBOX_BYTES_MAX`] waited. The subscriber has missed messages, and its connection is to be closed.
+/// The backlog exceeded [`MAILBOX_BYTES_MAX`]. The subscriber has missed messages, and its connection must be
+/// closed.
 #[derive(Debug, thiserror::Error)]
 #[error("the subscriber is more than {MAILBOX_BYTES_MAX} bytes behind")]
 pub struct Overflowed;
 
 type Subscribers = BTreeMap<Bytes, Vec<Arc<Mailbox>>>;
 
-/// Those of this node, by vhost and [`Kind`].
+/// This node's subscriptions, by vhost and [`Kind`].
 #[derive(Default)]
 pub(crate) struct Subscriptions(RwLock<BTreeMap<VhostName, [Subscribers; Kind::ALL.len()]>>);
 
@@ -68,7 +70,7 @@ impl Subscriptions {
         self.0.read().is_empty()
     }
 
-    /// False if there are too many of a kind that each publish is compared with.
+    /// Returns false if the vhost has too many patterns or prefixes, which every publish is compared with.
     pub(super) fn add(&self, vhost: &VhostName, kind: Kind, name: &Bytes, mailbox: &Arc<Mailbox>) -> bool {
         let mut vhosts = self.0.write();
         let names = &mut vhosts.entry(vhost.clone()).or_default()[kind as usize];

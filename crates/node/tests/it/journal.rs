@@ -16,7 +16,7 @@ use quorate_node::{Broker, BrokerError, Config, Node, StartError};
 
 use crate::nodes::{free_address, message, queue, wait_for};
 
-/// A place for a node that is stopped and started again.
+/// The directory and settings of a node that is stopped and restarted.
 struct Place {
     _dir: tempfile::TempDir,
     config: Config,
@@ -47,7 +47,7 @@ impl Place {
         let node = wait_for("the directory and the port", || async {
             match Node::start(self.config.clone()).await {
                 Ok(node) => Some(node),
-                // Threads of the life before may still hold them.
+                // Threads of the previous incarnation may still hold the directory or the port.
                 Err(StartError::Open(_) | StartError::Listen { .. }) => None,
                 Err(error) => panic!("{error}"),
             }
@@ -71,7 +71,7 @@ impl Place {
     }
 }
 
-/// The nodes of a cluster, and a client of it that does not give up.
+/// The nodes of a cluster, and a client that retries until it succeeds.
 struct Cluster {
     places: Vec<Place>,
     calls: AtomicU64,
@@ -104,7 +104,7 @@ impl Cluster {
         running.map(Place::broker).collect()
     }
 
-    /// Asks whoever leads, again and again with one request id.
+    /// Retries a call on the current leader, with one request id.
     async fn ask<T, F>(&self, call: impl Fn(Broker, RequestId) -> F) -> T
     where
         F: Future<Output = Result<T, BrokerError>>,
@@ -273,7 +273,7 @@ async fn a_node_that_got_a_snapshot_knows_what_it_missed() {
     .await;
     cluster.places[AWAY].start().await;
     let back = cluster.places[AWAY].broker();
-    // Until one comes to it as an entry: the first may still be in the snapshot.
+    // Publish until the node receives one as an entry: the first may still be in the snapshot.
     let late = wait_for("an entry after the snapshot", || async {
         let late = cluster.publish(message("late", &[])).await;
         applied(&back, late.index).await;

@@ -167,7 +167,7 @@ async fn queues_beyond_the_bound_are_counted_together() {
         )
     };
     assert_eq!(number(&broker, "quorate_queues_without_series", &[]), 2.0);
-    // An answer may come a moment before its entry is counted.
+    // A response may arrive just before its entry is counted.
     wait_for("the last publish to be counted", || async {
         let others = value(
             &broker,
@@ -181,7 +181,7 @@ async fn queues_beyond_the_bound_are_counted_together() {
     let last = names.last().unwrap().as_str();
     assert!(value(&broker, "quorate_queue_bytes", &[("queue", last)]).is_none());
 
-    // A queue that is gone takes its counts along, and makes room for another.
+    // Deleting a queue drops its counts and frees its series for another queue.
     broker
         .delete_queue(None, queue(last), false, false)
         .await

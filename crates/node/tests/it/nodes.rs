@@ -12,7 +12,7 @@ use quorate_node::content::Content;
 use quorate_node::types::{Filter, QueueName, SettingsPatch, Target};
 use quorate_node::{Broker, BrokerError, Config, Node};
 
-/// Long enough for a loaded machine; nothing waits that long when all is well.
+/// Long enough for a loaded machine; a passing test never waits this long.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Nodes of one cluster.
@@ -47,7 +47,7 @@ impl Nodes {
         .await
     }
 
-    /// Stops all but one, which has applied what the others have; the one that is left.
+    /// Stops all nodes but one, which has caught up first, and returns it.
     pub(crate) async fn stop_all_but_one(&mut self) -> Broker {
         let applied = |(node, _): &(Node, tempfile::TempDir)| node.broker().status().applied_index;
         let all = self.nodes.iter().map(applied).max();
@@ -69,7 +69,7 @@ pub(crate) async fn start(address: SocketAddr, peers: &[SocketAddr]) -> (Node, t
         data_dir: dir.path().join("data"),
         peer_listen: address,
         peers: peers.iter().map(ToString::to_string).collect(),
-        // A busy machine is no reason to lose the leadership.
+        // Long timeouts, so that a busy machine does not cause an election.
         election_timeout_min: Duration::from_secs(2),
         election_timeout_max: Duration::from_secs(3),
         ..Config::default()
@@ -90,8 +90,7 @@ pub(crate) async fn wait_for<T, F: Future<Output = Option<T>>>(what: &str, mut l
     }
 }
 
-/// A loopback address that nobody listens on, outside of the range from which
-/// the system takes ports for outgoing connections.
+/// An unused loopback address outside the ephemeral port range.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 10_000 + u16::try_from(std::process::id() % 900).unwrap() * 10;

@@ -155,7 +155,7 @@ async fn a_redrive_of_several_parts_is_put_back_as_one() {
         (third.redrive, &*third.queues),
         (first.redrive, &[queue("other")][..])
     );
-    // A repeated part, and one that chooses nothing, are of it too.
+    // A retried part, and one that selects nothing, belong to the same redrive.
     let again = broker.redrive(id(1), one(&first, None)).await.unwrap();
     assert_eq!(
         (again.count, again.redrive, &again.queues),
@@ -210,12 +210,12 @@ async fn a_repeated_redrive_chooses_nothing_new() {
     assert_eq!((first.count, again.count), (1, 1));
     assert_eq!(in_state(&broker, MessageState::Ready).await, ["a"]);
 
-    // With nothing left to choose it still answers for what it did.
+    // With nothing left to select, a retry still returns the original result.
     broker.redrive(None, redrive()).await.unwrap();
     let again = broker.redrive(id(1), redrive()).await.unwrap();
     assert_eq!((index(&again), again.count), (index(&first), 1));
 
-    // And what chose nothing at first never does.
+    // A request that selected nothing at first selects nothing on a retry.
     let none = broker.redrive(id(2), redrive()).await.unwrap();
     assert!(none.position.is_none() && none.count == 0, "{none:?}");
     let_die(&broker, "jobs", vec![message("d", &[])]).await;

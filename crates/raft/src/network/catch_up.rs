@@ -20,9 +20,9 @@ use crate::types::TypeConfig;
 type Request = AppendEntriesRequest<TypeConfig>;
 
 const GAIN_BYTES_PER_SECOND: u64 = 16 << 20;
-/// A follower that lacks less of what is committed is not far behind.
+/// A follower that lags the commit index by fewer bytes is not paced.
 const LAG_BYTES_MIN: u64 = 4 << 20;
-/// A commit index that has not moved for so long stands still. No pause is longer.
+/// A commit index that has not moved for this long is idle. Also the longest pause.
 const QUIET: Duration = Duration::from_millis(100);
 
 /// The same requests, with pauses between them while they are far behind what is committed.
@@ -49,7 +49,7 @@ pub(super) fn paced(
     })
 }
 
-/// Of one follower, since it fell far behind.
+/// The pacing state of one follower since it fell far behind.
 #[derive(Default)]
 struct Pace {
     /// The commit index of the last request, and the least lag so far in bytes.
@@ -59,7 +59,7 @@ struct Pace {
 }
 
 impl Pace {
-    /// How long a request waits after which the follower will lack so many bytes up to that commit index.
+    /// The pause before a request that leaves the follower `lag_bytes` behind the commit index `committed`.
     fn pause(&mut self, committed: u64, lag_bytes: u64, now: Instant) -> Duration {
         if lag_bytes < LAG_BYTES_MIN {
             *self = Self::default();
@@ -84,8 +84,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Seconds of pauses until a follower that lacks so many MiB has all. A MiB is sent in a millisecond, and `committed` says how
-    /// many bytes the others have added after so many milliseconds.
+    /// Total seconds of pauses until a follower that lags by `mib` MiB has caught up. Sending a MiB takes a
+    /// millisecond, and `committed` maps elapsed milliseconds to the bytes that the others have added.
     fn pauses(mib: u64, committed: impl Fn(u64) -> u64) -> f64 {
         let (mut pace, began) = (Pace::default(), Instant::now());
         let mut paused = Duration::ZERO;

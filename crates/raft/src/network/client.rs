@@ -51,12 +51,12 @@ type RpcError = RPCError<TypeConfig>;
 pub(crate) struct Network {
     pub(crate) identity: Arc<Identity>,
     pub(crate) pool: Pool,
-    /// What this node can send.
+    /// The log, to check which entries can still be sent.
     log: Log,
     state: Arc<Shared>,
     connect: Duration,
     stream_stall: Duration,
-    /// What each peer last failed with, so that only news is logged.
+    /// Each peer's last error, so that only changes are logged.
     complaints: Arc<Mutex<BTreeMap<u64, String>>>,
 }
 
@@ -73,15 +73,16 @@ impl Network {
         }
     }
 
-    /// Whether the entries that should be in a request are gone: the log was cut after openraft had decided to
-    /// send them, and the [log store](crate::log_store) has given none in their place. openraft would ask for them for
-    /// ever; told that it failed, it looks again, and sends a snapshot.
+    /// Whether a request's entries were purged after openraft decided to send them, so that the [log
+    /// store](crate::log_store) returned none. openraft would request them forever; after an error it
+    /// re-evaluates and sends a snapshot.
     fn lacks(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let next = request.prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
         request.entries.is_empty() && self.log.purged().is_some_and(|(purged, _)| next <= purged)
     }
 
-    /// The same answers. Each tells `need` whether the quorum has waited for it, before openraft hears of it.
+    /// Passes responses through. Before openraft sees each, it reports to `need` whether the quorum waited
+    /// for it.
     fn noting<S>(&self, mut need: Need, answers: S) -> impl Stream<Item = S::Item>
     where
         S: Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
@@ -120,7 +121,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// One other node, for one use.
+/// A client for one other node and one kind of channel.
 pub(crate) struct Peer {
     network: Network,
     target: u64,
@@ -154,7 +155,7 @@ impl Peer {
         })
     }
 
-    /// Turns a status into openraft's ranks, and logs it if it is news.
+    /// Maps a status to openraft's error kinds, and logs a refusal if it is new.
     fn failed(&self, action: RPCTypes, status: &Status) -> RpcError {
         let refused = identity::refusal(status).is_some();
         let unconnected = is_unconnected(status);
@@ -183,7 +184,7 @@ impl Peer {
         }
     }
 
-    /// A unary call within its time.
+    /// A unary call with a timeout.
     async fn call<T>(
         &self,
         action: RPCTypes,
@@ -306,8 +307,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let unanswered = Unanswered::default();
             let (identity, target) = (Arc::clone(&self.network.identity), self.target);
             let noted = Arc::clone(&unanswered);
-            // openraft pauses after a failure by holding back the first request. Whoever dials without it never pauses: a
-            // node that refuses connections would be dialed all the time.
+            // openraft backs off after a failure by delaying the first request. Dialling before that request
+            // would skip the backoff, and a node that refuses connections would be dialled continuously.
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as BoxStream<'s, _>);
             };
@@ -360,8 +361,8 @@ impl Peer {
         )))
     }
 
-    /// The answers of a stream, until it fails, ends, or falls silent. One that ends because the other node is
-    /// `behind` has failed.
+    /// Yields the responses of a stream until it fails, ends or stalls. A stream that ends because the other
+    /// node is `behind` yields an error.
     fn watched<'s>(
         &'s self,
         responses: tonic::Streaming<wire::AppendResponse>,

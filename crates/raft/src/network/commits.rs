@@ -23,24 +23,24 @@ use crate::types::TypeConfig;
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// Entries come in quick succession if two requests with entries are no further apart than this; and so long
-/// is news of a commit held back.
+/// The largest gap between two requests with entries that counts as quick succession. Also the longest that a
+/// commit notification is held back.
 pub(super) const PATIENCE: Duration = Duration::from_millis(2);
 
 struct Sending<S> {
-    /// Asked once more after its end, when a request is still held.
+    /// Fused, because it is polled again after its end if a request is still held.
     input: Fuse<S>,
     /// A request without entries, and until when it may wait.
     held: Option<(Request, Instant)>,
     /// When the last request with entries was seen, and whether it came soon after the one before.
     last: Option<Instant>,
     quick: bool,
-    /// Index of the last change of the members that was sent, until its commit is told.
+    /// Index of the last membership change that was sent, until its commit is sent too.
     members: Option<u64>,
     thrift: Thrift,
 }
 
-/// The requests of `input`, less those without entries that the next one makes needless; asked for at the pace of `thrift`.
+/// The requests of `input`, paced by `thrift`, without the empty ones that a later request supersedes.
 pub(super) fn with_entries<S>(input: S, thrift: Thrift) -> impl Stream<Item = Request> + Send
 where
     S: Stream<Item = Request> + Send + Unpin,
@@ -102,7 +102,7 @@ where
         self.held.take().map(|(request, _)| request)
     }
 
-    /// Whether it tells that a change of the members is committed.
+    /// Whether the request reports the commit of a membership change.
     fn tells_members(&mut self, request: &Request) -> bool {
         let committed = request.leader_commit.as_ref().map(|commit| commit.index);
         self.members.take_if(|at| committed >= Some(*at)).is_some()
@@ -136,7 +136,8 @@ mod tests {
         LogId::new(LeaderId::new(3, 4), index)
     }
 
-    /// What is sent, and when, of requests that come at these milliseconds: an entry, or else news of a commit.
+    /// The requests that are sent, and when. Each input is a time in milliseconds, and true for an entry or
+    /// false for a commit notification.
     async fn sent(requests: &[(u64, bool)]) -> Vec<(u64, Option<u64>)> {
         let start = Instant::now();
         let requests: Vec<_> = requests.iter().copied().zip(1..).collect();

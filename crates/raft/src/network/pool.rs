@@ -30,7 +30,7 @@ pub(crate) struct Pool {
 
 struct Shared {
     dial: BTreeMap<String, String>,
-    /// Peer addresses that replace those with which callers ask, by node id.
+    /// Addresses of members that have moved, by node id. They override the address that a caller passes.
     addresses: Mutex<BTreeMap<u64, String>>,
     /// What members say their peer addresses are, unverified.
     announced: Mutex<BTreeMap<u64, String>>,
@@ -101,7 +101,7 @@ impl Pool {
             .map_or_else(|| address.to_owned(), Clone::clone)
     }
 
-    /// A channel; None if the address is not one.
+    /// A channel to a node, or None if the address is invalid.
     pub(crate) fn channel(&self, node: Option<u64>, address: &str, usage: Use) -> Option<Channel> {
         let dialed = self.dial(node, address);
         let mut channels = self.shared.channels.lock();

@@ -265,8 +265,7 @@ impl PeerService {
         let (accepted, requests) = mpsc::channel(8);
         let service = self.clone();
         let refused = answers.clone();
-        // Reading is a task of its own, so that many frames may be under way
-        // to the log at once.
+        // Reading runs concurrently, so that many frames can be in flight to the log.
         let read = async move {
             let mut leader = None;
             loop {

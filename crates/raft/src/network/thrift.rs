@@ -25,10 +25,10 @@ use crate::types::{Batch, TypeConfig};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// Between two requests to a follower that is not needed. So much later, and a tick of the timer, comes the first commit after
-/// the quorum has lost another.
+/// Interval between requests to a follower that the quorum does not need. When the quorum loses another
+/// follower, the first commit is delayed by this plus a timer tick.
 const PAUSE: Duration = Duration::from_millis(4);
-/// A request with so many bytes of entries is worth its cost.
+/// No pause follows a request with this many bytes of entries.
 const WORTH_BYTES: usize = 256 << 10;
 
 /// The two ends of one stream. A follower is needed until an answer says otherwise.
@@ -47,22 +47,22 @@ pub(super) fn of_stream(is_urgent: impl Fn() -> bool + Send + Sync + 'static) ->
     (thrift, need)
 }
 
-/// The end that sends.
+/// The sending end, which pauses between requests to a lazy follower.
 pub(super) struct Thrift {
     needed: watch::Receiver<bool>,
     /// A client of the follower waits for it to apply.
     pub(super) is_urgent: Box<dyn Fn() -> bool + Send + Sync>,
-    /// When entries last went.
+    /// When entries were last sent.
     sent_at: Option<Instant>,
     pause_until: Option<Instant>,
 }
 
 impl Thrift {
-    /// Takes note of a request with entries that goes now.
+    /// Records that a request with entries is being sent.
     pub(super) fn sent(&mut self, request: &Request, now: Instant) {
         let count = request.entries.len() as u64;
         let is_quick = count > 1 || self.sent_at.is_some_and(|at| now - at < PAUSE);
-        // Behind a full one more is waiting.
+        // A full request means that more entries are waiting.
         let is_small = count < APPEND_ENTRIES_MAX && batch_bytes(request) < WORTH_BYTES;
         self.sent_at = Some(now);
         self.pause_until = (is_quick && is_small).then_some(now + PAUSE);
@@ -79,16 +79,17 @@ impl Thrift {
     }
 }
 
-/// The end that hears the answers.
+/// The receiving end, which reports whether the quorum waited for the follower's acknowledgements.
 pub(super) struct Need {
     needed: watch::Sender<bool>,
     matched: Option<u64>,
 }
 
 impl Need {
-    /// The follower has the log up to `matched`, and the leader has `committed` so far without knowing that.
+    /// Records that the follower has matched up to `matched`. `committed` is the leader's commit index before
+    /// this response.
     pub(super) fn answered(&mut self, matched: Option<u64>, committed: Option<u64>) {
-        // The answer to news of a commit is always late.
+        // Ignore responses to commit notifications, which always arrive after the commit.
         if matched > self.matched {
             self.matched = matched;
             let needed = matched > committed;
@@ -117,7 +118,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Sends so many entries of so many bytes each. How long the pause after them is.
+    /// Sends `count` entries of `bytes` each, and returns the pause after them.
     async fn send(thrift: &mut Thrift, count: u64, bytes: usize) -> Duration {
         let entry = |index| {
             let batch = Batch(vec![0; bytes].into());

@@ -15,15 +15,15 @@ use quorate_core::{Broker, batch};
 use quorate_raft::{Config, Consensus, Journal, Observed, Observer, ProposeError, Proposed, StartError};
 use tonic::service::Routes;
 
-/// Long enough for a loaded machine; nothing waits that long when all is well.
+/// Long enough for a loaded machine; a passing test never waits this long.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Counts what it is told, and insists on the order of it.
+/// An observer that counts its calls and asserts their order.
 #[derive(Default)]
 pub(crate) struct Counter {
     pub(crate) applied: AtomicU64,
     pub(crate) restored: AtomicU64,
-    /// What was last to be kept.
+    /// The index of the last `keep` call.
     pub(crate) kept: AtomicU64,
     opened: AtomicBool,
     last: AtomicU64,
@@ -54,7 +54,7 @@ impl Observer for Counter {
     }
 }
 
-/// A place for a node: a directory and an address, with or without one running.
+/// The directory and address of a node, running or not.
 pub(crate) struct Place {
     _dir: tempfile::TempDir,
     pub(crate) address: SocketAddr,
@@ -91,7 +91,7 @@ impl Place {
             let observer = Arc::clone(&self.counter) as Arc<dyn Observer>;
             match Consensus::start(self.config.clone(), observer, Routes::default()).await {
                 Ok(node) => break node,
-                // Threads of the life before may still hold the directory or the port.
+                // Threads of the previous incarnation may still hold the directory or the port.
                 Err(StartError::Open(_) | StartError::Listen { .. }) if Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -261,8 +261,7 @@ pub(crate) async fn wait_for_async<T, F: Future<Output = Option<T>>>(
     }
 }
 
-/// A loopback address that nobody listens on, outside of the range from which
-/// the system takes ports for outgoing connections.
+/// An unused loopback address outside the ephemeral port range.
 pub(crate) fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let start = 20_000 + u16::try_from(std::process::id() % 1_000).unwrap() * 10;

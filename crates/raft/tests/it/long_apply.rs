@@ -32,7 +32,7 @@ async fn the_leader_stays_while_all_nodes_apply_one_entry_for_seconds() {
     let mut cluster = Cluster::new(3);
     let (mut observers, mut running) = (Vec::new(), Vec::new());
     for place in &mut cluster.places {
-        // Room for a loaded test machine.
+        // Slack for a loaded test machine.
         place.config.election_timeout_max = Duration::from_millis(700);
         let (config, observer) = (place.config.clone(), Arc::new(Slow::default()));
         let ((started, node), (stop, stopped)) = (oneshot::channel(), oneshot::channel::<()>());

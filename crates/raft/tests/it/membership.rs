@@ -8,7 +8,7 @@ use quorate_raft::{Failure, MembershipError, Role};
 
 use crate::cluster::{Cluster, PATIENCE, Place, declare, free_address, publish, wait_for};
 
-/// Adds a node, by whoever leads: on a busy machine a lease may run out for a moment.
+/// Adds a node through the current leader, retrying because a lease may lapse briefly on a busy machine.
 async fn add(cluster: &mut Cluster, address: &str) -> NodeId {
     let give_up = tokio::time::Instant::now() + Duration::from_secs(30);
     loop {
@@ -76,7 +76,7 @@ async fn nodes_are_added_and_removed() {
     ));
     cluster.agree(declared.index).await;
 
-    // Not by one that does not lead, and not what is not there.
+    // A follower refuses the change, and an unknown node cannot be removed.
     let follower = (leader + 1) % 3;
     let asked = cluster.places[follower].node().remove_node(added).await;
     assert!(
@@ -186,7 +186,7 @@ async fn a_removal_that_would_leave_no_quorum_is_refused_and_the_cluster_goes_on
     let after = cluster.propose(&[publish(vec![Bytes::from_static(b"x")])]).await;
     cluster.agree(after.index).await;
 
-    // Whoever is away can be removed, and then the other one.
+    // The node that is down can be removed, and then the other one.
     node.remove_node(gone).await.unwrap();
     node.remove_node(id).await.unwrap();
     assert_eq!(node.status().members.len(), 1);

@@ -67,7 +67,7 @@ async fn strangers_are_refused_and_change_nothing() {
         .unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition);
 
-    // Without an envelope, without fields, without sense.
+    // Requests with no envelope, missing fields or invalid content.
     assert!(peer.vote(wire::VoteRequest::default()).await.is_err());
     let frames = tokio_stream::iter([wire::SnapshotFrame::default()]);
     assert!(peer.install_snapshot(frames).await.is_err());

@@ -22,7 +22,7 @@ use tonic::service::Routes;
 
 use self::network::Network;
 
-/// Of virtual time, so it costs nothing.
+/// In virtual time, so waiting costs nothing.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Nobody;
@@ -102,7 +102,7 @@ impl Cluster {
         place.node = Some(node.unwrap());
     }
 
-    /// The machine fails: nothing that the node still does reaches its disk, or anybody.
+    /// Simulates a machine failure: nothing that the node still does reaches its disk or another node.
     async fn crash(&mut self, at: usize, unflushed: Unflushed) {
         let place = &mut self.places[at];
         place.disk.crash(unflushed);
@@ -191,7 +191,7 @@ async fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Runs on a runtime of this thread, and sees to it that there is no other.
+/// Runs a scenario on a current-thread runtime, and checks that it starts no other thread.
 fn simulate<T>(scene: impl Future<Output = T>) -> T {
     let threads = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&threads);
@@ -247,7 +247,7 @@ fn a_cluster_survives_the_power_loss_of_its_leader() {
         cluster.agree(index).await;
         let node = cluster.places[first].node.as_ref().unwrap();
         assert_eq!(node.incarnation().0, 2);
-        // A while of peace: nobody stands for election.
+        // During an idle period no node starts an election.
         let term = node.status().term;
         tokio::time::sleep(Duration::from_secs(120)).await;
         assert_eq!(node.status().term, term);
@@ -329,7 +329,7 @@ fn a_node_that_refuses_connections_is_dialed_now_and_then() {
     });
 }
 
-/// It has its own removal in its log, and nobody ever tells it that this is committed.
+/// The node has its own removal in its log, but never receives the commit.
 #[test]
 fn a_node_that_does_not_know_whether_its_removal_was_committed_finds_out() {
     simulate(async {
@@ -361,8 +361,8 @@ fn a_node_that_does_not_know_whether_its_removal_was_committed_finds_out() {
     });
 }
 
-/// A leader loses an entry that its followers have confirmed for it, and is back before anyone has missed it. Answers where
-/// that entry is, and the next.
+/// A leader loses an entry that its followers have committed, and restarts before an election. Returns the
+/// ids of that entry and the next.
 fn lose_the_leaders_entry(restore_leader: bool) -> (EntryId, EntryId) {
     simulate(async {
         let mut cluster = Cluster::start(3).await;
@@ -395,7 +395,7 @@ fn a_leader_that_lost_an_entry_does_not_give_its_place_to_another() {
     assert!(next.index > lost.index, "{next:?} after {lost:?}");
 }
 
-/// That the above can fail, and that the switch does what it says.
+/// Shows that the test above can fail, and that the switch works.
 #[test]
 fn it_would_if_a_leader_were_restored() {
     let (lost, next) = lose_the_leaders_entry(true);

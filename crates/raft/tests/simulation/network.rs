@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// Bytes on their way in one direction of a connection.
+/// Bytes in flight in one direction of a connection.
 const BUFFER_BYTES: usize = 64 << 10;
 /// What it takes to connect, or to be refused.
 const LATENCY: Duration = Duration::from_millis(1);
