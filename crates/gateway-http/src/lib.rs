@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `/healthz` | 200 while the process is alive. Restart the node if this fails |
 //! | `/readyz` | 200 if the node can serve clients, otherwise 503 with the reason |
-//! | `/metrics` | all metrics in the Prometheus text format. Requires the role `monitor` while authentication is enabled |
+//! | `/metrics` | all metrics in the Prometheus text format. Requires the role `monitor` if authentication is on |
 //!
 //! Health and readiness are separate because a node that has lost its majority is alive but not ready, and
 //! restarting it would only make things worse.

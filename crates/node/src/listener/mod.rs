@@ -200,7 +200,7 @@ impl Listener {
     }
 }
 
-/// Performs the handshake. None if the client closed without sending anything, as a port probe does.
+/// Performs the handshake. None if the client closed before completing its opening, as a port probe does.
 async fn open(
     mut connection: Accepted,
     tls: Option<(Tls, Port)>,
