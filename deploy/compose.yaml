@@ -4,6 +4,9 @@
 #   deploy/smoke.sh               kills the leader, counts
 #   docker compose down           add -v to delete the data too
 #
+# `docker compose --profile monitoring up` adds Prometheus on 127.0.0.1:9090 and Grafana on 127.0.0.1:3000
+# (docs/metrics.md). Give `down` the same option.
+#
 # With `-f deploy/compose.yaml` it is the same project, `deploy`, with the same volumes.
 #
 # For production put each node on a machine of its own: three nodes on one disk
@@ -37,9 +40,15 @@ x-node: &node
   # Longer than the server's own deadline for leaving in order (20 s).
   stop_grace_period: 30s
   networks: [cluster]
-  logging:
+  logging: &logging
     driver: json-file
     options: { max-size: 10m, max-file: "3" }
+
+x-monitoring: &monitoring
+  profiles: [monitoring]
+  restart: unless-stopped
+  networks: [cluster]
+  logging: *logging
 
 services:
   quorate-1:
@@ -60,6 +69,24 @@ services:
     volumes: ["quorate-3:/var/lib/quorate"]
     ports: ["127.0.0.1:7420:7400", "127.0.0.1:7500:7480", "127.0.0.1:5674:5672",
       "127.0.0.1:7422:7402", "127.0.0.1:7424:6379", "127.0.0.1:7425-7427:7405-7407"]
+
+  prometheus:
+    <<: *monitoring
+    image: prom/prometheus:v3.5.0
+    volumes: ["./monitoring/prometheus:/etc/prometheus:ro"]
+    ports: ["127.0.0.1:9090:9090"]
+  grafana:
+    <<: *monitoring
+    image: grafana/grafana:12.1.1
+    environment:
+      # Viewing needs no login.
+      GF_AUTH_ANONYMOUS_ENABLED: "true"
+      GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/cluster.json
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+    volumes:
+      - ./monitoring/grafana/datasources:/etc/grafana/provisioning/datasources:ro
+      - ./monitoring/grafana/dashboards:/etc/grafana/provisioning/dashboards:ro
+    ports: ["127.0.0.1:3000:3000"]
 
 networks:
   cluster: {}

@@ -1,0 +1,144 @@
+# promtool test rules rules.test.yml
+#
+# Series have one sample a minute. A check without `exp_alerts` expects that the alert does not fire.
+rule_files: [rules.yml]
+evaluation_interval: 30s
+
+tests:
+  - name: the source is one node, with one leader, none or two
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1 0 1 }
+      - { series: 'quorate_leading{instance="b"}', values: 0 0 1 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 10 20 30 }
+      - { series: 'quorate_applied_index{instance="b"}', values: 11 21 31 }
+      - { series: 'quorate_queue_paused{instance="a", queue="jobs"}', values: 0x2 }
+      - { series: 'quorate_queue_paused{instance="b", queue="jobs"}', values: 0x2 }
+      - { series: 'quorate_queue_paused{instance="a", queue="jobs", vhost="shop"}', values: 0x2 }
+    promql_expr_test:
+      - { expr: "quorate:source", eval_time: 0m, exp_samples: [{ labels: 'quorate:source{instance="a"}', value: 10 }] }
+      - { expr: "quorate:source", eval_time: 1m, exp_samples: [{ labels: 'quorate:source{instance="b"}', value: 21 }] }
+      - { expr: "quorate:source", eval_time: 2m, exp_samples: [{ labels: 'quorate:source{instance="b"}', value: 31 }] }
+      - expr: quorate:queue_source
+        eval_time: 0m
+        exp_samples:
+          - { labels: 'quorate:queue_source{instance="a", queue="jobs", vhost_name="/"}', value: 0 }
+          - { labels: 'quorate:queue_source{instance="a", queue="jobs", vhost="shop", vhost_name="shop"}', value: 0 }
+
+  - name: no leader, but not during an election
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1 stale }
+      - { series: 'quorate_leading{instance="b"}', values: 0 0 1 0 0 }
+    alert_rule_test:
+      - { alertname: QuorateNoLeader, eval_time: 1m }
+      - { alertname: QuorateNoLeader, eval_time: 2m }
+      - alertname: QuorateNoLeader
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: critical }
+            exp_annotations: { summary: No node reports that it is the leader. Run `quorate cluster status`. }
+
+  - name: a node is down, but not during a restart
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="a"}', values: 1 0 1 0 0 }
+      - { series: 'up{job="quorate", instance="b"}', values: 1x4 }
+      - { series: 'up{job="other", instance="c"}', values: 0x4 }
+    alert_rule_test:
+      - { alertname: QuorateNodeDown, eval_time: 90s }
+      - alertname: QuorateNodeDown
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorate, instance: a }
+            exp_annotations: { summary: a is down or refuses the scrape. }
+
+  - name: a follower is behind, but not one that is only scraped earlier
+    interval: 1m
+    input_series:
+      - { series: 'quorate_committed_index{instance="a"}', values: 50000+100000x6 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 50000+100000x6 }
+      - { series: 'quorate_applied_index{instance="b"}', values: 0+100000x6 }
+      - { series: 'quorate_applied_index{instance="c"}', values: 0+100000x2 200000x3 }
+    alert_rule_test:
+      - { alertname: QuorateFollowerBehind, eval_time: 3m }
+      - alertname: QuorateFollowerBehind
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: c }
+            exp_annotations: { summary: c is more than a minute behind. Check its disk and network. }
+
+  - name: a watermark alarm
+    interval: 1m
+    input_series:
+      - { series: 'quorate_watermark_alarm{instance="a"}', values: 0 1 1 0 }
+      - { series: 'quorate_watermark_alarm{instance="b"}', values: 0x3 }
+    alert_rule_test:
+      - alertname: QuorateDiskOrMemoryLow
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a }
+            exp_annotations: { summary: a has a disk or memory alarm. Publishes may be refused. }
+      - { alertname: QuorateDiskOrMemoryLow, eval_time: 3m }
+
+  - name: a hash mismatch
+    interval: 1m
+    input_series:
+      - { series: 'quorate_diverged{instance="a"}', values: 0 0 }
+      - { series: 'quorate_diverged{instance="b"}', values: 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateHashMismatch, eval_time: 0m }
+      - alertname: QuorateHashMismatch
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: b }
+            exp_annotations: { summary: "The state of b differs from the cluster's. See docs/upgrading.md." }
+
+  # The leader a dies at 3m and b leads from 4m. c is cut off, and still has a message that was acked since.
+  - name: an old message, through a leader change
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x2 stale }
+      - { series: 'quorate_leading{instance="b"}', values: 0x3 1x4 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x2 stale }
+      - { series: 'quorate_applied_index{instance="b"}', values: 9x8 }
+      - { series: 'quorate_applied_index{instance="c"}', values: 5x8 }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="a", queue="jobs"}', values: 610+60x2 stale }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="b", queue="jobs"}', values: 0x3 850+60x2 stale }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="b", queue="jobs", vhost="shop"}', values: 5x8 }
+      - { series: 'quorate_queue_oldest_ready_age_seconds{instance="c", queue="mail"}', values: 900x8 }
+    alert_rule_test:
+      - { alertname: QuorateOldMessage, eval_time: 4m }
+      - alertname: QuorateOldMessage
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs }
+            exp_annotations:
+              summary: The next message of queue jobs in vhost / is more than 10 minutes old. Run `quorate queue explain`.
+      - { alertname: QuorateOldMessage, eval_time: 9m }
+
+  # b takes over at 2m. `few` would fire if the nodes were summed; `old` has many dead letters, but no new ones.
+  - name: dead letters grow, in a dead set or through a target
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1 1 0x12 }
+      - { series: 'quorate_leading{instance="b"}', values: 0 0 1x12 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x14 }
+      - { series: 'quorate_applied_index{instance="b"}', values: 9x14 }
+      - { series: 'quorate_queue_messages{instance="a", queue="jobs", state="dead"}', values: 0 12x13 }
+      - { series: 'quorate_queue_messages{instance="b", queue="jobs", state="dead"}', values: 0 12x13 }
+      - { series: 'quorate_queue_left_total{instance="a", queue="jobs", vhost="shop", reason="dead_lettered"}', values: 5 25x13 }
+      - { series: 'quorate_queue_left_total{instance="b", queue="jobs", vhost="shop", reason="dead_lettered"}', values: 5 25x13 }
+      - { series: 'quorate_queue_messages{instance="a", queue="few", state="dead"}', values: 0 6x13 }
+      - { series: 'quorate_queue_messages{instance="b", queue="few", state="dead"}', values: 0 6x13 }
+      - { series: 'quorate_queue_messages{instance="a", queue="old", state="dead"}', values: 500x14 }
+      - { series: 'quorate_queue_messages{instance="b", queue="old", state="dead"}', values: 500x14 }
+    alert_rule_test:
+      - alertname: QuorateDeadLettersGrowing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs }
+            exp_annotations: { summary: Queue jobs in vhost / dead-lettered 12 messages in 10 minutes. }
+          - exp_labels: { severity: warning, queue: jobs, vhost: shop }
+            exp_annotations: { summary: Queue jobs in vhost shop dead-lettered 20 messages in 10 minutes. }
+      - { alertname: QuorateDeadLettersGrowing, eval_time: 12m }

@@ -1,0 +1,83 @@
+# Rules for one cluster, scraped as the job `quorate`. To test them: promtool test rules rules.test.yml
+groups:
+  # One group, so that each rule sees the results of the rules above it.
+  - name: quorate
+    rules:
+      # Every node reports the replicated values, and a lagging node reports old ones. So the boards and alerts
+      # read them from exactly one node: the leader, or without a leader the node that has applied the most.
+      - record: quorate:source
+        expr: topk(1, (quorate_applied_index and quorate_leading == 1) or on () quorate_applied_index)
+
+      # The queues on that node. `vhost_name` is "/" where `vhost` is missing, so that a board can offer it.
+      - record: quorate:queue_source
+        expr: |
+          label_replace(
+            label_replace(quorate_queue_paused and on (instance) quorate:source, "vhost_name", "$1", "vhost", "(.+)"),
+            "vhost_name", "/", "vhost", "")
+
+      # These two have no `instance`, so an alert on them continues through a leader change.
+      - record: quorate:queue_oldest_ready_age_seconds
+        expr: max by (vhost, queue) (quorate_queue_oldest_ready_age_seconds and on (instance) quorate:source)
+
+      # A dead letter either stays in the queue's dead set or leaves for the dead-letter target.
+      - record: quorate:queue_dead_letters
+        expr: |
+          sum by (vhost, queue) (
+            (quorate_queue_messages{state="dead"} or quorate_queue_left_total{reason="dead_lettered"})
+            and on (instance) quorate:source)
+
+      - alert: QuorateNoLeader
+        expr: absent(quorate_leading == 1)
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: No node reports that it is the leader. Run `quorate cluster status`.
+
+      - alert: QuorateNodeDown
+        expr: up{job="quorate"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is down or refuses the scrape."
+
+      # Lag in time, which needs no threshold for each load. quorate_follower_behind_entries would miss a follower
+      # that has not answered the current leader.
+      - alert: QuorateFollowerBehind
+        expr: quorate_applied_index < scalar(max(quorate_committed_index offset 1m))
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is more than a minute behind. Check its disk and network."
+
+      - alert: QuorateDiskOrMemoryLow
+        expr: quorate_watermark_alarm == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has a disk or memory alarm. Publishes may be refused."
+
+      # The nodes compare their hashes themselves, at the same log index. Scrapes rarely see the same index.
+      - alert: QuorateHashMismatch
+        expr: quorate_diverged == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The state of {{ $labels.instance }} differs from the cluster's. See docs/upgrading.md."
+
+      # The maximum bridges an election, during which the followers of an idle cluster report too low an age.
+      - alert: QuorateOldMessage
+        expr: max_over_time(quorate:queue_oldest_ready_age_seconds[2m]) > 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            The next message of queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }} is more than
+            10 minutes old. Run `quorate queue explain`.
+
+      - alert: QuorateDeadLettersGrowing
+        expr: quorate:queue_dead_letters - min_over_time(quorate:queue_dead_letters[10m]) >= 10
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }} dead-lettered {{ $value }} messages
+            in 10 minutes.
