@@ -1,9 +1,9 @@
 """The project's own tests, in tests/interop/project. Each test starts a cluster."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from .. import fetch
+from .. import fetch, prometheus
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
@@ -11,12 +11,19 @@ from .pytest_runner import run_pytest
 from .suite import Context, Suite
 
 
-def _suite(name: str, test_count: int, packages: dict[str, str] | None = None) -> Suite:
+def _suite(
+    name: str,
+    test_count: int,
+    packages: dict[str, str] | None = None,
+    download: Callable[[], object] | None = None,
+) -> Suite:
     """`packages` has the Debian package of each program that it needs."""
 
     def prepare() -> Path:
         for program, package in (packages or {}).items():
             fetch.require(program, package)
+        if download:
+            download()
         return INTEROP
 
     def run(context: Context) -> Iterator[Result]:
@@ -33,3 +40,4 @@ ZEROMQ = _suite("zeromq", 3)
 EXAMPLES = _suite("examples", 2)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)
+MONITORING = _suite("monitoring", 3, download=prometheus.programs)
