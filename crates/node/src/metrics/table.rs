@@ -23,9 +23,9 @@ metrics! {
     COMMITTED_INDEX = Gauge "quorate_committed_index":
         "Index of the last entry known to be committed.";
     CONNECTIONS = Gauge "quorate_connections":
-        "Open connections on this node, but for those of anonymous gRPC clients.";
+        "Open connections on this node, except those of anonymous gRPC clients.";
     CONTENT_BYTES = Counter "quorate_content_bytes_total":
-        "Bytes of contents in the log entries proposed by this node.";
+        "Bytes of message content in the log entries proposed by this node.";
     DISK_BYTES = Gauge "quorate_disk_bytes":
         "Bytes of this node's files.";
     DIVERGED = Gauge "quorate_diverged":
@@ -33,19 +33,19 @@ metrics! {
     ENTRIES = Counter "quorate_entries_total":
         "Log entries proposed by this node.";
     EXCHANGE_DUPLICATES = Counter "quorate_exchange_duplicates_total":
-        "Messages that an exchange did not take because it knew their dedup id.";
+        "Messages that an exchange discarded as duplicates, by dedup id.";
     EXCHANGE_RECEIVED = Counter "quorate_exchange_received_total":
-        "Messages that came to an exchange.";
+        "Messages that an exchange received.";
     EXCHANGE_UNROUTABLE = Counter "quorate_exchange_unroutable_total":
-        "Messages that none of an exchange's bindings fitted.";
+        "Messages that matched none of an exchange's bindings.";
     EXCHANGES = Gauge "quorate_exchanges":
         "Exchanges.";
     FOLLOWER_ACK_AGE = Gauge "quorate_follower_ack_age_seconds":
-        "Since a member last answered its leader.";
+        "Time since a member last answered its leader.";
     FOLLOWER_BEHIND = Gauge "quorate_follower_behind_entries":
-        "Entries that a member's log lacks, as its leader knows.";
+        "Entries missing from a member's log, according to the leader.";
     INFO = Gauge "quorate_info":
-        "Always 1; says which node and version this is.";
+        "Always 1; its labels identify the node and its version.";
     JOURNAL_BYTES = Gauge "quorate_journal_bytes":
         "Bytes of the journal's chunks.";
     JOURNAL_CHUNKS = Gauge "quorate_journal_chunks":
@@ -53,7 +53,7 @@ metrics! {
     JOURNAL_DAMAGED = Counter "quorate_journal_damaged_chunks_total":
         "Chunks of the journal that could not be read back.";
     JOURNAL_GAPS = Gauge "quorate_journal_gaps":
-        "Holes in the journal: what happened there is not known on this node.";
+        "Gaps in the journal: ranges of the log for which this node has no events.";
     JOURNAL_LOST = Counter "quorate_journal_lost_chunks_total":
         "Chunks of the journal that could not be written.";
     JOURNAL_REACH = Gauge "quorate_journal_reach_seconds":
@@ -61,13 +61,13 @@ metrics! {
     LAST_LOG_INDEX = Gauge "quorate_last_log_index":
         "Index of the last entry in this node's log.";
     LEADER_CHANGES = Counter "quorate_leader_changes_total":
-        "How often this node knew another leader, or none, than before.";
+        "Leader changes seen by this node, including changes to no leader.";
     LEADING = Gauge "quorate_leading":
         "1 while this node leads.";
     LOG_BYTES = Gauge "quorate_log_bytes":
         "Live bytes of this node's log.";
     LOG_ENTRIES = Counter "quorate_log_entries_total":
-        "Entries made durable in this node's log; with the count of flushes, the size of a group commit.";
+        "Entries made durable in this node's log; divided by the flush count, the mean size of a group commit.";
     LOG_ENTRY_BYTES = Counter "quorate_log_entry_bytes_total":
         "Bytes of the entries made durable in this node's log.";
     LOG_FLUSH_MAX = Gauge "quorate_log_flush_max_seconds":
@@ -93,7 +93,7 @@ metrics! {
     PROCESS_WRITTEN = Counter "quorate_process_written_bytes_total":
         "Bytes that this process wrote to disks, in whole pages.";
     PURGED_INDEX = Gauge "quorate_purged_index":
-        "Index of the last entry that is gone from this node's log.";
+        "Index of the last entry purged from this node's log.";
     QUEUE_BYTES = Gauge "quorate_queue_bytes":
         "Bytes of the messages in a queue.";
     QUEUE_CONSUMERS = Gauge "quorate_queue_consumers":
@@ -101,9 +101,9 @@ metrics! {
     QUEUE_CONSUMERS_FREE = Gauge "quorate_queue_consumers_with_credit":
         "Consumers of a queue that could take a message now.";
     QUEUE_BACKLOG = Gauge "quorate_queue_dead_letter_backlog_messages":
-        "Dead messages of a queue that wait for room in their dead-letter target.";
+        "Dead messages of a queue that wait for capacity in their dead-letter target.";
     QUEUE_DUPLICATES = Counter "quorate_queue_duplicates_total":
-        "Messages that a queue did not take because it knew their dedup id.";
+        "Messages that a queue discarded as duplicates, by dedup id.";
     QUEUE_ENTERED = Counter "quorate_queue_entered_total":
         "Messages that entered a queue while this process ran, by reason.";
     QUEUE_GROUPS = Gauge "quorate_queue_groups":
@@ -113,21 +113,21 @@ metrics! {
     QUEUE_MESSAGES = Gauge "quorate_queue_messages":
         "Messages in a queue by state.";
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
-        "Since the message was published that has been leased for longest.";
+        "Time since the publish of the message that has been leased longest.";
     QUEUE_OLDEST_READY = Gauge "quorate_queue_oldest_ready_age_seconds":
-        "Since the message was published that is leased next.";
+        "Time since the publish of the next message to be leased.";
     QUEUE_PAUSED = Gauge "quorate_queue_paused":
         "1 while a queue is paused.";
     QUEUE_PUBLISHED = Counter "quorate_queue_published_total":
-        "Messages that entered a queue in its life.";
+        "Messages that entered a queue since it was declared.";
     QUEUE_REDELIVERED = Counter "quorate_queue_redelivered_total":
-        "Leases of messages that were leased before.";
+        "Redeliveries: leases of messages that were leased before.";
     QUEUE_RETURNED = Counter "quorate_queue_returned_total":
         "Leases that ended without an ack while this process ran, by reason.";
     QUEUE_TO_ACK = Histogram "quorate_queue_time_to_ack_seconds":
-        "From the lease of a message to its ack, while this process ran.";
+        "Time from the lease of a message to its ack, while this process ran.";
     QUEUE_TO_LEASE = Histogram "quorate_queue_time_to_lease_seconds":
-        "From the publish of a message to its first lease, while this process ran.";
+        "Time from the publish of a message to its first lease, while this process ran.";
     QUEUE_WAITING = Gauge "quorate_queue_waiting_leases":
         "Lease calls that wait for a message of a queue.";
     QUEUES = Gauge "quorate_queues":
@@ -135,7 +135,7 @@ metrics! {
     QUEUES_WITHOUT = Gauge "quorate_queues_without_series":
         "Queues that have no series of their own here, because there are too many.";
     QUORUM_ACK_AGE = Gauge "quorate_quorum_ack_age_seconds":
-        "Since a quorum last answered this leader.";
+        "Time since a quorum last answered this leader.";
     REQUESTS = Counter "quorate_requests_total":
         "Requests in the log entries proposed by this node.";
     SESSIONS = Gauge "quorate_sessions":
@@ -143,7 +143,7 @@ metrics! {
     SESSIONS_ATTACHED = Gauge "quorate_sessions_attached":
         "Sessions whose connection this node holds.";
     SNAPSHOT_AGE = Gauge "quorate_snapshot_age_seconds":
-        "Cluster time since the state that this node's snapshot holds.";
+        "Age of the state in this node's snapshot, in cluster time.";
     SNAPSHOT_BYTES = Gauge "quorate_snapshot_bytes":
         "Bytes of the image of this node's snapshot.";
     SNAPSHOT_INDEX = Gauge "quorate_snapshot_index":
@@ -151,15 +151,15 @@ metrics! {
     STATE_HASH = Gauge "quorate_state_hash":
         "Low 52 bits of the state's hash: equal on all nodes with the same quorate_state_index.";
     STATE_INDEX = Gauge "quorate_state_index":
-        "Index that quorate_state_hash is of.";
+        "Log index at which quorate_state_hash was computed.";
     SYNCS = Counter "quorate_syncs_total":
         "Syncs of files by the storage engine.";
     TERM = Gauge "quorate_term":
         "Raft term.";
     UPTIME = Gauge "quorate_uptime_seconds":
-        "Since this process opened its data.";
+        "Time since this process opened its data directory.";
     WAITING_LEASES = Gauge "quorate_waiting_leases":
         "Lease calls that wait for a message, of all queues.";
     WATERMARK_ALARM = Gauge "quorate_watermark_alarm":
-        "1 while this node is short of disk space or memory, or no majority has room; a leader refuses publishes then.";
+        "1 while this node is short of disk space or memory, or no majority has enough; a leader then refuses publishes.";
 }
