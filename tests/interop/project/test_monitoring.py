@@ -21,7 +21,7 @@ CONFIG = ROOT / "deploy" / "monitoring" / "prometheus"
 BOARDS = ROOT / "deploy" / "monitoring" / "grafana" / "dashboards"
 PORT = 9090
 TIMEOUT_S = 30
-# Each vhost has a queue `jobs` with this many dead messages, which exposes a query that mixes vhosts or nodes.
+# Each vhost has a queue `jobs` with this many dead messages, to expose a query that mixes vhosts or nodes.
 DEAD_COUNTS = {"/": 2, "shop": 3}
 
 
