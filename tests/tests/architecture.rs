@@ -31,9 +31,15 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     (
         "quorate-gateway-grpc",
-        &["quorate-http2", "quorate-node", "quorate-proto"],
+        &[
+            "quorate-http2",
+            "quorate-node",
+            "quorate-proto",
+            "quorate-rabbitmq",
+        ],
     ),
-    ("quorate-gateway-amqp", &["quorate-node"]),
+    ("quorate-rabbitmq", &["quorate-node"]),
+    ("quorate-gateway-amqp", &["quorate-node", "quorate-rabbitmq"]),
     ("quorate-gateway-http", &["quorate-node"]),
     ("quorate-gateway-line", &["quorate-node"]),
     ("quorate-gateway-redis", &["quorate-node"]),

@@ -12,7 +12,7 @@ use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
 use crate::table::{Align, indented, pairs, table};
-use crate::values::{duration, span};
+use crate::values::{duration, header, span};
 
 /// Arguments of `exchange`.
 #[derive(Debug, Args)]
@@ -44,6 +44,18 @@ enum ExchangeCommand {
     Show {
         /// Name of the exchange
         exchange: String,
+    },
+    /// List the queues that a message would reach, without publishing it
+    #[command(after_help = "Example:\n  quorate exchange route orders order.placed.eu")]
+    Route {
+        /// Name of the exchange
+        exchange: String,
+        /// Routing key of the message
+        #[arg(default_value = "")]
+        routing_key: String,
+        /// Header of the message; may be repeated
+        #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+        header: Vec<(String, String)>,
     },
     /// Change settings of an exchange
     #[command(
@@ -101,6 +113,23 @@ pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Fai
         } => declare(&exchange, kind.into(), settings.into(), context).await,
         ExchangeCommand::List => list(context).await,
         ExchangeCommand::Show { exchange } => show(&exchange, context).await,
+        ExchangeCommand::Route {
+            exchange,
+            routing_key,
+            header,
+        } => {
+            let route = context
+                .client
+                .preview_route(&exchange, &routing_key, header.into_iter().collect());
+            let route = route.await.map_err(Failure::of_exchange(&exchange))?;
+            context.output.show(
+                || json::route(&route),
+                || match route.queues.is_empty() {
+                    true => "no queue would get the message\n".to_owned(),
+                    false => route.queues.join("\n") + "\n",
+                },
+            )
+        }
         ExchangeCommand::Update { exchange, settings } => update(&exchange, settings.into(), context).await,
         ExchangeCommand::Delete { exchange, if_unused } => delete(&exchange, if_unused, context).await,
     }

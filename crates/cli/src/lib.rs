@@ -21,6 +21,7 @@
 //! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
 //! | `cluster`, `backup` | node status, membership and backups |
 //! | `vhost`, `connections` | vhosts and client connections |
+//! | `definitions` | RabbitMQ's definitions files |
 //! | `user`, `permission`, `token`, `quota`, `auth` | access control |
 //! | `queue_settings`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
@@ -38,10 +39,12 @@ mod browse;
 mod cluster;
 mod connections;
 mod consume;
+mod definitions;
 mod exchange;
 mod exit;
 mod filter;
 mod hint;
+mod input;
 mod interrupts;
 mod lease;
 mod login;
@@ -120,6 +123,8 @@ pub enum Command {
     Cluster(cluster::ClusterArgs),
     /// Add, list and delete vhosts
     Vhost(vhost::VhostArgs),
+    /// Import and export RabbitMQ's definitions JSON
+    Definitions(definitions::DefinitionsArgs),
     /// Add, list and delete users, and change their passwords and roles
     User(user::UserArgs),
     /// Set, clear and list the permissions of users in vhosts
@@ -146,7 +151,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
         "Inspect and manage messages",
         &["browse", "message", "schedule", "redrive", "trace"],
     ),
-    ("Cluster", &["cluster", "vhost", "connections"]),
+    ("Cluster", &["cluster", "vhost", "connections", "definitions"]),
     ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
 
@@ -188,6 +193,7 @@ impl Command {
             Command::Trace(args) => &args.options,
             Command::Cluster(args) => &args.options,
             Command::Vhost(args) => &args.options,
+            Command::Definitions(args) => &args.options,
             Command::User(args) => &args.options,
             Command::Connections(args) => &args.options,
             Command::Permission(args) => &args.options,
@@ -219,6 +225,7 @@ impl Command {
             Command::Trace(args) => trace::run(args, context).await,
             Command::Cluster(args) => cluster::run(args, context).await,
             Command::Vhost(args) => vhost::run(args, context).await,
+            Command::Definitions(args) => definitions::run(args, context).await,
             Command::User(args) => user::run(args, context).await,
             Command::Permission(args) => permission::run(args, context).await,
             Command::Token(args) => token::run(args, context).await,

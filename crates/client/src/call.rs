@@ -45,6 +45,8 @@ pub(crate) enum Effect {
     None,
     /// Has a request id: retried with the same id.
     Repeatable,
+    /// It has no request id, and applying it twice has the effect of applying it once.
+    Idempotent,
     /// Has no request id: not retried once it may have been applied.
     Once,
 }
@@ -101,7 +103,7 @@ impl Caller {
                     Err(Error::no_leader(cause))
                 }
             },
-            Effect::None | Effect::Once => Ok(None),
+            Effect::None | Effect::Idempotent | Effect::Once => Ok(None),
         }
     }
 
@@ -369,6 +371,9 @@ calls! {
     DescribeAccessRequest => DescribeAccessResponse, describe_access, "describe access", None;
     ListConnectionsRequest => ListConnectionsResponse, list_connections, "list connections", None;
     ListConsumersRequest => ListConsumersResponse, list_consumers, "list consumers", None;
+    PreviewRouteRequest => PreviewRouteResponse, preview_route, "preview route", None;
+    ImportDefinitionsRequest => ImportDefinitionsResponse, import_definitions, "import definitions", Idempotent;
+    ExportDefinitionsRequest => ExportDefinitionsResponse, export_definitions, "export definitions", None;
 }
 
 macro_rules! cluster_calls {

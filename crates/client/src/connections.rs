@@ -82,8 +82,8 @@ pub struct ConsumerInfo {
 }
 
 impl Client {
-    /// Lists the connections of every node, in all vhosts. Works without a leader. Clients of the native API
-    /// are not listed.
+    /// Lists the connections of every node, in all vhosts. Works without a leader. A client of the native API
+    /// is listed from its first call in a vhost.
     ///
     /// # Errors
     ///

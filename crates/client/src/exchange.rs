@@ -1,5 +1,6 @@
 //! Exchanges, which route messages to queues.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
@@ -89,6 +90,16 @@ pub struct DeleteExchange {
     request: v1::DeleteExchangeRequest,
 }
 
+/// The result of [`Client::preview_route`]. It leaves out what the user may not see.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Route {
+    /// The queues that would get the message, by name.
+    pub queues: Vec<String>,
+    /// The exchanges that it would pass, by name.
+    pub exchanges: Vec<String>,
+}
+
 /// Exchanges per page of a listing.
 const PAGE_SIZE: u32 = 100;
 
@@ -152,6 +163,26 @@ impl Client {
         };
         let exchange = self.call(request).await?.exchanges.pop();
         Ok(exchange.unwrap_or_default().into())
+    }
+
+    /// Returns where an exchange would route a message, without publishing one. Linearizable.
+    ///
+    /// # Errors
+    ///
+    /// Refused with `EXCHANGE_NOT_FOUND`, or no leader is reachable.
+    pub async fn preview_route(
+        &self,
+        exchange: &str,
+        routing_key: &str,
+        headers: BTreeMap<String, String>,
+    ) -> Result<Route> {
+        let request = v1::PreviewRouteRequest {
+            exchange: exchange.to_owned(),
+            routing_key: routing_key.to_owned(),
+            headers,
+        };
+        let v1::PreviewRouteResponse { queues, exchanges } = self.call(request).await?;
+        Ok(Route { queues, exchanges })
     }
 
     /// Streams all exchanges in name order, fetching pages on demand. Each page is a linearizable read. The

@@ -95,6 +95,7 @@ mod config;
 mod connections;
 mod connector;
 mod consumer;
+mod definitions;
 mod delivery;
 mod error;
 mod exchange;
@@ -135,10 +136,11 @@ pub use cluster::{Cluster, DiskUse, Member, NodeAddress, NodeDetails, NodeStatus
 pub use config::Builder;
 pub use connections::{ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};
+pub use definitions::{DefinitionCounts, Definitions, ImportReport};
 pub use delivery::{DeadLetterInfo, Delivery, Settling};
 pub use error::{Error, Reason, Refusal, RefusedPart, Result, Sought, TransactionPart};
 pub use exchange::{
-    DeclareExchange, DeleteExchange, ExchangeInfo, ExchangeKind, ExchangeSettings, UpdateExchange,
+    DeclareExchange, DeleteExchange, ExchangeInfo, ExchangeKind, ExchangeSettings, Route, UpdateExchange,
 };
 pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;

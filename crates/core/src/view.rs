@@ -460,7 +460,8 @@ impl Queue {
 }
 
 impl QueueCounts {
-    fn add(&mut self, other: &Self) {
+    /// Adds the counts of another queue.
+    pub fn add(&mut self, other: &Self) {
         self.ready += other.ready;
         self.delayed += other.delayed;
         self.leased += other.leased;

@@ -8,10 +8,10 @@ use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::connection::Subscription;
 use quorate_node::session::Event;
 use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
 
 use tokio::time::Instant;
 
-use crate::arguments::{self, CONSUMER_TIMEOUT};
 use crate::channel::Mode;
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Result};
@@ -208,7 +208,7 @@ impl Connection {
         self.ensure_queue(
             &name,
             &flags,
-            arguments::queue_settings(&self.handle, &FieldTable::default())?,
+            arguments::queue_settings(&self.handle.client().vhost, &FieldTable::default())?,
         )
         .await?;
         self.channel(id)?.reply_to = Some((consumer, queue));

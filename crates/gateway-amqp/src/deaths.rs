@@ -7,10 +7,10 @@ use std::cmp::Reverse;
 use amq_protocol::protocol::basic::AMQPProperties;
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use quorate_node::types::{DeadReason, Death, History, LeaseDetails, Leased, Route};
+use quorate_rabbitmq::exchanges::shown;
+use quorate_rabbitmq::table::{as_integer, field, short, string, table};
 
 use crate::properties::keys;
-use crate::table::{as_integer, field, short, string, table};
-use crate::topology::shown;
 
 /// Most entries of `x-death` that are looked at; older ones are dropped.
 const ENTRIES_MAX: usize = 256;

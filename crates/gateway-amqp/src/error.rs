@@ -5,8 +5,8 @@ use std::fmt::Display;
 use amq_protocol::types::ShortString;
 use quorate_node::types::Rejection;
 use quorate_node::{BrokerError, Reason};
-
-use crate::table::short;
+use quorate_rabbitmq::arguments::Invalid;
+use quorate_rabbitmq::table::short;
 
 pub(crate) type Result<T, E = Fault> = std::result::Result<T, E>;
 
@@ -133,6 +133,12 @@ impl Fault {
 impl Refusal {
     pub(crate) fn reply_text(&self) -> ShortString {
         short(&format!("{} - {}", self.code.name(), self.text))
+    }
+}
+
+impl From<Invalid> for Fault {
+    fn from(Invalid(problem): Invalid) -> Self {
+        Code::PreconditionFailed.because(problem)
     }
 }
 

@@ -10,10 +10,10 @@ use quorate_node::access::{Credentials, Origin};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
+use quorate_rabbitmq::table::{as_str, field, short, string, table};
 
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Payload};
-use crate::table::{as_str, field, short, string, table};
 use crate::topology;
 use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 

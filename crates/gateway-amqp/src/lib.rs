@@ -12,19 +12,16 @@
 //! | `connection` | the loop, and the opening and closing of channels |
 //! | `channel` | the state of one channel |
 //! | `topology` | exchanges, queues and bindings |
-//! | `arguments` | `x-` arguments as settings |
 //! | `publish` | publishes, confirms, returns, transactions |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
 //! | `properties` | message properties, in and out |
 //! | `deaths` | the `x-death` headers |
-//! | `table` | reading and building field tables |
 //! | `error` | the table of reply codes |
 
 #![forbid(unsafe_code)]
 // The futures of a connection are nested more deeply than the compiler allows by default.
 #![recursion_limit = "256"]
 
-mod arguments;
 mod channel;
 mod connection;
 mod consume;
@@ -34,7 +31,6 @@ mod frame;
 mod handshake;
 mod properties;
 mod publish;
-mod table;
 mod topology;
 mod wire;
 

@@ -9,12 +9,14 @@ use bytes::Bytes;
 use quorate_node::broker::Publication;
 use quorate_node::content::Content;
 use quorate_node::types::{LeaseDetails, Leased, Millis, SPAN_MAX, UserName};
+use quorate_rabbitmq::arguments;
+use quorate_rabbitmq::exchanges::shown;
+use quorate_rabbitmq::table::{as_integer, as_str, field, short, string, table, text, typed_text};
 
 use crate::channel::Header;
 use crate::error::{Code, Result};
-use crate::table::{as_integer, as_str, field, short, string, table, text, typed_text};
-use crate::topology::{REPLY_TO, shown};
-use crate::{arguments, deaths, frame};
+use crate::topology::REPLY_TO;
+use crate::{deaths, frame};
 
 const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";

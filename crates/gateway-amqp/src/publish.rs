@@ -8,12 +8,13 @@ use quorate_node::broker::Publish;
 use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
 use quorate_node::connection::Pending;
 use quorate_node::types::{Rejection, Reply, Target};
+use quorate_rabbitmq::exchanges;
 
 use crate::channel::{Header, Incoming, Mode, Transaction};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, MethodId, Result};
+use crate::frame;
 use crate::properties::{self, Inbound};
-use crate::{frame, topology};
 
 const BASIC_PUBLISH: MethodId = (60, 40);
 /// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
@@ -219,7 +220,7 @@ impl Connection {
         {
             return Ok(Target::Queue(queue));
         }
-        let name = topology::exchange_name(&self.handle, method.exchange.as_str())?;
+        let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
         self.check(|handle| match handle.exchange(&name) {
             None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
             Some((_, settings)) if settings.internal => {

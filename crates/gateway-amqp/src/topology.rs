@@ -6,36 +6,21 @@ use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    Binding, Command, Destination, ExchangeKind, ExchangeName, ExchangeSettingsPatch, Millis, PurgeStates,
-    QueueName, Rejection, Reply, SettingsPatch,
+    Binding, Command, Destination, ExchangeName, Millis, PurgeStates, QueueName, Rejection, Reply,
+    SettingsPatch,
 };
+use quorate_rabbitmq::arguments::{self, ExchangeFlags};
+use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
+use quorate_rabbitmq::table::short;
 
-use crate::arguments;
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
-use crate::table::short;
 use crate::wire::Method;
-
-const RESERVED_PREFIX: &str = "amq.";
-const STANDARD_EXCHANGES: [(&str, ExchangeKind); 7] = [
-    (DEFAULT_EXCHANGE, ExchangeKind::Direct),
-    ("amq.direct", ExchangeKind::Direct),
-    ("amq.fanout", ExchangeKind::Fanout),
-    ("amq.topic", ExchangeKind::Topic),
-    ("amq.headers", ExchangeKind::Headers),
-    ("amq.match", ExchangeKind::Headers),
-    (quorate_node::pubsub::EXCHANGE, ExchangeKind::Topic),
-];
 
 /// A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.
 pub(crate) async fn declare_standard_exchanges(handle: &Handle) -> Result<()> {
-    for (text, kind) in STANDARD_EXCHANGES {
-        let name = handle.exchange_name(text)?;
+    for (name, kind, settings) in exchanges::standard(&handle.client().vhost) {
         if handle.exchange(&name).is_none() {
-            let settings = ExchangeSettingsPatch {
-                by_queue_name: Some(text == DEFAULT_EXCHANGE),
-                ..ExchangeSettingsPatch::default()
-            };
             match handle.declare_builtin_exchange(name, kind, settings).await {
                 Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => {}
                 Err(error) => return Err(error.into()),
@@ -43,19 +28,6 @@ pub(crate) async fn declare_standard_exchanges(handle: &Handle) -> Result<()> {
         }
     }
     Ok(())
-}
-
-pub(crate) fn exchange_name(handle: &Handle, name: &str) -> Result<ExchangeName> {
-    Ok(handle.exchange_name(if name.is_empty() { DEFAULT_EXCHANGE } else { name })?)
-}
-
-/// The name that AMQP clients know an exchange by.
-pub(crate) fn shown(exchange: &str) -> &str {
-    if exchange == DEFAULT_EXCHANGE {
-        ""
-    } else {
-        exchange
-    }
 }
 
 pub(crate) fn random_name(prefix: &str) -> ShortString {
@@ -147,13 +119,12 @@ impl Connection {
             self.check(|handle| handle.exchange(&name).ok_or_else(|| reserved("exchange", &name)))
                 .await?;
         }
-        let settings = ExchangeSettingsPatch {
-            alternate: Some(arguments::alternate_exchange(&self.handle, &declare.arguments)?),
-            transient: Some(!declare.durable),
-            auto_delete: Some(declare.auto_delete),
-            internal: Some(declare.internal),
-            ..ExchangeSettingsPatch::default()
+        let flags = ExchangeFlags {
+            durable: declare.durable,
+            auto_delete: declare.auto_delete,
+            internal: declare.internal,
         };
+        let settings = arguments::exchange_settings(&self.handle.client().vhost, flags, &declare.arguments)?;
         self.execute(Command::DeclareExchange { name, kind, settings })
             .await??;
         Ok(())
@@ -288,7 +259,7 @@ impl Connection {
                 self.check(|handle| handle.queue_counts(&name).ok_or_else(|| reserved("queue", &name)))
                     .await?;
             }
-            let settings = arguments::queue_settings(&self.handle, &declare.arguments)?;
+            let settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
             self.ensure_queue(&name, declare, settings).await?;
             let counts = self.handle.queue_counts(&name).unwrap_or_default();
             return Ok(queue::DeclareOk {

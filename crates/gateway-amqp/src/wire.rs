@@ -9,12 +9,12 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
 use quorate_node::connection::Availability;
 use quorate_node::listener::{Accepted, Buffered, Step};
+use quorate_rabbitmq::table::short;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Frame, Payload};
-use crate::table::short;
 
 /// The largest frame during the handshake, and the least that a client may ask for.
 pub(crate) const FRAME_MIN: u32 = 4096;

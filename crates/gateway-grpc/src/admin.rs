@@ -2,6 +2,7 @@
 
 use quorate_node::types::TokenName;
 use quorate_proto::v1;
+use quorate_rabbitmq::definitions::{self, Exported, Report};
 use tonic::Request;
 
 use crate::service::{Answer, Service};
@@ -179,5 +180,55 @@ impl v1::admin_server::Admin for Service {
         request: Request<v1::ListConsumersRequest>,
     ) -> Answer<v1::ListConsumersResponse> {
         self.answer(request, queues::list_consumers).await
+    }
+
+    async fn preview_route(
+        &self,
+        request: Request<v1::PreviewRouteRequest>,
+    ) -> Answer<v1::PreviewRouteResponse> {
+        self.answer(request, |broker, vhost, request| async move {
+            let exchange = convert::exchange_name(&vhost, &request.exchange)?;
+            let (queues, exchanges) = broker
+                .preview_route(&exchange, &request.routing_key, &request.headers)
+                .await?;
+            Ok(v1::PreviewRouteResponse {
+                queues: queues.iter().map(ToString::to_string).collect(),
+                exchanges: exchanges.iter().map(ToString::to_string).collect(),
+            })
+        })
+        .await
+    }
+
+    async fn import_definitions(
+        &self,
+        request: Request<v1::ImportDefinitionsRequest>,
+    ) -> Answer<v1::ImportDefinitionsResponse> {
+        self.answer(request, |broker, vhost, request| async move {
+            let Report { counts, notes } =
+                Box::pin(definitions::import(&broker, vhost, request.json, request.dry_run)).await?;
+            let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
+                kind: it.kind.to_owned(),
+                created: it.created,
+                updated: it.updated,
+                unchanged: it.unchanged,
+                skipped: it.skipped,
+            });
+            Ok(v1::ImportDefinitionsResponse {
+                counts: counts.collect(),
+                notes,
+            })
+        })
+        .await
+    }
+
+    async fn export_definitions(
+        &self,
+        request: Request<v1::ExportDefinitionsRequest>,
+    ) -> Answer<v1::ExportDefinitionsResponse> {
+        self.answer_without_vhost(request, |broker, _| async move {
+            let Exported { json, notes } = Box::pin(definitions::export(&broker)).await?;
+            Ok(v1::ExportDefinitionsResponse { json, notes })
+        })
+        .await
     }
 }

@@ -160,7 +160,7 @@ impl Caller {
     async fn enter(&self, vhost: VhostName) -> Result<VhostName, BrokerError> {
         self.broker.check_vhost(&vhost).await?;
         let mut registrations = lock(&self.registrations);
-        if self.broker.user().is_some() && !registrations.contains_key(&vhost) {
+        if !registrations.contains_key(&vhost) {
             insert_bounded(
                 &mut registrations,
                 vhost.clone(),

@@ -216,7 +216,7 @@ async fn run(
                 .max_decoding_message_size(REQUEST_BYTES_MAX)
                 .max_encoding_message_size(usize::MAX),
         )
-        .add_service(AdminServer::new(service::Service))
+        .add_service(AdminServer::new(service::Service).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(ClusterServer::new(service::Service))
         .add_service(health)
         .add_service(reflection)

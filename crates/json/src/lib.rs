@@ -15,8 +15,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use quorate_client::{
     Binding, Commit, Connections, Consumers, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo,
-    ExchangeKind, Explanation, LeaseInfo, MessageInfo, OperateResult, Overflow, Published, QueueDetails,
-    QueueInfo, QueueSettings, Reason, Settled, Trace, TraceEvent,
+    ExchangeKind, Explanation, ImportReport, LeaseInfo, MessageInfo, OperateResult, Overflow, Published,
+    QueueDetails, QueueInfo, QueueSettings, Reason, Route, Settled, Trace, TraceEvent,
 };
 use serde_json::{Value, json};
 
@@ -26,13 +26,18 @@ mod cluster;
 pub use access::{permissions, quota, quota_owner, token, user};
 pub use cluster::{Answers, cluster_status, leader, machine_version, member_id, node};
 
-/// A value on one line. JSON itself escapes only the control characters below U+0020.
+/// A value on one line.
 pub fn text(value: &Value) -> String {
-    let text = value.to_string();
-    if !text.contains(char::is_control) {
+    escape_controls(value.to_string())
+}
+
+/// Makes JSON text safe for a terminal. JSON itself escapes only the control characters below U+0020.
+pub fn escape_controls(text: String) -> String {
+    let is_unescaped = |character: char| character >= ' ' && character.is_control();
+    if !text.contains(is_unescaped) {
         return text;
     }
-    let escape = |character: char| match character.is_control() {
+    let escape = |character: char| match is_unescaped(character) {
         true => format!("\\u{:04x}", u32::from(character)),
         false => character.to_string(),
     };
@@ -155,6 +160,20 @@ pub fn exchange(exchange: &ExchangeInfo) -> Value {
         "duplicates": exchange.duplicates,
         "bindings": exchange.bindings.iter().map(binding).collect::<Vec<_>>(),
     })
+}
+
+/// Where an exchange would route a message.
+pub fn route(route: &Route) -> Value {
+    json!({ "queues": route.queues, "exchanges": route.exchanges })
+}
+
+/// The result of an import of definitions, with the counts under the file's keys.
+pub fn import_report(report: &ImportReport, dry_run: bool) -> Value {
+    let mut value = json!({ "dry_run": dry_run, "notes": report.notes });
+    for it in &report.counts {
+        value[&it.kind] = json!({ "created": it.created, "updated": it.updated, "unchanged": it.unchanged, "skipped": it.skipped });
+    }
+    value
 }
 
 /// One binding.

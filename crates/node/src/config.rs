@@ -112,6 +112,8 @@ pub struct Limits {
     pub entries_in_flight: usize,
     /// Timeout for a call that has no deadline of its own.
     pub request_timeout: Duration,
+    /// Most queues, and most exchanges, that have metric series of their own.
+    pub metrics_queues_max: usize,
 }
 
 impl Default for Limits {
@@ -123,6 +125,7 @@ impl Default for Limits {
             entry_requests: 4096,
             entries_in_flight: 4,
             request_timeout: Duration::from_secs(10),
+            metrics_queues_max: 1_000,
         }
     }
 }

@@ -179,7 +179,8 @@ impl Broker {
         ordinal: usize,
     ) -> Outcome {
         if let Ok(existing) = self.exchanges.id(name) {
-            let differing = self.exchanges.held(existing).head.differing(kind, patch);
+            let head = &self.exchanges.held(existing).head;
+            let differing = head.settings.conflicts(head.kind, kind, patch);
             if differing.is_empty() {
                 return Ok(Reply::Created(false));
             }
@@ -301,17 +302,5 @@ impl Broker {
             Destination::Queue(name) => self.queue_id(name).map(Node::Queue),
             Destination::Exchange(name) => self.exchanges.id(name).map(Node::Exchange),
         }
-    }
-}
-
-impl Head {
-    /// How it differs from what a declare asks for.
-    fn differing(&self, kind: ExchangeKind, patch: &ExchangeSettingsPatch) -> Vec<String> {
-        let mut differing = self.settings.differing(&self.settings.patched(patch));
-        if kind != self.kind {
-            let (is, asked) = (self.kind.name(), kind.name());
-            differing.insert(0, format!("kind: is {is}, asked {asked}"));
-        }
-        differing
     }
 }

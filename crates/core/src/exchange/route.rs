@@ -108,15 +108,43 @@ impl Broker {
     /// Whether a message with this routing key and no headers would reach a queue.
     #[must_use]
     pub fn has_route(&self, exchange: &ExchangeName, own: &str) -> bool {
-        let mut routed = Routed::default();
-        if let Some(exchange) = self.exchanges.names.get(exchange) {
-            let headers = Headers {
-                values: &NO_HEADERS,
-                shortened: false,
-            };
-            self.route(*exchange, Keys { own, extra: &[] }, headers, &mut routed);
-        }
-        !routed.queues.is_empty()
+        self.dry_route(exchange, own, &NO_HEADERS)
+            .is_some_and(|routed| !routed.queues.is_empty())
+    }
+
+    /// The queues that a message would reach, and the exchanges that it would pass. None if there is no such exchange.
+    #[must_use]
+    pub fn preview_route(
+        &self,
+        exchange: &ExchangeName,
+        key: &str,
+        headers: &BTreeMap<String, String>,
+    ) -> Option<(Vec<QueueName>, Vec<ExchangeName>)> {
+        let Routed { queues, flows, .. } = self.dry_route(exchange, key, headers)?;
+        let queues = queues
+            .into_iter()
+            .filter_map(|id| self.name_of_queue(id).cloned());
+        let exchanges = flows
+            .into_keys()
+            .map(|id| self.exchanges.held(id).head.name.clone());
+        Some((queues.collect(), exchanges.collect()))
+    }
+
+    fn dry_route(
+        &self,
+        exchange: &ExchangeName,
+        own: &str,
+        values: &BTreeMap<String, String>,
+    ) -> Option<Routed> {
+        let (mut routed, shortened) = (Routed::default(), false);
+        let exchange = *self.exchanges.names.get(exchange)?;
+        self.route(
+            exchange,
+            Keys { own, extra: &[] },
+            Headers { values, shortened },
+            &mut routed,
+        );
+        Some(routed)
     }
 
     /// Adds the flows to the exchanges' counters.

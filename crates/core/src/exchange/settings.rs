@@ -1,12 +1,27 @@
 //! Validation of exchange settings and bindings.
 
-use crate::command::{Binding, ExchangeKind, ExchangeSettings};
+use crate::command::{Binding, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch};
 use crate::dedup::Span;
 use crate::limits;
 use crate::outcome::Rejection;
 use crate::queue::invalid;
 
 impl ExchangeSettings {
+    /// `name: is X, asked Y` for each difference between an exchange of `kind` with these settings and a declare.
+    #[must_use]
+    pub fn conflicts(
+        &self,
+        kind: ExchangeKind,
+        asked: ExchangeKind,
+        patch: &ExchangeSettingsPatch,
+    ) -> Vec<String> {
+        let mut differing = self.differing(&self.patched(patch));
+        if asked != kind {
+            differing.insert(0, format!("kind: is {}, asked {}", kind.name(), asked.name()));
+        }
+        differing
+    }
+
     /// Every field is within its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         self.dedup().check()
@@ -23,7 +38,8 @@ impl ExchangeSettings {
 
 impl ExchangeKind {
     /// As in the public API.
-    pub(crate) fn name(self) -> &'static str {
+    #[must_use]
+    pub fn name(self) -> &'static str {
         match self {
             Self::Direct => "direct",
             Self::Fanout => "fanout",
@@ -35,7 +51,7 @@ impl ExchangeKind {
 
 impl Binding {
     /// Every field is within its bounds.
-    pub(crate) fn check(&self) -> Result<(), Rejection> {
+    pub fn check(&self) -> Result<(), Rejection> {
         check_routing_key("routing_key", &self.routing_key)?;
         let Some(wanted) = &self.headers else {
             return Ok(());

@@ -18,7 +18,7 @@ impl Settings {
     }
 
     /// Every field is within its bounds.
-    pub(crate) fn check(&self) -> Result<(), Rejection> {
+    pub fn check(&self) -> Result<(), Rejection> {
         check_lease("lease_ms", Some(self.lease))?;
         if self.deliveries_max > limits::DELIVERIES_MAX {
             let problem = format!("0 to {}, not {}", limits::DELIVERIES_MAX, self.deliveries_max);
@@ -54,7 +54,8 @@ impl Settings {
     }
 
     /// `name: is X, asked Y` for each difference to what a declare asks for.
-    pub(crate) fn conflicts(&self, patch: &SettingsPatch) -> Vec<String> {
+    #[must_use]
+    pub fn conflicts(&self, patch: &SettingsPatch) -> Vec<String> {
         let Some(asked) = &patch.arguments else {
             let declared_by = self.declared_by.clone();
             return self.differing(&Self {

@@ -9,10 +9,12 @@
 //! | --- | --- |
 //! | `login` | checks credentials, and that a login is still valid |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
+//! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
 //! | `rights` | the permissions that each command and each read requires |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 
+mod foreign_hash;
 mod login;
 mod passwords;
 mod rights;
@@ -21,11 +23,16 @@ mod throttle;
 
 use std::fmt::Display;
 
+use quorate_core::access::Permissions;
+use quorate_core::ids::UserName;
+
+pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
 pub use self::login::{Credentials, Origin};
 pub(crate) use self::login::{Login, new_api_token};
 pub(crate) use self::rights::{Action, Patterns};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 use crate::broker::Broker;
+use crate::error::BrokerError;
 
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";
@@ -60,4 +67,27 @@ impl Broker {
             "administrative change"
         );
     }
+}
+
+/// Refuses a name that could not be used in a login.
+pub fn check_user_name(name: &UserName) -> Result<(), BrokerError> {
+    if name.as_str().contains(':') {
+        let problem = "must not contain a colon, which ends the name in a URL or a login".to_owned();
+        return Err(BrokerError::Invalid {
+            field: "user",
+            problem,
+        });
+    }
+    Ok(())
+}
+
+/// Refuses patterns that do not compile.
+pub fn check_permissions(permissions: &Permissions) -> Result<(), BrokerError> {
+    for (field, pattern) in permissions.patterns() {
+        Patterns::compile(pattern).map_err(|error| BrokerError::Invalid {
+            field,
+            problem: format!("is not a regular expression: {error}; `.*` matches every name"),
+        })?;
+    }
+    Ok(())
 }

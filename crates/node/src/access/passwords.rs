@@ -15,6 +15,7 @@ use quorate_core::access::Secret;
 use quorate_core::limits::USERS_MAX;
 use ring::hmac;
 
+use super::foreign_hash;
 use crate::error::BrokerError;
 
 /// A keyed digest of a password and the hash that it is checked against.
@@ -61,7 +62,7 @@ impl Passwords {
 
     /// Verifies a password. Without a hash it fails after the same time, so that timing does not reveal which
     /// users exist.
-    pub(super) async fn verify(
+    pub(crate) async fn verify(
         &self,
         user: &str,
         hash: Option<&str>,
@@ -73,16 +74,22 @@ impl Passwords {
         if self.is_verified(user, guess) {
             return Ok(true);
         }
-        let (user, hash, password) = (user.to_owned(), hash.map(PasswordHash::new), password.to_vec());
+        let (user, hash, password) = (
+            user.to_owned(),
+            hash.unwrap_or_default().to_owned(),
+            password.to_vec(),
+        );
         let verified = self.verified.clone();
         // The result is kept even if the caller has given up: its next attempt finds it.
         blocking(move || {
             let (_turn, argon2) = (turn, Argon2::default());
-            let Some(Ok(hash)) = hash else {
-                drop(std::hint::black_box(argon2.hash_password(&password)));
-                return false;
+            let is_right = match PasswordHash::new(&hash) {
+                Ok(own) if hash.starts_with("$argon2") => argon2.verify_password(&password, &own).is_ok(),
+                _ => {
+                    drop(std::hint::black_box(argon2.hash_password(&password)));
+                    foreign_hash::matches(&hash, &password)
+                }
             };
-            let is_right = argon2.verify_password(&password, &hash).is_ok();
             if is_right {
                 let mut verified = verified.lock();
                 if verified.len() >= USERS_MAX {

@@ -10,7 +10,7 @@ use quorate_core::outcome::Reply;
 use quorate_core::quota::{Quota, QuotaOwner};
 
 use super::{Answered, Broker, unexpected};
-use crate::access::{Patterns, new_api_token};
+use crate::access::{check_permissions, check_user_name, new_api_token};
 use crate::error::BrokerError;
 
 /// Most bytes of a password.
@@ -92,23 +92,10 @@ impl Broker {
         password: Option<&[u8]>,
         role: Role,
     ) -> Answered<()> {
-        if name.as_str().contains(':') {
-            return Err(invalid(
-                "user",
-                "must not contain a colon, which ends the name in a URL or a login".to_owned(),
-            ));
-        }
+        check_user_name(&name)?;
         let password_hash = self.hash_for_admin(password).await?;
-        self.change_access(
-            id,
-            AccessChange::AddUser {
-                name,
-                key: Secret(rand::random()),
-                password_hash,
-                role,
-            },
-        )
-        .await
+        self.change_access(id, put_user(name, false, password_hash, role))
+            .await
     }
 
     /// Changes the password of a user, its role, or both.
@@ -131,6 +118,45 @@ impl Broker {
         .await
     }
 
+    /// Adds a user, or changes one that `exists`, with a hash from [`password_hash`](Self::password_hash) or
+    /// [`imported_password_hash`](crate::access::imported_password_hash).
+    pub async fn import_user(
+        &self,
+        name: UserName,
+        exists: bool,
+        password_hash: Option<Secret<String>>,
+        role: Role,
+    ) -> Answered<()> {
+        check_user_name(&name)?;
+        self.change_access(None, put_user(name, exists, password_hash, role))
+            .await
+    }
+
+    /// The user's current hash if it is of this password, or else a new one.
+    pub async fn password_hash(
+        &self,
+        name: &UserName,
+        password: &[u8],
+    ) -> Result<Secret<String>, BrokerError> {
+        self.require_role(Role::Admin)?;
+        match self
+            .0
+            .consensus
+            .with_state(|state| state.users().get(name)?.password_hash.clone())
+        {
+            Some(hash)
+                if self
+                    .checks()
+                    .passwords
+                    .verify(name.as_str(), Some(&hash.0), password)
+                    .await? =>
+            {
+                Ok(hash)
+            }
+            _ => self.hash(password).await,
+        }
+    }
+
     /// Deletes a user. Every node closes that user's connections.
     pub async fn delete_user(&self, id: Option<RequestId>, name: UserName) -> Answered<()> {
         self.change_access(id, AccessChange::DeleteUser(name)).await
@@ -144,10 +170,7 @@ impl Broker {
         vhost: VhostName,
         permissions: Option<Permissions>,
     ) -> Answered<()> {
-        for (field, pattern) in permissions.iter().flat_map(Permissions::patterns) {
-            let problem = |error| format!("is not a regular expression: {error}; `.*` matches every name");
-            Patterns::compile(pattern).map_err(|error| invalid(field, problem(error)))?;
-        }
+        permissions.iter().try_for_each(check_permissions)?;
         self.change_access(
             id,
             AccessChange::SetPermissions {
@@ -228,24 +251,11 @@ impl Broker {
         }
         let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
         while self.announced().await.is_err() {}
-        let change = if self
+        let exists = self
             .0
             .consensus
-            .with_state(|state| state.users().contains_key(&name))
-        {
-            AccessChange::UpdateUser {
-                name,
-                password_hash,
-                role: Some(role),
-            }
-        } else {
-            AccessChange::AddUser {
-                name,
-                key: Secret(rand::random()),
-                password_hash,
-                role,
-            }
-        };
+            .with_state(|state| state.users().contains_key(&name));
+        let change = put_user(name, exists, password_hash, role);
         self.check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
@@ -265,7 +275,7 @@ impl Broker {
     }
 
     /// Logs the outcome of an administrative call, unless it is a retryable refusal such as a redirect.
-    pub(super) async fn audited<T>(
+    pub async fn audited<T>(
         &self,
         change: &str,
         call: impl Future<Output = Result<T, BrokerError>>,
@@ -297,6 +307,23 @@ impl Broker {
             ));
         }
         self.checks().passwords.hash(password).await
+    }
+}
+
+fn put_user(name: UserName, exists: bool, password_hash: Option<Secret<String>>, role: Role) -> AccessChange {
+    if exists {
+        AccessChange::UpdateUser {
+            name,
+            password_hash,
+            role: Some(role),
+        }
+    } else {
+        AccessChange::AddUser {
+            name,
+            key: Secret(rand::random()),
+            password_hash,
+            role,
+        }
     }
 }
 

@@ -1,8 +1,11 @@
 //! Declares, updates, deletes and lists exchanges and bindings.
 
+use std::collections::BTreeMap;
+
 use quorate_core::browse::ExchangeView;
 use quorate_core::command::{Binding, Command, ExchangeKind, ExchangeSettingsPatch};
-use quorate_core::ids::{ExchangeName, RequestId, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
+use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Answered, Broker, unexpected};
@@ -80,6 +83,35 @@ impl Broker {
             names.filter_map(|name| state.exchange(name)).collect()
         })
         .await
+    }
+
+    /// The queues that a message would reach and the exchanges that it would pass, by name, without those that the
+    /// caller may not see. Linearizable.
+    pub async fn preview_route(
+        &self,
+        exchange: &ExchangeName,
+        key: &str,
+        headers: &BTreeMap<String, String>,
+    ) -> Result<(Vec<QueueName>, Vec<ExchangeName>), BrokerError> {
+        let rights = self.rights()?;
+        rights.check(Action::Inspect, exchange)?;
+        if key.len() > ROUTING_KEY_BYTES_MAX {
+            let problem = format!("at most {ROUTING_KEY_BYTES_MAX} bytes, not {}", key.len());
+            return Err(BrokerError::Invalid {
+                field: "routing_key",
+                problem,
+            });
+        }
+        let (_, route) = self
+            .look(false, |state| state.preview_route(exchange, key, headers))
+            .await?;
+        let (mut queues, mut exchanges) =
+            route.ok_or_else(|| Rejection::ExchangeNotFound(exchange.clone()))?;
+        queues.retain(|name| rights.allows(Action::Inspect, name));
+        exchanges.retain(|name| rights.allows(Action::Inspect, name));
+        queues.sort_unstable();
+        exchanges.sort_unstable();
+        Ok((queues, exchanges))
     }
 
     pub(super) async fn created(&self, id: Option<RequestId>, command: Command) -> Answered<bool> {

@@ -15,6 +15,8 @@ use crate::error::BrokerError;
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
 /// caller gets that report before its own timeout.
 const LEADER_PATIENCE: Duration = Duration::from_millis(500);
+/// Queues that are copied under one lock of the state.
+const VISIT_PAGE_SIZE: usize = 250;
 
 /// Why a queue does not deliver messages.
 #[derive(Clone, Debug)]
@@ -99,6 +101,14 @@ impl Broker {
         }
     }
 
+    /// One queue from this node's state, after it has caught up with the leader.
+    pub async fn queue_on_any_node(&self, name: &QueueName) -> Result<QueueView, BrokerError> {
+        self.rights()?.check(Action::Inspect, name)?;
+        Box::pin(self.catch_up()).await?;
+        let (_, queue) = self.look(true, |state| state.queue(name)).await?;
+        Ok(queue.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?)
+    }
+
     /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
     /// leader; otherwise it reads this node's state.
     pub async fn explain_queue(&self, name: &QueueName) -> Result<(u64, Explanation), BrokerError> {
@@ -154,5 +164,25 @@ impl Broker {
             names.filter_map(|name| state.queue(name)).collect()
         })
         .await
+    }
+
+    /// Calls `visit` for each queue of every vhost that the caller may see. Any node serves it, after it has caught up with
+    /// the leader. It reads in pages and yields between them, so that many queues do not delay messages.
+    pub async fn visit_queues(&self, mut visit: impl FnMut(QueueView)) -> Result<(), BrokerError> {
+        let rights = self.rights()?;
+        self.check_not_diverged()?;
+        Box::pin(self.catch_up()).await?;
+        let mut after = None;
+        loop {
+            let page = self
+                .consensus()
+                .with_state(|state| state.queues(after.as_ref(), VISIT_PAGE_SIZE));
+            let Some(last) = page.last() else { return Ok(()) };
+            after = Some(last.name.clone());
+            page.into_iter()
+                .filter(|queue| rights.allows(Action::Inspect, &queue.name))
+                .for_each(&mut visit);
+            tokio::task::yield_now().await;
+        }
     }
 }

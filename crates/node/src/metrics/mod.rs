@@ -6,7 +6,7 @@
 //! that this process applies (`flow`: histograms, and counters that restart at zero with the process).
 //!
 //! A scrape copies queues from the state one page at a time, so it holds the state's lock only briefly. Only
-//! the first [`QUEUES_MAX`] queues by name have their own series, and `quorate_queues_without_series` counts
+//! the first `metrics_queues_max` queues by name have their own series, and `quorate_queues_without_series` counts
 //! the rest. Exchanges have the same limit.
 
 mod flow;
@@ -25,9 +25,6 @@ pub use self::histogram::Histogram;
 pub use self::process::Usage;
 pub use self::table::METRICS;
 use crate::broker::Broker;
-
-/// Maximum queues that have their own series.
-pub const QUEUES_MAX: usize = 1_000;
 
 /// How a metric behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

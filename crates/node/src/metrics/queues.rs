@@ -7,7 +7,7 @@ use quorate_core::{Demand, QueueCounts, QueueView};
 
 use super::flow::{Copied, Counts, ENTRIES, RETURNS};
 use super::node::seconds;
-use super::{Families, QUEUES_MAX, table as metric};
+use super::{Families, table as metric};
 use crate::broker::Broker;
 
 /// Queues read per lock of the state.
@@ -59,7 +59,7 @@ fn with<'a>(labels: &[Label<'a>], more: Label<'a>) -> Vec<Label<'a>> {
 
 /// The queues that have series of their own.
 fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand)> + '_ {
-    let mut left = QUEUES_MAX;
+    let mut left = broker.limits().metrics_queues_max;
     let mut after: Option<QueueName> = None;
     let pages = std::iter::from_fn(move || {
         let page = broker.consensus().with_state(|state| {
@@ -97,7 +97,9 @@ fn totals(broker: &Broker, families: &mut Families) {
     families.count(
         metric::QUEUES_WITHOUT,
         &[],
-        totals.queues.saturating_sub(QUEUES_MAX as u64),
+        totals
+            .queues
+            .saturating_sub(broker.limits().metrics_queues_max as u64),
     );
     families.count(metric::EXCHANGES, &[], totals.exchanges);
     families.count(metric::BINDINGS, &[], totals.bindings);
@@ -113,7 +115,7 @@ fn totals(broker: &Broker, families: &mut Families) {
 fn exchanges(broker: &Broker, families: &mut Families) {
     let counts = broker
         .consensus()
-        .with_state(|state| state.exchange_counts(None, QUEUES_MAX));
+        .with_state(|state| state.exchange_counts(None, broker.limits().metrics_queues_max));
     for exchange in counts {
         let labels = in_vhost(("exchange", exchange.name.as_str()), exchange.name.vhost());
         families.count(metric::EXCHANGE_RECEIVED, &labels, exchange.received);

@@ -23,7 +23,7 @@ metrics! {
     COMMITTED_INDEX = Gauge "quorate_committed_index":
         "Index of the last entry known to be committed.";
     CONNECTIONS = Gauge "quorate_connections":
-        "Open connections on this node, except those of anonymous gRPC clients.";
+        "Open connections on this node.";
     CONTENT_BYTES = Counter "quorate_content_bytes_total":
         "Bytes of message content in the log entries proposed by this node.";
     DISK_BYTES = Gauge "quorate_disk_bytes":

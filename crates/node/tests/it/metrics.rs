@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_node::Broker;
 use quorate_node::broker::{ConsumerOptions, LeaseOptions};
-use quorate_node::metrics::{Kind, METRICS, QUEUES_MAX, Value};
+use quorate_node::metrics::{Kind, METRICS, Value};
 use quorate_node::types::{
     ConsumerId, ExchangeKind, ExchangeName, Millis, SessionId, Settlement, Target, Verdict,
 };
@@ -151,10 +151,11 @@ async fn queues_beyond_the_bound_are_counted_together() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;
     // In one entry each a few hundred: declares of many callers are merged.
-    let names: Vec<_> = (0..QUEUES_MAX + 2).map(|n| format!("q{n:05}")).collect();
+    let queues_max = quorate_node::config::Limits::default().metrics_queues_max;
+    let names: Vec<_> = (0..queues_max + 2).map(|n| format!("q{n:05}")).collect();
     let declares = names.iter().map(|name| declare(&broker, name));
     futures_util::future::join_all(declares).await;
-    for name in &names[QUEUES_MAX..] {
+    for name in &names[queues_max..] {
         publish(&broker, Target::Queue(queue(name)), vec![message("x", &[])])
             .await
             .unwrap();
@@ -191,7 +192,7 @@ async fn queues_beyond_the_bound_are_counted_together() {
         .await
         .unwrap();
     assert_eq!(number(&broker, "quorate_queues_without_series", &[]), 0.0);
-    assert_eq!(entered(&names[QUEUES_MAX]), 1.0);
+    assert_eq!(entered(&names[queues_max]), 1.0);
     let others = value(
         &broker,
         "quorate_queue_entered_total",

@@ -6,19 +6,28 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
-use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    DELIVERIES_MAX, ExchangeKind, ExchangeName, HeaderMatch, Millis, Overflow, SPAN_MAX, SettingsPatch,
+    DELIVERIES_MAX, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis, Overflow, SPAN_MAX,
+    SettingsPatch, VhostName,
 };
 
-use crate::error::{Code, Fault, Result};
+use crate::exchanges;
 use crate::table::{as_integer, as_str, field, text, typed_text};
-use crate::topology::exchange_name;
 
-/// Of a queue or of a consumer.
-pub(crate) const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
+/// An argument of a queue or of a consumer.
+pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
+
+/// The arguments of a queue that are accepted and have no effect.
+pub(crate) const WITHOUT_EFFECT: [&str; 2] = ["x-queue-type", "x-queue-mode"];
+
+/// Why a name or an argument is refused, in RabbitMQ's words where clients match on them.
+#[derive(Clone, Debug)]
+pub struct Invalid(pub String);
+
+/// A value, or why its arguments are refused.
+pub type Result<T> = std::result::Result<T, Invalid>;
 
 /// Reads arguments, and keeps those that it has read.
 struct Reader<'a> {
@@ -27,7 +36,7 @@ struct Reader<'a> {
 }
 
 /// The settings of a queue that is declared over AMQP. Where no argument says otherwise they are RabbitMQ's defaults.
-pub(crate) fn queue_settings(handle: &Handle, table: &FieldTable) -> Result<SettingsPatch> {
+pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsPatch> {
     let mut arguments = Reader::new(table);
     // Both are names for the one kind of queue there is, so they are not compared on a redeclare.
     arguments.choice("x-queue-type", &[("classic", ()), ("quorum", ())])?;
@@ -54,7 +63,7 @@ pub(crate) fn queue_settings(handle: &Handle, table: &FieldTable) -> Result<Sett
         deliveries_max: Some(redeliveries_max.map_or(0, |max| (max + 1).unsigned_abs())),
         dead_letter_exchange: Some(
             dead_letter_exchange
-                .map(|name| exchange_name(handle, name))
+                .map(|name| exchanges::name(vhost, name))
                 .transpose()?,
         ),
         dead_letter_routing_key: Some(dead_letter_routing_key.map(str::to_owned)),
@@ -81,11 +90,12 @@ pub(crate) fn queue_settings(handle: &Handle, table: &FieldTable) -> Result<Sett
 }
 
 /// A TTL of 0 lets a message go to a consumer that is waiting, and no later. To the broker 0 is no TTL.
-pub(crate) fn ttl(span: Millis) -> Millis {
+pub fn ttl(span: Millis) -> Millis {
     span.max(Millis(1))
 }
 
-pub(crate) fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKind> {
+/// The kind of an exchange of this type.
+pub fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKind> {
     let kinds = [
         ("direct", ExchangeKind::Direct),
         ("fanout", ExchangeKind::Fanout),
@@ -102,19 +112,39 @@ pub(crate) fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKi
         .find(|(name, _)| *name == kind)
         .map(|(_, kind)| *kind);
     known.ok_or_else(|| {
-        Code::PreconditionFailed.because(format_args!(
+        Invalid(format!(
             "unknown exchange type '{kind}'; there are direct, fanout, topic, headers and x-delayed-message"
         ))
     })
 }
 
-pub(crate) fn alternate_exchange(handle: &Handle, table: &FieldTable) -> Result<Option<ExchangeName>> {
-    let name = Reader::new(table).string("alternate-exchange")?;
-    name.map(|name| exchange_name(handle, name)).transpose()
+/// The flags of an exchange declaration.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "named as in AMQP")]
+pub struct ExchangeFlags {
+    pub durable: bool,
+    pub auto_delete: bool,
+    pub internal: bool,
+}
+
+/// The settings of an exchange that is declared over AMQP.
+pub fn exchange_settings(
+    vhost: &VhostName,
+    flags: ExchangeFlags,
+    table: &FieldTable,
+) -> Result<ExchangeSettingsPatch> {
+    let alternate = Reader::new(table).string("alternate-exchange")?;
+    Ok(ExchangeSettingsPatch {
+        alternate: Some(alternate.map(|name| exchanges::name(vhost, name)).transpose()?),
+        transient: Some(!flags.durable),
+        auto_delete: Some(flags.auto_delete),
+        internal: Some(flags.internal),
+        ..ExchangeSettingsPatch::default()
+    })
 }
 
 /// The arguments of a binding. An exchange of another kind than headers only tells bindings apart by them.
-pub(crate) fn header_match(table: &FieldTable, kind: Option<ExchangeKind>) -> Result<Option<HeaderMatch>> {
+pub fn header_match(table: &FieldTable, kind: Option<ExchangeKind>) -> Result<Option<HeaderMatch>> {
     if table.inner().is_empty() {
         return Ok(None);
     }
@@ -141,7 +171,7 @@ pub(crate) fn header_match(table: &FieldTable, kind: Option<ExchangeKind>) -> Re
 }
 
 /// The priority and the timeout of a consumer.
-pub(crate) fn consumer(table: &FieldTable) -> Result<(i32, Option<Millis>)> {
+pub fn consumer(table: &FieldTable) -> Result<(i32, Option<Millis>)> {
     if table.contains_key("x-stream-offset") {
         return Err(invalid("x-stream-offset", "there are no streams"));
     }
@@ -211,6 +241,6 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn invalid(name: &str, problem: &str) -> Fault {
-    Code::PreconditionFailed.because(format_args!("invalid arg '{name}': {problem}"))
+fn invalid(name: &str, problem: &str) -> Invalid {
+    Invalid(format!("invalid arg '{name}': {problem}"))
 }

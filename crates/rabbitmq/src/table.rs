@@ -3,16 +3,18 @@
 use amq_protocol::types::{AMQPValue, FieldTable, MAX_SHORT_STRING_LENGTH, ShortString};
 
 /// A short string of as much of a text as fits.
-pub(crate) fn short(text: &str) -> ShortString {
+pub fn short(text: &str) -> ShortString {
     let end = (0..=text.len().min(MAX_SHORT_STRING_LENGTH)).rfind(|end| text.is_char_boundary(*end));
     text[..end.unwrap_or(0)].into()
 }
 
-pub(crate) fn string(text: &str) -> AMQPValue {
+/// A long string.
+pub fn string(text: &str) -> AMQPValue {
     AMQPValue::LongString(text.into())
 }
 
-pub(crate) fn table<'a>(fields: impl IntoIterator<Item = (&'a str, AMQPValue)>) -> FieldTable {
+/// A table of these fields.
+pub fn table<'a>(fields: impl IntoIterator<Item = (&'a str, AMQPValue)>) -> FieldTable {
     let mut table = FieldTable::default();
     for (name, value) in fields {
         table.insert(short(name), value);
@@ -20,16 +22,18 @@ pub(crate) fn table<'a>(fields: impl IntoIterator<Item = (&'a str, AMQPValue)>) 
     table
 }
 
-pub(crate) fn field<'a>(table: &'a FieldTable, name: &str) -> Option<&'a AMQPValue> {
+/// The value of one field.
+pub fn field<'a>(table: &'a FieldTable, name: &str) -> Option<&'a AMQPValue> {
     table.inner().get(name)
 }
 
-pub(crate) fn as_str(value: &AMQPValue) -> Option<&str> {
+/// A long string that is UTF-8.
+pub fn as_str(value: &AMQPValue) -> Option<&str> {
     str::from_utf8(value.as_long_string()?.as_bytes()).ok()
 }
 
-/// Of any width. JavaScript clients send large whole numbers as doubles.
-pub(crate) fn as_integer(value: &AMQPValue) -> Option<i64> {
+/// An integer of any width. JavaScript clients send large whole numbers as doubles.
+pub fn as_integer(value: &AMQPValue) -> Option<i64> {
     match *value {
         AMQPValue::ShortShortInt(number) => Some(number.into()),
         AMQPValue::ShortShortUInt(number) => Some(number.into()),
@@ -45,8 +49,8 @@ pub(crate) fn as_integer(value: &AMQPValue) -> Option<i64> {
     }
 }
 
-/// As other protocols see a header.
-pub(crate) fn text(value: &AMQPValue) -> String {
+/// A value as text, as other protocols see a header.
+pub fn text(value: &AMQPValue) -> String {
     let joined = |parts: &mut dyn Iterator<Item = String>| parts.collect::<Vec<_>>().join(", ");
     match value {
         AMQPValue::LongString(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
@@ -71,7 +75,7 @@ pub(crate) fn text(value: &AMQPValue) -> String {
 }
 
 /// What a headers exchange compares of a value that is not a string, so that 5 does not match "5".
-pub(crate) fn typed_text(value: &AMQPValue) -> Option<String> {
+pub fn typed_text(value: &AMQPValue) -> Option<String> {
     let kind = match value {
         AMQPValue::LongString(_) | AMQPValue::ShortString(_) | AMQPValue::ByteArray(_) => return None,
         AMQPValue::Boolean(_) => "boolean",

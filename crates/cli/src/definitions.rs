@@ -1,0 +1,148 @@
+//! `quorate definitions …`
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use quorate_client::ImportReport;
+use serde_json::json;
+
+use crate::body::escaped_line;
+use crate::exit::{Class, Failure};
+use crate::options::{Context, Options};
+use crate::output::note;
+use crate::table::{Align, table};
+use crate::{input, json};
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+/// The broker's limit.
+const FILE_BYTES_MAX: usize = 16 << 20;
+
+/// Arguments of `definitions`.
+#[derive(Debug, Args)]
+pub struct DefinitionsArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    command: DefinitionsCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum DefinitionsCommand {
+    /// Create the vhosts, users, permissions, queues, exchanges and bindings of a RabbitMQ definitions file
+    ///
+    /// It deletes nothing and is safe to repeat. It lists everything that it cannot honour, and exits with 1 if it has
+    /// skipped a definition.
+    #[command(after_help = "Example:\n  quorate definitions import rabbit.json --dry-run")]
+    Import {
+        /// The JSON file; - is standard input
+        file: PathBuf,
+        /// Only report what an import would do
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Write all vhosts as a RabbitMQ definitions file, with password hashes and without messages
+    #[command(after_help = "Example:\n  quorate definitions export definitions.json")]
+    Export {
+        /// The file to write; - is standard output
+        #[arg(default_value = "-")]
+        file: PathBuf,
+    },
+}
+
+pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        DefinitionsCommand::Import { file, dry_run } => import(&file, dry_run, context).await,
+        DefinitionsCommand::Export { file } => export(&file, context).await,
+    }
+}
+
+async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Failure> {
+    let text = input::read_text(file, FILE_BYTES_MAX)?;
+    let report = context
+        .patient_client(TIMEOUT_DEFAULT)
+        .import_definitions(text, dry_run)
+        .await?;
+    context.output.show(
+        || json::import_report(&report, dry_run),
+        || report_text(&report, dry_run),
+    )?;
+    let verb = if dry_run { "would be" } else { "were" };
+    match report.counts.iter().map(|counts| counts.skipped).sum::<u64>() {
+        0 => Ok(()),
+        skipped => Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!("{skipped} of the definitions {verb} skipped; the others {verb} imported"),
+        }),
+    }
+}
+
+fn report_text(report: &ImportReport, dry_run: bool) -> String {
+    let rows: Vec<_> = report
+        .counts
+        .iter()
+        .map(|it| {
+            [
+                it.kind.clone(),
+                it.created.to_string(),
+                it.updated.to_string(),
+                it.unchanged.to_string(),
+                it.skipped.to_string(),
+            ]
+        })
+        .collect();
+    let mut text = table(
+        [
+            ("KIND", Align::Left),
+            ("CREATED", Align::Right),
+            ("UPDATED", Align::Right),
+            ("UNCHANGED", Align::Right),
+            ("SKIPPED", Align::Right),
+        ],
+        &rows,
+    );
+    if !report.notes.is_empty() {
+        text += "\nnot honoured:\n";
+        text.extend(
+            report
+                .notes
+                .iter()
+                .map(|line| format!("  {}\n", escaped_line(line))),
+        );
+    }
+    if dry_run {
+        text += "\ndry run: nothing was changed\n";
+    }
+    text
+}
+
+async fn export(file: &Path, context: &Context) -> Result<(), Failure> {
+    let definitions = context
+        .patient_client(TIMEOUT_DEFAULT)
+        .export_definitions()
+        .await?;
+    definitions
+        .notes
+        .iter()
+        .for_each(|line| note(&format!("quorate: {}", escaped_line(line))));
+    let content = json::escape_controls(definitions.json) + "\n";
+    if file == Path::new("-") {
+        return context.output.bytes(content.as_bytes());
+    }
+    let mut options = std::fs::File::options();
+    // The file has password hashes.
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let written = options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .open(file)
+        .and_then(|mut file| file.write_all(content.as_bytes()));
+    written.map_err(Failure::io(format!("write {}", file.display())))?;
+    context.output.show(
+        || json!({ "file": file.to_string_lossy(), "notes": definitions.notes }),
+        || format!("definitions written to {}\n", file.display()),
+    )
+}

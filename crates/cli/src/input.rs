@@ -1,0 +1,47 @@
+//! Reads files and standard input.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read as _};
+use std::path::Path;
+
+use encoding_rs_io::DecodeReaderBytesBuilder;
+
+use crate::exit::Failure;
+
+/// Opens a text file, or standard input for `-`. A byte order mark is removed, and UTF-16 that has one becomes UTF-8.
+pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
+    let bytes: Box<dyn io::Read + Send> = match path == Path::new("-") {
+        true => Box::new(io::stdin()),
+        false => Box::new(File::open(path).map_err(failed(path))?),
+    };
+    Ok(BufReader::new(
+        DecodeReaderBytesBuilder::new()
+            .utf8_passthru(true)
+            .strip_bom(true)
+            .build(bytes),
+    ))
+}
+
+pub(crate) fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {
+    let mut bytes = Vec::new();
+    open_text(path)?
+        .take(bytes_max as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(failed(path))?;
+    if bytes.len() > bytes_max {
+        return Err(Failure::Usage(format!(
+            "{} has more than {bytes_max} bytes",
+            path.display()
+        )));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        Failure::Usage(format!(
+            "{} is not UTF-8 text ({error}); save it as UTF-8",
+            path.display()
+        ))
+    })
+}
+
+pub(crate) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
+    Failure::io(format!("read {}", path.display()))
+}

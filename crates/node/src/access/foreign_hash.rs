@@ -1,0 +1,97 @@
+//! Password hashes in RabbitMQ's definitions files.
+//!
+//! RabbitMQ's hash is `base64(salt + digest(salt + password))` with a salt of 4 bytes. The state stores it as
+//! `$ALGORITHM$HASH` until the user's password is set again.
+
+use argon2::password_hash::phc::PasswordHash;
+use argon2::{Algorithm, Params};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_core::access::Secret;
+use ring::digest;
+
+const SALT_BYTES: usize = 4;
+static RABBITMQ: [(&str, &digest::Algorithm); 2] = [
+    ("rabbit_password_hashing_sha256", &digest::SHA256),
+    ("rabbit_password_hashing_sha512", &digest::SHA512),
+];
+/// The `hashing_algorithm` of this broker's own hashes. The `password_hash` is the PHC string in base64.
+const OWN: &str = "quorate_argon2id";
+
+/// The stored form of a user's `hashing_algorithm` and `password_hash`. None if logins could not verify it.
+#[must_use]
+pub fn imported_password_hash(algorithm: &str, hash: &str) -> Option<Secret<String>> {
+    if algorithm != OWN {
+        let stored = format!("${algorithm}${hash}");
+        return parse(&stored).is_some().then_some(Secret(stored));
+    }
+    let stored = String::from_utf8(STANDARD.decode(hash).ok()?).ok()?;
+    let parsed = PasswordHash::new(&stored).ok()?;
+    // Other costs could make one login take all memory.
+    let costs = |params: Params| (params.m_cost(), params.t_cost(), params.p_cost());
+    let is_own = parsed.algorithm.as_str() == Algorithm::Argon2id.as_str()
+        && costs(Params::try_from(&parsed).ok()?) == costs(Params::DEFAULT);
+    is_own.then_some(Secret(stored))
+}
+
+/// The `hashing_algorithm` and `password_hash` of a stored hash.
+#[must_use]
+pub fn exported_password_hash(Secret(stored): &Secret<String>) -> (&'static str, String) {
+    match parse(stored) {
+        Some((name, _, hash)) => (name, STANDARD.encode(hash)),
+        None => (OWN, STANDARD.encode(stored)),
+    }
+}
+
+/// Whether `stored` is a RabbitMQ hash of this password.
+pub(super) fn matches(stored: &str, password: &[u8]) -> bool {
+    parse(stored).is_some_and(|(_, algorithm, hash)| {
+        let (salt, expected) = hash.split_at(SALT_BYTES);
+        digest::digest(algorithm, &[salt, password].concat()).as_ref() == expected
+    })
+}
+
+fn parse(stored: &str) -> Option<(&'static str, &'static digest::Algorithm, Vec<u8>)> {
+    let (name, hash) = stored.strip_prefix('$')?.split_once('$')?;
+    let &(name, algorithm) = RABBITMQ.iter().find(|(known, _)| *known == name)?;
+    let hash = STANDARD.decode(hash).ok()?;
+    (hash.len() == SALT_BYTES + algorithm.output_len()).then_some((name, algorithm, hash))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rabbitmq_hash_matches_only_its_password_and_is_exported_as_it_came() {
+        let (algorithm, hash) = (RABBITMQ[0].0, "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR");
+        let stored = imported_password_hash(algorithm, hash).unwrap();
+        assert!(matches(&stored.0, b"test12"));
+        assert!(!matches(&stored.0, b"test13"));
+        assert_eq!(exported_password_hash(&stored), (algorithm, hash.to_owned()));
+        for (algorithm, hash) in [
+            ("rabbit_password_hashing_md5", hash),
+            (RABBITMQ[1].0, hash),
+            (algorithm, "AAAA"),
+            (OWN, hash),
+        ] {
+            assert!(
+                imported_password_hash(algorithm, hash).is_none(),
+                "{algorithm} {hash}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_own_hash_is_imported_only_with_the_own_costs() {
+        let import = |memory: u32| {
+            let stored = format!(
+                "$argon2id$v=19$m={memory},t=2,p=1$Yrs3shOq/03UaeduuiLcIQ$OB5caiUWUgww16dRXRo4vV3CQ+TL2OBYgG5u2p7EwIE"
+            );
+            imported_password_hash(OWN, &STANDARD.encode(&stored))
+                .is_some_and(|imported| imported.0 == stored)
+        };
+        assert!(import(19_456));
+        assert!(!import(4_000_000));
+    }
+}

@@ -1,0 +1,40 @@
+//! Imports and exports RabbitMQ's definitions JSON: vhosts, users, permissions, queues, exchanges and bindings.
+//!
+//! Both run on the leader and need the role `admin`. An import is a sequence of ordinary commands, not a transaction. It
+//! deletes nothing, so it is safe to repeat after a failure. `docs/rabbitmq.md` has the rules.
+//!
+//! | file | content |
+//! | --- | --- |
+//! | `format` | the JSON file |
+//! | `topology` | what the cluster has |
+//! | `plan` | compares one definition with the topology, and returns the change that it needs |
+//! | `import` | applies the changes and writes the report |
+//! | `export` | writes the topology as a file |
+
+mod export;
+mod format;
+mod import;
+mod plan;
+mod topology;
+
+use quorate_node::BrokerError;
+
+pub use self::export::{Exported, export};
+pub use self::import::{Counts, Report, import};
+
+/// Most notes in a report or an export. One more says how many were left out.
+const NOTES_MAX: usize = 10_000;
+
+fn truncate(notes: &mut Vec<String>) {
+    if let Some(omitted @ 1..) = notes.len().checked_sub(NOTES_MAX) {
+        notes.truncate(NOTES_MAX);
+        notes.push(format!("{omitted} more notes are left out"));
+    }
+}
+
+/// Parsing or writing a large file on the runtime would delay the leader's heartbeats.
+async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BrokerError> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| BrokerError::ShuttingDown)
+}

@@ -1,0 +1,20 @@
+//! Maps RabbitMQ's queues, exchanges and bindings to the broker's.
+//!
+//! The AMQP gateway and the import of definitions share this mapping, so an imported queue is the same as one that an
+//! AMQP client declares.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`arguments`] | `x-` arguments as settings |
+//! | [`exchanges`] | the default exchange and the other `amq.` exchanges |
+//! | [`table`] | reading and building field tables |
+//! | [`definitions`] | import and export of RabbitMQ's definitions JSON |
+
+#![forbid(unsafe_code)]
+// The futures of an import are nested more deeply than the compiler allows by default.
+#![recursion_limit = "256"]
+
+pub mod arguments;
+pub mod definitions;
+pub mod exchanges;
+pub mod table;
