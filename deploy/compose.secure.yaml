@@ -6,6 +6,7 @@
 # all nodes read. On real machines give each node its own key only, and keep ca.key off them.
 
 x-tls: &tls
+  QUORATE_WEB_NODES: https://localhost:7407,https://localhost:7417,https://localhost:7427,https://127.0.0.1:7407,https://127.0.0.1:7417,https://127.0.0.1:7427
   QUORATE_TLS_CA: /tls/ca.pem
   # The image's health check speaks plain HTTP.
   QUORATE_TLS_OPTIONAL: http

@@ -36,6 +36,8 @@ x-node: &node
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
     # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.
     QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400
+    # An open dashboard switches to another of these when its node fails.
+    QUORATE_WEB_NODES: http://localhost:7407,http://localhost:7417,http://localhost:7427,http://127.0.0.1:7407,http://127.0.0.1:7417,http://127.0.0.1:7427
   restart: unless-stopped
   # Longer than the server's own deadline for leaving in order (20 s).
   stop_grace_period: 30s

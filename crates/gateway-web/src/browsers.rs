@@ -23,6 +23,8 @@ use crate::problem::{Problem, Result};
 pub struct Sites {
     origins: Vec<String>,
     hosts: Vec<String>,
+    /// The origins of all nodes. The dashboard of each may call the others.
+    pub(crate) nodes: Vec<String>,
 }
 
 impl Sites {
@@ -35,14 +37,27 @@ impl Sites {
         origins: impl Iterator<Item = &'a String>,
         hosts: impl Iterator<Item = &'a String>,
     ) -> Result<Self, String> {
-        let origins = origins.map(|text| text.trim()).filter(|text| !text.is_empty());
-        let origin = |text| {
-            origin_of(text).ok_or_else(|| format!("{text:?} is not of the form https://app.example.com"))
-        };
         Ok(Self {
-            origins: origins.map(origin).collect::<Result<_, _>>()?,
+            origins: parse_origins(origins)?,
             hosts: hosts.filter_map(|host| name_of(host.trim())).collect(),
+            nodes: Vec::new(),
         })
+    }
+
+    /// Adds the URLs under which browsers reach the nodes.
+    ///
+    /// # Errors
+    ///
+    /// If one has no scheme or no host.
+    pub fn with_nodes<'a>(mut self, urls: impl Iterator<Item = &'a String>) -> Result<Self, String> {
+        self.nodes = parse_origins(urls)?;
+        self.hosts.extend(
+            self.nodes
+                .iter()
+                .filter_map(|url| name_of(url.split_once("://")?.1)),
+        );
+        self.origins.extend_from_slice(&self.nodes);
+        Ok(self)
     }
 
     /// Nobody on the internet controls an address, a name without a dot, or one under `localhost`.
@@ -94,6 +109,7 @@ pub(crate) async fn guard(State(web): State<Arc<Web>>, request: Request, next: N
     if origin.is_some() && !web.sites.has_page(text(headers, "origin"), host) {
         return Err(foreign_page());
     }
+    let is_script = headers.contains_key("x-requested-with");
     let mut response = if request.method() == Method::OPTIONS && origin.is_some() {
         let mut allowed = HeaderMap::new();
         allowed.insert(
@@ -110,9 +126,13 @@ pub(crate) async fn guard(State(web): State<Arc<Web>>, request: Request, next: N
         next.run(request).await
     };
     let headers = response.headers_mut();
+    if is_script {
+        // The browser would open its own password dialog over the page's.
+        headers.remove(header::WWW_AUTHENTICATE);
+    }
     headers.extend(origin.map(|origin| (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin)));
     for (name, value) in [
-        ("access-control-expose-headers", "retry-after"),
+        ("access-control-expose-headers", "date, retry-after"),
         ("cache-control", "no-store"),
         ("cross-origin-resource-policy", "same-origin"),
         ("x-content-type-options", "nosniff"),
@@ -120,6 +140,15 @@ pub(crate) async fn guard(State(web): State<Arc<Web>>, request: Request, next: N
         headers.insert(name, HeaderValue::from_static(value));
     }
     Ok(response)
+}
+
+fn parse_origins<'a>(urls: impl Iterator<Item = &'a String>) -> Result<Vec<String>, String> {
+    let parse =
+        |url| origin_of(url).ok_or_else(|| format!("{url:?} is not of the form https://app.example.com"));
+    urls.map(|url| url.trim())
+        .filter(|url| !url.is_empty())
+        .map(parse)
+        .collect()
 }
 
 fn foreign_page() -> Problem {

@@ -10,8 +10,10 @@ use axum::http::request::Parts;
 use parking_lot::Mutex;
 use quorate_client::{Client, Reason};
 use quorate_gateway_http::Client as Peer;
+use quorate_node::Broker;
 use quorate_node::access::Credentials;
 use quorate_node::relay::RelayedClient;
+use quorate_node::types::VhostName;
 use serde::Deserialize;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
@@ -41,7 +43,7 @@ pub(crate) struct Caller(pub(crate) Client);
 pub(crate) struct Visitor {
     pub(crate) web: Arc<Web>,
     peer: Peer,
-    vhost: String,
+    pub(crate) vhost: String,
     /// What the request has shown.
     pub(crate) credentials: Credentials,
 }
@@ -136,9 +138,14 @@ impl Visitor {
         })
     }
 
+    /// This node's handle for the caller, for reads that any node serves.
+    pub(crate) async fn broker(&self) -> Result<Broker> {
+        Ok(Box::pin(self.web.broker.login(&self.credentials, self.peer.origin)).await?)
+    }
+
     /// This node checks the credentials first, so that wrong ones cost no connection, and no body is read for them.
     async fn check(&self) -> Result<Key> {
-        Box::pin(self.web.broker.login(&self.credentials, self.peer.origin)).await?;
+        self.broker().await?;
         let (user, secret) = match &self.credentials {
             Credentials::Password(user, password) => (Some(user.clone()), Some(password.0.clone())),
             Credentials::Token(token) => (None, Some(token.0.clone())),
@@ -178,6 +185,13 @@ impl Visitor {
         };
         Ok(builder.connector(connect).connect_lazy()?)
     }
+}
+
+/// Fails unless the vhost exists and the caller may use it.
+pub(crate) async fn existing_vhost(broker: &Broker, name: &str) -> Result<VhostName> {
+    let vhost = VhostName::new(name).map_err(|error| Problem::invalid(format_args!("vhost: {error}")))?;
+    broker.check_vhost(&vhost).await?;
+    Ok(vhost)
 }
 
 impl Clients {

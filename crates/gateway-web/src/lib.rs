@@ -12,6 +12,8 @@
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
 //! | `socket` | the WebSocket |
+//! | `management` | the read-only part of RabbitMQ's management API |
+//! | `dashboard` | the files of the dashboard |
 
 #![forbid(unsafe_code)]
 // The futures of a call are nested more deeply than the compiler allows by default.
@@ -20,7 +22,9 @@
 mod api;
 mod browsers;
 mod caller;
+mod dashboard;
 mod input;
+mod management;
 mod problem;
 mod socket;
 
@@ -57,6 +61,8 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
         is_stopping: watch::Sender::new(false),
     });
     let router = api::router()
+        .merge(management::router())
+        .merge(dashboard::router())
         .layer(middleware::map_response(problem::describe))
         .layer(middleware::from_fn_with_state(web.clone(), browsers::guard))
         .with_state(web.clone());

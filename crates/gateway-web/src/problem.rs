@@ -88,13 +88,17 @@ impl From<Error> for Problem {
     }
 }
 
-/// Of a login, which is all that this gateway asks of its own node.
+/// Of a login or a read, which is all that this gateway asks of its own node.
 impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
-        let reason = if matches!(error, BrokerError::LoginRefused(_)) {
-            Reason::LoginRefused
-        } else {
-            Reason::Overloaded
+        let reason = match error.reason() {
+            quorate_node::Reason::LoginRefused => Reason::LoginRefused,
+            quorate_node::Reason::AccessRefused => Reason::AccessRefused,
+            quorate_node::Reason::VhostNotFound => Reason::VhostNotFound,
+            quorate_node::Reason::QueueNotFound => Reason::QueueNotFound,
+            quorate_node::Reason::UpgradePending => Reason::UpgradePending,
+            quorate_node::Reason::Overloaded => Reason::Overloaded,
+            _ => Reason::NoLeader,
         };
         Self::new(reason, error.to_string())
     }

@@ -111,7 +111,7 @@ pub(crate) struct Settings {
     /// A second port for AMQP, which `quorate dev` uses for 5672
     #[arg(long, value_name = "PORT", hide = true)]
     extra_amqp_port: Option<u16>,
-    /// Port for the HTTP API, usually 7407; 0 picks one [default: none]
+    /// Port for the dashboard and the HTTP API, usually 7407; 0 picks one [default: none]
     #[arg(long, env = "QUORATE_WEB_PORT", hide_env_values = true, value_name = "PORT")]
     web_port: Option<u16>,
     /// Port for the line protocol, usually 7402; 0 picks one [default: none]
@@ -156,6 +156,24 @@ pub(crate) struct Settings {
     )]
     #[serde(skip_serializing_if = "Option::is_none")]
     web_host: Option<Vec<String>>,
+    /// URLs of the web ports of all nodes as browsers reach them, the same list on each. An open
+    /// dashboard switches to another of them when its node fails [default: none]
+    #[arg(
+        long,
+        env = "QUORATE_WEB_NODES",
+        hide_env_values = true,
+        value_name = "URL,…",
+        value_delimiter = ','
+    )]
+    web_nodes: Option<Vec<String>>,
+    /// Most queues, and most exchanges, that have metric series of their own [default: 1000]
+    #[arg(
+        long,
+        env = "QUORATE_METRICS_QUEUES_MAX",
+        hide_env_values = true,
+        value_name = "N"
+    )]
+    metrics_queues_max: Option<u32>,
 
     /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
     /// between nodes. SIGHUP reloads the files [default: none]
@@ -500,6 +518,8 @@ impl Settings {
             zmq_out_port: self.zmq_out_port.or(other.zmq_out_port),
             web_origin: self.web_origin.or(other.web_origin),
             web_host: self.web_host.or(other.web_host),
+            web_nodes: self.web_nodes.or(other.web_nodes),
+            metrics_queues_max: self.metrics_queues_max.or(other.metrics_queues_max),
             tls_cert: self.tls_cert.or(other.tls_cert),
             tls_key: self.tls_key.or(other.tls_key),
             tls_ca: self.tls_ca.or(other.tls_ca),
@@ -555,6 +575,8 @@ impl Settings {
             zmq_out_port: None,
             web_origin: None,
             web_host: None,
+            web_nodes: None,
+            metrics_queues_max: None,
             tls_cert: None,
             tls_key: None,
             tls_ca: None,
@@ -720,6 +742,9 @@ impl Config {
             node_down_after: known(settings.node_down_after, "node-down-after")?.0,
             ..quorate_node::Config::default()
         };
+        if let Some(max) = settings.metrics_queues_max {
+            node.limits.metrics_queues_max = max as usize;
+        }
         if known(settings.standalone, "standalone")? {
             make_standalone(&mut node)?;
         }
@@ -744,7 +769,9 @@ impl Config {
                 settings.web_origin.iter().flatten(),
                 settings.web_host.iter().flatten().chain(&settings.advertise_host),
             )
-            .or_else(|problem| refuse("web-origin", &problem))?,
+            .or_else(|problem| refuse("web-origin", &problem))?
+            .with_nodes(settings.web_nodes.iter().flatten())
+            .or_else(|problem| refuse("web-nodes", &problem))?,
             tls_settings: tls_settings(&settings)?,
             tls: None,
             reset_admin: None,

@@ -17,9 +17,10 @@ use crate::signals::Signals;
 const NODES: u16 = 3;
 const FIRST_PORT: u16 = 7400;
 const AMQP_OFFSET: u16 = 3;
+const WEB_OFFSET: u16 = 7;
 /// The setting of each further port, its distance from a node's client port, and how its address is shown.
 const OTHER_PORTS: [(&str, u16, &str); 5] = [
-    ("web-port", 7, "web http://"),
+    ("web-port", WEB_OFFSET, "dashboard http://"),
     ("line-port", 2, "line "),
     ("redis-port", 4, "redis://"),
     ("zmq-in-port", 5, "zmq-in tcp://"),
@@ -72,7 +73,14 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             builder = builder.setting_of(node, setting, (ports[node].client + offset).to_string());
         }
     }
+    let web_urls = |host| {
+        ports
+            .iter()
+            .map(move |ports| format!("http://{host}:{}", ports.client + WEB_OFFSET))
+    };
+    let web_nodes: Vec<_> = web_urls("127.0.0.1").chain(web_urls("localhost")).collect();
     let starting = builder
+        .setting("web-nodes", web_nodes.join(","))
         .binary(this_program()?)
         .data_dir(&args.data)
         .ports(ports)

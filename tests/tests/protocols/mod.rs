@@ -2,8 +2,10 @@
 
 mod access;
 mod crossing;
+mod definitions;
 mod http;
 mod line;
+mod management;
 mod misuse;
 mod redis;
 

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use super::{Answer, Routes, changed, listed};
 use crate::caller::Caller;
-use crate::input::{Input, Query, With as _};
+use crate::input::{Input, Query, Raw, With as _};
 use crate::problem::{Problem, Result};
 
 /// For what copies the whole state.
@@ -44,6 +44,15 @@ struct Force {
     force: Option<bool>,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DryRun {
+    /// Only report what an import would do.
+    #[serde(default)]
+    dry_run: bool,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(cluster_status))
@@ -52,6 +61,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(transfer_leader))
         .routes(routes!(snapshot))
         .routes(routes!(backup))
+        .routes(routes!(export_definitions, import_definitions))
         .routes(routes!(list_connections))
         .routes(routes!(list_vhosts))
         .routes(routes!(add_vhost, delete_vhost))
@@ -141,6 +151,28 @@ async fn backup(Caller(client): Caller) -> Result<impl IntoResponse> {
         [(header::CONTENT_TYPE, "application/octet-stream")],
         Body::from_stream(parts),
     ))
+}
+
+/// Download all vhosts as a RabbitMQ definitions file.
+#[utoipa::path(get, path = "/api/v1/definitions")]
+async fn export_definitions(Caller(client): Caller) -> Result<impl IntoResponse> {
+    let definitions = client.with_timeout(COPY_WITHIN).export_definitions().await?;
+    Ok(([(header::CONTENT_TYPE, "application/json")], definitions.json))
+}
+
+/// Import a RabbitMQ definitions file.
+#[utoipa::path(post, path = "/api/v1/definitions", params(DryRun), request_body = Object)]
+async fn import_definitions(
+    Caller(client): Caller,
+    Query(DryRun { dry_run }): Query<DryRun>,
+    Raw(file): Raw,
+) -> Answer {
+    let json = str::from_utf8(&file).map_err(|_| Problem::invalid("the file is not UTF-8"))?;
+    let report = client
+        .with_timeout(COPY_WITHIN)
+        .import_definitions(json.trim_start_matches('\u{feff}'), dry_run)
+        .await?;
+    Ok(Json(quorate_json::import_report(&report, dry_run)))
 }
 
 /// List the connections of all nodes.

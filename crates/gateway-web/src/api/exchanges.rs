@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 
 use super::{Answer, Routes, changed, listed};
 use crate::caller::Caller;
-use crate::input::{Input, Query, With as _, duration};
+use crate::input::{Input, Query, With as _, duration, header_pair};
 use crate::problem::{Problem, Result};
 
 #[derive(Deserialize, ToSchema)]
@@ -32,6 +32,17 @@ struct ExchangeInput {
 struct Conditions {
     /// Refuse if it has bindings.
     if_unused: Option<bool>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct RouteInput {
+    #[serde(default)]
+    routing_key: String,
+    /// `name=value`
+    #[serde(default)]
+    header: Vec<String>,
 }
 
 /// It leads to a `queue` or to an `exchange`.
@@ -64,6 +75,7 @@ pub(super) fn routes() -> Routes {
             update_exchange,
             delete_exchange
         ))
+        .routes(routes!(preview_route))
         .routes(routes!(bind))
         .routes(routes!(unbind))
 }
@@ -131,6 +143,25 @@ async fn delete_exchange(
         .delete_exchange(&exchange)
         .with_flag(conditions.if_unused == Some(true), DeleteExchange::if_unused);
     changed(json!({ "exchange": exchange }), &call.send().await?)
+}
+
+/// List the queues that a message would reach, without publishing it.
+#[utoipa::path(get, path = "/api/v1/exchanges/{exchange}/route", params(RouteInput))]
+async fn preview_route(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+    Query(input): Query<RouteInput>,
+) -> Answer {
+    let headers = input
+        .header
+        .iter()
+        .map(|pair| header_pair(pair))
+        .collect::<Result<_>>()?;
+    Ok(Json(quorate_json::route(
+        &client
+            .preview_route(&exchange, &input.routing_key, headers)
+            .await?,
+    )))
 }
 
 /// Route messages from an exchange to a queue or to another exchange.

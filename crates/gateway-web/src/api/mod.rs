@@ -3,6 +3,7 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `queues`, `exchanges` | what there is, and where messages go |
+//! | `summaries` | totals and queue lists for the dashboard |
 //! | `publish` | `/topics`, publishes and transactions |
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `messages` | messages as an operator sees them |
@@ -16,6 +17,7 @@ mod exchanges;
 mod messages;
 pub(crate) mod publish;
 mod queues;
+mod summaries;
 
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ struct Document;
 pub(crate) fn router() -> Router<Arc<Web>> {
     let parts = [
         queues::routes,
+        summaries::routes,
         exchanges::routes,
         publish::routes,
         consume::routes,

@@ -1,0 +1,99 @@
+// Dialogs that ask before a change, and the notice that reports its result.
+
+import { byId, h, update } from "./dom.js";
+import { alert, button, formValues, input } from "./widgets.js";
+
+/**
+ * @typedef {object} Action
+ * @property {string} title
+ * @property {string} [text] What will happen, and to how many messages.
+ * @property {import("./widgets.js").Field[]} [fields]
+ * @property {string} submit The text of the button.
+ * @property {boolean} [isDestructive]
+ * @property {(values: Record<string, string>) => Promise<import("./dom.js").Child[]>} run Returns the notice.
+ */
+
+/**
+ * Opens a dialog. It stays open with the error if the action fails.
+ * @param {Action} action
+ */
+export function ask({ title, text, fields = [], submit, isDestructive, run }) {
+  const dialog = document.createElement("dialog");
+  const failure = h("div", { role: "alert" });
+  const confirm = h("button", { type: "submit", class: isDestructive && "danger" }, submit);
+  const cancel = button("Cancel", () => dialog.close());
+  /** @param {Event} event */
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    confirm.toggleAttribute("disabled", true);
+    try {
+      notify("info", await run(formValues(event)));
+      dialog.close();
+    } catch (error) {
+      if (dialog.open) update(failure, [alert("danger", errorText(error))]);
+      else notify("danger", [errorText(error)]);
+    }
+    confirm.toggleAttribute("disabled", false);
+  };
+  dialog.append(
+    h(
+      "form",
+      { onsubmit },
+      h("h2", {}, title),
+      text && h("p", {}, text),
+      h("div", { class: "fields" }, fields.map(input)),
+      failure,
+      h("div", { class: "row" }, confirm, cancel),
+    ),
+  );
+  dialog.ariaLabel = title;
+  dialog.onclose = () => dialog.remove();
+  // A stray Enter must not confirm a destructive action.
+  cancel.autofocus = Boolean(isDestructive) && !fields.length;
+  document.body.append(dialog);
+  dialog.showModal();
+}
+
+/**
+ * Runs an action that needs no confirmation.
+ * @param {() => Promise<import("./dom.js").Child[]>} run Returns the notice.
+ * @returns {Promise<void>}
+ */
+export async function perform(run) {
+  try {
+    notify("info", await run());
+  } catch (error) {
+    notify("danger", [errorText(error)]);
+  }
+}
+
+/**
+ * Shows a result until it is dismissed or replaced, and refreshes the view.
+ * @param {string} tone
+ * @param {import("./dom.js").Child[]} content
+ */
+export function notify(tone, content) {
+  const dismiss = button("Dismiss", () => update(byId("notice"), []));
+  update(byId("notice"), [alert(tone, content, " ", dismiss)]);
+  refresh();
+}
+
+export function refresh() {
+  dispatchEvent(new Event("refresh"));
+}
+
+/**
+ * @param {unknown} error
+ * @returns {string}
+ */
+export function errorText(error) {
+  return sentence(error instanceof Error ? error.message : String(error));
+}
+
+/**
+ * @param {string} text A message of the API, which starts in lower case and has no full stop.
+ * @returns {string}
+ */
+export function sentence(text) {
+  return text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1)).replace(/\.?$/, ".");
+}

@@ -1,0 +1,129 @@
+// Calls of the HTTP API, the login, and failover to the other nodes of `--web-nodes`.
+
+import { query, vhost } from "./route.js";
+
+const READ_TIMEOUT_MS = 8_000;
+const WRITE_TIMEOUT_MS = 120_000;
+/** The `Date` header has whole seconds, so a smaller difference between the clocks is not corrected. */
+const CLOCK_SKEW_MIN_MS = 3_000;
+
+/** Base URLs. The first is in use. */
+const nodes = [new URL(".", location.href).href];
+let clockSkewMs = 0;
+
+export class ApiError extends Error {
+  /**
+   * @param {string} message
+   * @param {number} status 0 if there was no response.
+   */
+  constructor(message, status) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** @returns {Promise<void>} */
+export async function loadNodes() {
+  /** @type {string[]} */
+  const origins = await (await fetch("dashboard/nodes.json")).json();
+  nodes.push(...origins.filter((origin) => origin !== location.origin).map((origin) => `${origin}/`));
+}
+
+/** @returns {string} Host and port of the node in use. */
+export function currentNode() {
+  return new URL(nodes[0]).host;
+}
+
+/** @returns {number} Milliseconds since the Unix epoch, by the node's clock. */
+export function now() {
+  return Date.now() + clockSkewMs;
+}
+
+/**
+ * Keeps the credentials for this tab. An API token is accepted as the password.
+ * @param {string} user
+ * @param {string} password
+ */
+export function logIn(user, password) {
+  const bytes = new TextEncoder().encode(`${user}:${password}`);
+  sessionStorage.setItem("authorization", `Basic ${btoa(String.fromCharCode(...bytes))}`);
+  sessionStorage.setItem("user", user);
+}
+
+export function logOut() {
+  sessionStorage.clear();
+}
+
+/** @returns {string | null} */
+export function user() {
+  return sessionStorage.getItem("user");
+}
+
+/**
+ * @template T
+ * @param {string[]} segments The path below `/api/v1`.
+ * @param {import("./route.js").Params} [values]
+ * @returns {Promise<T>}
+ */
+export function get(segments, values = {}) {
+  return request("GET", segments, values);
+}
+
+/**
+ * A write is never repeated: its outcome may be unknown.
+ * @template T
+ * @param {string} method
+ * @param {string[]} segments
+ * @param {import("./route.js").Params} [values]
+ * @param {object} [body]
+ * @returns {Promise<T>}
+ */
+export async function request(method, segments, values = {}, body = undefined) {
+  if (segments.some((segment) => segment === "." || segment === "..")) {
+    throw new ApiError("A browser cannot put the names . and .. into a URL. Use the command line.", 400);
+  }
+  const [node, isRead] = [nodes[0], method === "GET"];
+  const authorization = sessionStorage.getItem("authorization");
+  const target = `api/v1/${segments.map(encodeURIComponent).join("/")}${query({ vhost: vhost(), ...values })}`;
+  let response;
+  let answer;
+  try {
+    response = await fetch(node + target, {
+      method,
+      // With `X-Requested-With`, a 401 does not open the browser's own password dialog.
+      headers: { "X-Requested-With": "dashboard", ...(authorization && { authorization }) },
+      body: body && JSON.stringify(body),
+      signal: AbortSignal.timeout(isRead ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
+    });
+    answer = await response.json();
+  } catch {
+    failOver(node);
+    const cause = isRead ? "The node is down, or it has no leader." : "The outcome is unknown: check before you retry.";
+    throw new ApiError(`${new URL(node).host} did not answer. ${cause}`, 0);
+  }
+  const skewMs = Date.parse(response.headers.get("date") ?? "") - Date.now();
+  clockSkewMs = Math.abs(skewMs) > CLOCK_SKEW_MIN_MS ? skewMs : 0;
+  if (response.status === 503) failOver(node);
+  if (!response.ok) throw new ApiError(answer.detail, response.status);
+  return answer;
+}
+
+/**
+ * For data that a view can do without.
+ * @template T
+ * @param {Promise<T>} call
+ * @returns {Promise<T | null>} Null if the user lacks the permission.
+ */
+export async function ifAllowed(call) {
+  try {
+    return await call;
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 403) return null;
+    throw error;
+  }
+}
+
+/** @param {string} failed */
+function failOver(failed) {
+  if (nodes[0] === failed) nodes.push(...nodes.splice(0, 1));
+}

@@ -1,0 +1,116 @@
+// Numbers, sizes, times and headers as text, and back.
+
+import { now } from "./api.js";
+
+/** @type {[string, number][]} */
+const TIME_UNITS = [
+  ["d", 86_400_000],
+  ["h", 3_600_000],
+  ["m", 60_000],
+  ["s", 1_000],
+  ["ms", 1],
+];
+const SIZE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+/**
+ * @param {number} value
+ * @returns {string}
+ */
+export function number(value) {
+  return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
+}
+
+/**
+ * @param {number} value
+ * @param {string} noun In the singular.
+ * @returns {string}
+ */
+export function count(value, noun) {
+  return `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+}
+
+/**
+ * @param {number} value
+ * @returns {string}
+ */
+export function bytes(value) {
+  const unit = Math.min(Math.floor(Math.log2(value || 1) / 10), SIZE_UNITS.length - 1);
+  return `${number(value / 1024 ** unit)} ${SIZE_UNITS[unit]}`;
+}
+
+/**
+ * @param {number} ms
+ * @param {number} [unitsMax]
+ * @returns {string} Such as `1h 30m`.
+ */
+export function duration(ms, unitsMax = TIME_UNITS.length) {
+  const parts = TIME_UNITS.map(([unit, size], index) => {
+    const amount = Math.floor((index ? ms % TIME_UNITS[index - 1][1] : ms) / size);
+    return amount > 0 && `${amount}${unit}`;
+  });
+  return parts.filter(Boolean).slice(0, unitsMax).join(" ") || "0s";
+}
+
+/**
+ * @param {string} text As `duration` writes it.
+ * @returns {number} Milliseconds.
+ */
+export function parseDuration(text) {
+  let ms = 0;
+  const rest = text.replace(/(\d+(?:\.\d+)?)\s*(ms|[dhms])/g, (_, amount, unit) => {
+    ms += amount * Object.fromEntries(TIME_UNITS)[unit];
+    return "";
+  });
+  if (!/^\s*0?\s*$/.test(rest)) throw new Error(`"${text}" is not a duration; write it like 500ms, 30s, 5m or 1h 30m`);
+  return Math.round(ms);
+}
+
+/**
+ * @param {string} text
+ * @returns {number}
+ */
+export function parseCount(text) {
+  if (!/^\s*(\d*|\d{1,3}(,\d{3})+)\s*$/.test(text)) throw new Error(`"${text}" is not a whole number`);
+  return Number(text.replaceAll(",", ""));
+}
+
+/**
+ * @param {number | null} sinceMs
+ * @returns {string} The time since then.
+ */
+export function age(sinceMs) {
+  return sinceMs ? duration(Math.floor((now() - sinceMs) / 1000) * 1000, 2) : "–";
+}
+
+/**
+ * @param {number} ms
+ * @returns {string} In the browser's time zone.
+ */
+export function time(ms) {
+  const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
+  return local.toISOString().replace("T", " ").replace("Z", "");
+}
+
+/**
+ * @param {string} text
+ * @param {number} length
+ * @returns {string}
+ */
+export function shortened(text, length) {
+  return text.length > length ? `${text.slice(0, length - 1)}…` : text;
+}
+
+/**
+ * @param {string} text One `name=value` on each line.
+ * @returns {Record<string, string>}
+ */
+export function parsePairs(text) {
+  const lines = text.split("\n").filter((line) => line.trim());
+  return Object.fromEntries(
+    lines.map((line) => {
+      const at = line.indexOf("=");
+      if (at < 1) throw new Error(`"${line}" is not of the form name=value`);
+      return [line.slice(0, at).trim(), line.slice(at + 1).trim()];
+    }),
+  );
+}

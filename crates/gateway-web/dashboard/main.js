@@ -1,0 +1,202 @@
+// The frame of the dashboard: navigation, the login, and the loop that keeps the current view up to date.
+//
+// A view is an async function that loads its data and returns its elements.
+
+import { errorText, refresh } from "./actions.js";
+import { ApiError, currentNode, get, loadNodes, logIn, logOut, user } from "./api.js";
+import { byId, h, update } from "./dom.js";
+import { duration } from "./format.js";
+import { path, url, vhost } from "./route.js";
+import { usersView, vhostsView } from "./views/access.js";
+import { connectionsView } from "./views/connections.js";
+import { overviewView } from "./views/overview.js";
+import { queueView } from "./views/queue.js";
+import { queuesView } from "./views/queues.js";
+import { routingView } from "./views/routing.js";
+import { traceView } from "./views/trace.js";
+import { alert, badge, button, formValues, input, note, tabs } from "./widgets.js";
+
+/** @typedef {import("./dom.js").Child} Child */
+
+const REFRESH_EVERY_MS = 2_000;
+/** The pause is at least this multiple of the loading time, so that a costly view does not load the node. */
+const PAUSE_FACTOR = 5;
+/** Data is stale when a refresh has failed, or has taken this long. */
+const STALE_AFTER_MS = 3_000;
+
+/** @type {[segment: string, title: string, view: (...rest: string[]) => Promise<Child[]>][]} */
+const VIEWS = [
+  ["", "Overview", overviewView],
+  ["queues", "Queues", (...rest) => (rest.length ? queueView(rest[0], rest[1], rest[2]) : queuesView())],
+  ["trace", "Trace", traceView],
+  ["routing", "Routing", routingView],
+  ["connections", "Connections", connectionsView],
+  ["users", "Users", usersView],
+  ["vhosts", "Vhosts", vhostsView],
+];
+
+const main = byId("view");
+/** @type {string[]} */
+let vhosts = [];
+/** Numbers the refreshes. Only the latest may change the page. */
+let generation = 0;
+let timer = 0;
+let updatedAtMs = Date.now();
+let isStale = false;
+let shownUrl = "";
+
+/** @returns {Promise<void>} */
+async function load() {
+  const [own, startedMs] = [++generation, Date.now()];
+  clearTimeout(timer);
+  timer = setTimeout(() => setStale("The cluster has not answered yet."), STALE_AFTER_MS);
+  const [content, error] = await loadView().then(
+    (children) => [children, null],
+    (failure) => [null, failure],
+  );
+  if (own !== generation) return;
+  clearTimeout(timer);
+  const status = error instanceof ApiError ? error.status : 400;
+  if (content) {
+    show(content);
+    loadVhosts();
+  } else if (status === 401) {
+    // Polling with a wrong password would get this address throttled.
+    const failure = user() !== null && errorText(error);
+    logOut();
+    show([loginForm(failure)]);
+    return;
+  } else if (status >= 400 && status < 429) {
+    show([alert("warning", errorText(error))]);
+    loadVhosts();
+  } else {
+    if (shownUrl !== location.hash) update(main, [note("This view could not be loaded yet.")]);
+    setStale(errorText(error));
+  }
+  const pauseMs = Math.max(REFRESH_EVERY_MS, content ? PAUSE_FACTOR * (Date.now() - startedMs) : 0);
+  timer = setTimeout(() => (document.hidden ? setStale("The tab is hidden.") : load()), Math.min(pauseMs, 20_000));
+}
+
+/** @returns {Promise<Child[]>} */
+async function loadView() {
+  const [first = "", ...rest] = path();
+  const found = VIEWS.find(([segment]) => segment === first);
+  if (!found) throw new Error("There is no such page");
+  document.title = [rest[0], found[1], "Quorate"].filter(Boolean).join(" · ");
+  return found[2](...rest);
+}
+
+/** @returns {Promise<void>} */
+async function loadVhosts() {
+  /** @type {{ vhosts: { name: string }[] } | null} */
+  const answer = await get(["vhosts"]).catch(() => null);
+  vhosts = answer?.vhosts.map(({ name }) => name) ?? vhosts;
+  // A user who has no access to `/` starts in a vhost of their own.
+  if (vhost() === "/" && vhosts.length && !vhosts.includes("/")) location.replace(url(path(), { vhost: vhosts[0] }));
+  showHeader();
+}
+
+/** @param {Child[]} content */
+function show(content) {
+  const isOtherPage = shownUrl.split("?")[0] !== location.hash.split("?")[0];
+  if (isOtherPage) {
+    main.replaceChildren();
+    main.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }
+  update(main, content);
+  if (shownUrl !== location.hash) {
+    // The filters follow the URL, as after the back button, unless the user is typing in them.
+    for (const form of main.querySelectorAll("form")) if (!form.matches(":focus-within")) form.reset();
+  }
+  [shownUrl, updatedAtMs] = [location.hash, Date.now()];
+  setStale(null);
+}
+
+/** @param {string | null} cause Null: the data is current. */
+function setStale(cause) {
+  isStale = cause !== null;
+  const since = duration(Date.now() - updatedAtMs, 1);
+  update(byId("stale"), [isStale && alert("warning", `This data is stale: it is ${since} old. ${cause} Retrying.`)]);
+  main.classList.toggle("stale", isStale);
+  showHeader();
+}
+
+function showHeader() {
+  const current = location.hash.split(/[/?]/)[1] ?? "";
+  /** @param {Event} event */
+  const onchange = (event) => location.assign(url([current], formValues(event)));
+  const chooser = input({ name: "vhost", label: "Vhost", options: vhosts, value: vhost() });
+  const leave = () => {
+    logOut();
+    location.reload();
+  };
+  update(byId("header"), [
+    h("strong", {}, "Quorate"),
+    tabs(
+      "Main",
+      VIEWS.map(([segment, title]) => [title, url([segment]), segment === current]),
+    ),
+    h(
+      "div",
+      { class: "row" },
+      vhosts.length > 1 && h("form", { key: vhost(), onchange }, chooser),
+      h(
+        "span",
+        { id: "live", title: `Data from ${currentNode()}` },
+        isStale ? badge("stale", "warning") : badge("live", "good"),
+      ),
+      user() !== null && button(`Log out ${user()}`, leave),
+    ),
+  ]);
+}
+
+/**
+ * @param {string | false} failure
+ * @returns {HTMLElement}
+ */
+function loginForm(failure) {
+  /** @param {Event} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const { name, password } = formValues(event);
+    logIn(name.trim(), password);
+    refresh();
+  };
+  const fields = [
+    input({ name: "name", label: "User", autocomplete: "username" }),
+    input({
+      name: "password",
+      label: "Password or API token",
+      type: "password",
+      required: true,
+      autocomplete: "current-password",
+    }),
+  ];
+  const form = h(
+    "form",
+    { onsubmit },
+    h("div", { class: "fields" }, fields),
+    h("button", { type: "submit" }, "Log in"),
+  );
+  return h(
+    "section",
+    { class: "login", key: "login" },
+    h("h1", {}, "Log in"),
+    failure && alert("danger", failure),
+    form,
+  );
+}
+
+addEventListener("hashchange", load);
+addEventListener("refresh", load);
+addEventListener("visibilitychange", () => document.hidden || load());
+addEventListener("keydown", (event) => {
+  const search = main.querySelector("input:not([type=checkbox])");
+  if (event.key === "/" && search instanceof HTMLElement && !document.querySelector("input:focus, dialog")) {
+    event.preventDefault();
+    search.focus();
+  }
+});
+showHeader();
+loadNodes().finally(load);

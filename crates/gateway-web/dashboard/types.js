@@ -1,0 +1,94 @@
+// The parts of the HTTP API's JSON that the dashboard reads. Only the type checker loads this file.
+
+/**
+ * @typedef {Record<"ready" | "delayed" | "leased" | "dead" | "bytes" | "consumers" | "published" | "acked"
+ *   | "redelivered", number>} Counts
+ * @typedef {{ vhost: string, name: string, paused: boolean, counts: Counts, oldest_published_at_ms: number | null }} Summary
+ * @typedef {{ count: number, queues: Summary[] }} Flagged
+ * @typedef {{ queues: number, counts: Counts }} Totals
+ * @typedef {Totals & { vhosts: Record<string, Totals>, without_consumers: Flagged, with_dead_letters: Flagged }} Overview
+ *
+ * @typedef {object} Queue
+ * @property {string} name
+ * @property {number} id
+ * @property {boolean} paused
+ * @property {Counts} counts
+ * @property {Record<string, string | number | boolean | Record<string, number> | null>} settings
+ * @property {Record<string, string>} arguments
+ * @property {number | null} oldest_ready_published_at_ms
+ * @property {number | null} oldest_leased_published_at_ms
+ *
+ * @typedef {{ name: string, session: string, consumer: number, credit: number, in_flight: number }} Consumer
+ *
+ * @typedef {object} Message
+ * @property {string} message_id
+ * @property {string} state
+ * @property {number} attempts
+ * @property {number} priority
+ * @property {number} content_bytes
+ * @property {number} published_at_ms
+ * @property {number | null} ready_at_ms
+ * @property {number | null} expires_at_ms
+ * @property {string | null} group
+ * @property {string | null} dedup_id
+ * @property {string | null} first_error
+ * @property {string | null} last_error
+ * @property {{ session: string | null, consumer: number, since_ms: number } | null} lease
+ * @property {{ reason: string, since_ms: number } | null} dead
+ * @property {{ origin_queue: string, reason: string, last_error: string | null, at_ms: number } | null} dead_letter
+ * @property {Record<string, string>} [headers]
+ * @property {string | null} [exchange]
+ * @property {string | null} [routing_key]
+ * @property {string} [body]
+ * @property {string} [body_base64]
+ *
+ * @typedef {{ node_id: string, name: string, client_address: string, voter: boolean, matched_index: number | null }} Member
+ *
+ * @typedef {object} NodeStatus
+ * @property {string} address
+ * @property {string} [error] If it is set, only `address` is too.
+ * @property {string} node_id
+ * @property {string} role
+ * @property {string} version
+ * @property {number} last_log_index
+ * @property {number} disk_bytes
+ * @property {number} uptime_ms
+ * @property {string | null} diverged
+ * @property {string | null} not_ready
+ * @property {string | null} alarm
+ * @property {Member[]} members
+ *
+ * @typedef {{ leader: string | null, nodes: NodeStatus[] }} Cluster
+ *
+ * @typedef {object} TraceEvent
+ * @property {string} message_id
+ * @property {number} at_ms
+ * @property {string} queue
+ * @property {string} change
+ * @property {number | null} attempt
+ * @property {number | null} took_ms
+ * @property {number | null} until_ms
+ * @property {string | null} consumer_name
+ * @property {string | null} reason
+ * @property {string | null} error
+ * @property {string | null} exchange
+ * @property {string[]} queues
+ *
+ * @typedef {{ events: TraceEvent[], gaps: unknown[], truncated: boolean, nodes: { begins_at_ms: number | null }[] }} Trace
+ *
+ * @typedef {{ any: boolean, headers: Record<string, string>, present: string[] }} HeaderMatch
+ * @typedef {{ source: string, destination: string, name: string, routing_key: string, headers: HeaderMatch | null }} Binding
+ *
+ * @typedef {object} Exchange
+ * @property {string} name
+ * @property {string} kind
+ * @property {number} received
+ * @property {number} unroutable
+ * @property {{ alternate_exchange: string | null }} settings
+ * @property {Binding[]} bindings
+ *
+ * @typedef {Record<"protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>
+ *   & { channels: number, connected_at_ms: number, blocked: string | null }} Connection
+ */
+
+export {};

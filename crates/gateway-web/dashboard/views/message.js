@@ -1,0 +1,146 @@
+// One message with its headers and its body.
+
+import { ApiError, get } from "../api.js";
+import { h } from "../dom.js";
+import { bytes, time } from "../format.js";
+import { params, withParams } from "../route.js";
+import { alert, badge, button, link, note, pairs, section, tabs } from "../widgets.js";
+import { redrive } from "./dead-letters.js";
+import { operations } from "./messages.js";
+
+/** @typedef {import("../types.js").Message} Message */
+
+const SHOWN_BYTES_MAX = 64 * 1024;
+
+/**
+ * @param {import("../types.js").Queue} queue
+ * @param {string} id
+ * @returns {Promise<import("../dom.js").Child[]>}
+ */
+export async function messageTab({ name }, id) {
+  /** @type {Message | null} */
+  const message = await get(["queues", name, "messages", id]).catch((error) => {
+    if (error instanceof ApiError && error.status === 404) return null;
+    throw error;
+  });
+  if (!message)
+    return [alert("info", `Message ${id} is not in this queue. `, link("See its trace", ["trace"], { id }), ".")];
+  const { dead, dead_letter: origin, headers = {} } = message;
+  const isDeadLetter = Boolean(dead || origin);
+  return [
+    h(
+      "div",
+      { class: "row" },
+      h("h2", {}, `Message ${id} `, badge(message.state)),
+      link("See its trace", ["trace"], { id }),
+      isDeadLetter && button("Redrive", () => redrive(name, 1, [id])),
+      operations(name, () => [id]),
+    ),
+    h(
+      "div",
+      { class: "columns" },
+      section(
+        "Properties",
+        pairs([
+          ["Published", time(message.published_at_ms)],
+          ["Ready at", message.ready_at_ms ? time(message.ready_at_ms) : null],
+          ["Leased since", message.lease && time(message.lease.since_ms)],
+          ["Expires", message.expires_at_ms ? time(message.expires_at_ms) : null],
+          ["Failed attempts", message.attempts],
+          ["First error", message.first_error],
+          ["Last error", message.last_error ?? origin?.last_error],
+          ["Dead-lettered for", (dead ?? origin)?.reason],
+          ["Dead-lettered from", origin && link(origin.origin_queue, ["queues", origin.origin_queue])],
+          ["Exchange", message.exchange],
+          ["Routing key", message.routing_key],
+          ["Priority", message.priority],
+          ["Group", message.group],
+          ["Dedup id", message.dedup_id],
+        ]),
+      ),
+      section(
+        "Headers",
+        Object.keys(headers).length ? pairs(Object.entries(headers)) : note("The message has no headers."),
+      ),
+    ),
+    bodySection(message),
+  ];
+}
+
+/**
+ * @param {Message} message
+ * @returns {HTMLElement}
+ */
+function bodySection({ message_id, body, body_base64 = "" }) {
+  const raw =
+    body === undefined
+      ? Uint8Array.from(atob(body_base64), (byte) => byte.charCodeAt(0))
+      : new TextEncoder().encode(body);
+  const head = raw.subarray(0, SHOWN_BYTES_MAX);
+  /** @type {Map<string, () => string>} */
+  const formats = new Map();
+  if (body !== undefined && head.length === raw.length && isJson(body)) formats.set("JSON", () => indented(body));
+  if (body !== undefined) formats.set("Text", () => new TextDecoder().decode(head));
+  formats.set("Hex", () => hexDump(head));
+  const [chosen, render] = [...formats].find(([format]) => format === params().get("as")) ?? [...formats][0];
+  const download = () => {
+    const href = URL.createObjectURL(new Blob([raw], { type: "application/octet-stream" }));
+    h("a", { href, download: `${message_id}.bin` }).click();
+    URL.revokeObjectURL(href);
+  };
+  return h(
+    "section",
+    {},
+    h("div", { class: "row" }, h("h2", {}, `Body (${bytes(raw.length)})`), button("Download", download)),
+    tabs(
+      "Body format",
+      [...formats.keys()].map((format) => [format, withParams({ as: format }), format === chosen]),
+    ),
+    h("pre", { id: "body", class: chosen, tabindex: 0 }, render()),
+    head.length < raw.length && note(`Only the first ${bytes(head.length)} are shown.`),
+  );
+}
+
+/**
+ * @param {string} text
+ * @returns {boolean}
+ */
+function isJson(text) {
+  try {
+    return typeof JSON.parse(text) === "object";
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * Indents token by token. Parsing and printing would round large integers and drop repeated keys.
+ * @param {string} json
+ * @returns {string}
+ */
+function indented(json) {
+  let depth = 0;
+  const lineBreak = () => `\n${"  ".repeat(Math.min(depth, 20))}`;
+  return json.replace(/"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") depth++;
+    if (token === "}" || token === "]") depth--;
+    if (/^[{[,]$/.test(token)) return token + lineBreak();
+    if (/^[}\]]$/.test(token)) return lineBreak() + token;
+    return token === ":" ? ": " : token.trim();
+  });
+}
+
+/**
+ * @param {Uint8Array} data
+ * @returns {string}
+ */
+function hexDump(data) {
+  const lines = [];
+  for (let offset = 0; offset < data.length; offset += 16) {
+    const row = [...data.subarray(offset, offset + 16)];
+    const hex = row.map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
+    const ascii = String.fromCharCode(...row).replace(/[^ -~]/g, ".");
+    lines.push(`${offset.toString(16).padStart(6, "0")}  ${hex.padEnd(47)}  ${ascii}`);
+  }
+  return lines.join("\n");
+}

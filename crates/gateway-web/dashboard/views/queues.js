@@ -1,0 +1,92 @@
+// The list of queues. The node searches, sorts and pages it.
+
+import { ask } from "../actions.js";
+import { get, request } from "../api.js";
+import { h } from "../dom.js";
+import { age, bytes, count, number } from "../format.js";
+import { params, withParams } from "../route.js";
+import { badge, button, filters, link, table } from "../widgets.js";
+
+/** @typedef {import("../types.js").Summary} Summary */
+
+const PAGE_SIZE = 50;
+
+/** @returns {Promise<import("../dom.js").Child[]>} */
+export async function queuesView() {
+  const [search, sort, from] = [
+    params().get("search"),
+    params().get("sort") ?? "name",
+    Number(params().get("from")) || 0,
+  ];
+  /** @type {{ total: number, queues: Summary[] }} */
+  const { total, queues } = await get(["queue-summaries"], { search, sort, offset: from, limit: PAGE_SIZE });
+  /**
+   * @param {string} title
+   * @param {string} key
+   * @param {string} first The order after a first click. `-` is descending.
+   * @returns {HTMLElement}
+   */
+  const sortable = (title, key, first = "-") => {
+    const arrow = { [key]: " ↑", [`-${key}`]: " ↓" }[sort];
+    const next = arrow ? `${sort === key ? "-" : ""}${key}` : first + key;
+    return h("a", { href: withParams({ sort: next, from: null }) }, title, arrow);
+  };
+  /**
+   * @param {string} title
+   * @param {keyof Summary["counts"]} key
+   * @returns {import("../widgets.js").Column<Summary>}
+   */
+  const counted = (title, key, format = number) => [
+    sortable(title, key),
+    ({ counts }) => format(counts[key]),
+    "number",
+  ];
+  return [
+    h("div", { class: "row" }, h("h1", {}, "Queues"), button("New queue", declare)),
+    h(
+      "section",
+      {},
+      filters([{ name: "search", label: "Search", type: "search", value: search, hint: "part of a name" }], null),
+      table(queues, ({ name }) => name, search ? "No queue matches the search." : "This vhost has no queues.", [
+        [
+          sortable("Name", "name", ""),
+          ({ name, paused }) => [link(name, ["queues", name]), " ", paused && badge("paused", "warning")],
+          "text",
+        ],
+        counted("Ready", "ready"),
+        counted("Delayed", "delayed"),
+        counted("Leased", "leased"),
+        counted("Dead", "dead"),
+        counted("Consumers", "consumers"),
+        counted("Size", "bytes", bytes),
+        [sortable("Oldest", "age"), (queue) => age(queue.oldest_published_at_ms), "number"],
+      ]),
+    ),
+    h(
+      "div",
+      { class: "row" },
+      queues.length > 0 &&
+        h(
+          "span",
+          { class: "muted" },
+          `${number(from + 1)} to ${number(from + queues.length)} of ${count(total, "queue")}`,
+        ),
+      from > 0 && h("a", { href: withParams({ from: Math.max(0, from - PAGE_SIZE) }) }, "Previous"),
+      from + PAGE_SIZE < total && h("a", { href: withParams({ from: from + PAGE_SIZE }) }, "Next"),
+    ),
+  ];
+}
+
+function declare() {
+  ask({
+    title: "New queue",
+    fields: [{ name: "name", label: "Name", required: true }],
+    submit: "Create",
+    run: async (values) => {
+      const name = values.name.trim();
+      /** @type {{ created: boolean }} */
+      const { created } = await request("PUT", ["queues", name]);
+      return ["Queue ", link(name, ["queues", name]), created ? " was created." : " already exists."];
+    },
+  });
+}

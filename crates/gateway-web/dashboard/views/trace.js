@@ -1,0 +1,119 @@
+// The history of a message as a timeline.
+
+import { get } from "../api.js";
+import { h } from "../dom.js";
+import { duration, time } from "../format.js";
+import { params } from "../route.js";
+import { alert, filters, link, note, section } from "../widgets.js";
+
+/**
+ * @typedef {import("../types.js").Trace} Trace
+ * @typedef {import("../types.js").TraceEvent} TraceEvent
+ */
+
+/** @type {Record<string, [title: string, tone: string]>} By the `change` of an event. */
+const CHANGES = {
+  published: ["Published", "info"],
+  arrived: ["Arrived", "info"],
+  duplicate: ["Duplicate publish ignored", ""],
+  due: ["Became ready", "info"],
+  leased: ["Delivered", "leased"],
+  extended: ["Lease extended", "leased"],
+  nacked: ["Nacked", "danger"],
+  "lease-expired": ["Lease expired", "danger"],
+  "connection-broke": ["Consumer's connection broke", "danger"],
+  released: ["Released", ""],
+  "session-ended": ["Consumer's session ended", ""],
+  rescheduled: ["Rescheduled", "delayed"],
+  died: ["Moved to the dead set", "dead"],
+  "dead-lettered": ["Dead-lettered", "dead"],
+  redriven: ["Redriven", "info"],
+  "redrive-undone": ["Redrive undone", "dead"],
+  acked: ["Acked", "good"],
+  expired: ["Expired", "danger"],
+  dropped: ["Dropped", "danger"],
+  deleted: ["Deleted", "danger"],
+  moved: ["Moved", "info"],
+};
+const EVENTS_SHOWN_MAX = 2_000;
+/** A lease without a timeout is granted for ten years. */
+const YEAR_MS = 365 * 86_400_000;
+
+/** @returns {Promise<import("../dom.js").Child[]>} */
+export async function traceView() {
+  const id = params().get("id")?.trim();
+  const form = filters([{ name: "id", label: "Message id or dedup id", value: id, required: true }], "Trace");
+  const results = id ? timelines(id, await find(id)) : [note("Paste an id to see what happened to the message.")];
+  return [h("h1", {}, "Trace"), form, h("div", { id: "trace" }, results)];
+}
+
+/**
+ * @param {string} id A dedup id can look like a message id.
+ * @returns {Promise<Trace>}
+ */
+async function find(id) {
+  /** @type {Trace | null} */
+  const byMessageId = /^\d{1,18}-\d{1,9}$/.test(id) ? await get(["trace"], { message_id: id }) : null;
+  return byMessageId?.events.length ? byMessageId : get(["trace"], { dedup_id: id });
+}
+
+/**
+ * @param {string} id
+ * @param {Trace} trace
+ * @returns {import("../dom.js").Child[]}
+ */
+function timelines(id, { events, gaps, truncated, nodes }) {
+  const beginnings = nodes.flatMap((node) => node.begins_at_ms || []);
+  const reach = beginnings.length
+    ? `The journal reaches back to ${time(Math.min(...beginnings))}.`
+    : "The journal is empty.";
+  const shown = events.slice(0, EVENTS_SHOWN_MAX);
+  const sections = [...new Set(shown.map((event) => event.message_id))].map((messageId) => {
+    const own = shown.filter((event) => event.message_id === messageId);
+    return section(
+      `Message ${messageId}`,
+      h(
+        "ol",
+        { class: "timeline" },
+        own.map((event, index) => entry(event, own[index - 1])),
+      ),
+    );
+  });
+  return [
+    !events.length && alert("info", `No message with the id ${id} was found in this vhost. ${reach}`),
+    gaps.length > 0 && alert("warning", "The journal has gaps, so events may be missing."),
+    (truncated || shown.length < events.length) && alert("warning", "There are more events than are shown."),
+    ...sections,
+  ];
+}
+
+/**
+ * @param {TraceEvent} event
+ * @param {TraceEvent | undefined} previous
+ * @returns {HTMLElement}
+ */
+function entry(event, previous) {
+  const [title, tone] = CHANGES[event.change] ?? [event.change, ""];
+  const remainingMs = (event.until_ms ?? 0) - event.at_ms;
+  const details = [
+    time(event.at_ms) + (previous ? ` (+${duration(event.at_ms - previous.at_ms, 2)})` : ""),
+    event.attempt && `attempt ${event.attempt}`,
+    event.consumer_name && `consumer ${event.consumer_name}`,
+    event.exchange && `exchange ${event.exchange}`,
+    event.reason && `reason ${event.reason}`,
+    event.queues.length && `${event.change === "arrived" ? "from" : "to"} ${event.queues.join(", ")}`,
+    remainingMs > 0 && remainingMs < YEAR_MS && `${tone === "leased" ? "lease" : "delay"} ${duration(remainingMs, 2)}`,
+  ];
+  return h(
+    "li",
+    { class: tone },
+    h(
+      "p",
+      {},
+      h("b", {}, title),
+      event.queue && [" in ", link(event.queue, ["queues", event.queue, "messages", event.message_id])],
+    ),
+    event.error && h("p", {}, h("code", {}, event.error)),
+    h("p", { class: "muted" }, details.filter(Boolean).join(" · ")),
+  );
+}

@@ -1,0 +1,166 @@
+// The building blocks of views.
+
+import { h } from "./dom.js";
+import { url, withParams } from "./route.js";
+
+/**
+ * @typedef {import("./dom.js").Child} Child
+ * @typedef {{ name: string, label: string, value?: string | null, options?: string[], type?: string, required?: boolean,
+ *   hint?: string, autocomplete?: string }} Field
+ */
+
+/**
+ * @template T
+ * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text"]} Column
+ */
+
+/**
+ * @param {string} title
+ * @param {...(Child | Child[])} children
+ * @returns {HTMLElement}
+ */
+export function section(title, ...children) {
+  return h("section", {}, h("h2", {}, title), ...children);
+}
+
+/**
+ * @template T
+ * @param {T[]} rows
+ * @param {(row: T) => string} key Unique among the rows.
+ * @param {string} ifEmpty
+ * @param {Column<T>[]} columns
+ * @returns {HTMLElement}
+ */
+export function table(rows, key, ifEmpty, columns) {
+  if (!rows.length) return note(ifEmpty);
+  const head = columns.map(([title, , kind]) => h("th", { class: kind }, title));
+  const body = rows.map((row) =>
+    h(
+      "tr",
+      { key: key(row) },
+      columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row))),
+    ),
+  );
+  return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
+}
+
+/**
+ * @param {[string, Child][]} entries Those without a value are left out.
+ * @returns {HTMLElement}
+ */
+export function pairs(entries) {
+  const given = entries.filter(([, value]) => value || value === 0 || value === "");
+  return h(
+    "dl",
+    { class: "pairs" },
+    given.flatMap(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
+  );
+}
+
+/**
+ * @param {[string, Child][]} entries
+ * @returns {HTMLElement}
+ */
+export function tiles(entries) {
+  const tile = entries.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)));
+  return h("section", {}, h("dl", { class: "tiles" }, tile));
+}
+
+/**
+ * @param {string} text
+ * @param {string} [tone] A class of style.css. A message state is one.
+ * @returns {HTMLElement}
+ */
+export function badge(text, tone = text) {
+  return h("span", { class: `badge ${tone}` }, text);
+}
+
+/**
+ * @param {string} tone
+ * @param {...(Child | Child[])} children
+ * @returns {HTMLElement}
+ */
+export function alert(tone, ...children) {
+  return h("p", { class: `alert ${tone}` }, ...children);
+}
+
+/**
+ * @param {string} text
+ * @returns {HTMLElement}
+ */
+export function note(text) {
+  return h("p", { class: "muted" }, text);
+}
+
+/**
+ * @param {Child} text
+ * @param {string[]} segments
+ * @param {import("./route.js").Params} [values]
+ * @returns {HTMLElement}
+ */
+export function link(text, segments, values = {}) {
+  return h("a", { href: url(segments, values) }, text);
+}
+
+/**
+ * @param {string} label
+ * @param {[text: string, href: string, isCurrent: boolean][]} entries
+ * @returns {HTMLElement}
+ */
+export function tabs(label, entries) {
+  const links = entries.map(([text, href, isCurrent]) => h("a", { href, "aria-current": isCurrent && "page" }, text));
+  return h("nav", { "aria-label": label }, links);
+}
+
+/**
+ * @param {string} text
+ * @param {() => unknown} onclick
+ * @param {string} [tone]
+ * @returns {HTMLElement}
+ */
+export function button(text, onclick, tone = undefined) {
+  return h("button", { type: "button", class: tone, onclick }, text);
+}
+
+/**
+ * @param {Field} field
+ * @returns {HTMLElement}
+ */
+export function input({ name, label, value, options, type, required, hint, autocomplete = "off" }) {
+  const common = { name, required, placeholder: hint, autocomplete, autocapitalize: "off", spellcheck: "false" };
+  const choices = options?.map((option) => h("option", { value: option, selected: option === value }, option || "any"));
+  if (choices) return h("label", {}, label, h("select", { name }, choices));
+  if (type === "lines") return h("label", {}, label, h("textarea", { ...common, rows: 3 }, value));
+  return h("label", {}, label, h("input", { ...common, type, value }));
+}
+
+/**
+ * @param {Event} event Of a form or one of its controls.
+ * @returns {Record<string, string>}
+ */
+export function formValues(event) {
+  const form = /** @type {HTMLFormElement} */ (event.currentTarget);
+  return Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value)]));
+}
+
+/**
+ * A form whose values are parameters of the view's URL.
+ * @param {Field[]} fields
+ * @param {string | null} submit The text of its button. Null: it applies while the user types.
+ * @returns {HTMLElement}
+ */
+export function filters(fields, submit) {
+  /** @param {Event} event */
+  const apply = (event) => {
+    event.preventDefault();
+    const target = withParams({ ...formValues(event), from: null });
+    if (submit) location.assign(target);
+    else location.replace(target);
+  };
+  return h(
+    "form",
+    { class: "row", onsubmit: apply, oninput: !submit && apply },
+    fields.map(input),
+    submit && h("button", { type: "submit" }, submit),
+  );
+}

@@ -1,0 +1,70 @@
+//! Serves the dashboard, whose files are embedded in the binary. They need no login: the data comes from the API.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header;
+use axum::routing::get;
+use axum::{Json, Router};
+
+use crate::Web;
+
+macro_rules! files {
+    ($($name:literal,)*) => {
+        &[$(($name, include_str!(concat!("../dashboard/", $name))),)*]
+    };
+}
+
+const FILES: &[(&str, &str)] = files![
+    "actions.js",
+    "api.js",
+    "chart.js",
+    "dom.js",
+    "format.js",
+    "icon.svg",
+    "index.html",
+    "main.js",
+    "route.js",
+    "style.css",
+    "views/access.js",
+    "views/connections.js",
+    "views/dead-letters.js",
+    "views/graph.js",
+    "views/message.js",
+    "views/messages.js",
+    "views/overview.js",
+    "views/queue.js",
+    "views/queues.js",
+    "views/routing.js",
+    "views/settings.js",
+    "views/trace.js",
+    "widgets.js",
+];
+
+/// Only the dashboard's own files load, and no string can become markup or script.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'; connect-src 'self'";
+
+pub(crate) fn router() -> Router<Arc<Web>> {
+    let nodes = get(async |State(web): State<Arc<Web>>| Json(web.sites.nodes.clone()));
+    FILES.iter().fold(
+        Router::new().route("/dashboard/nodes.json", nodes),
+        |router, &(name, content)| {
+            let (path, content_type) = match name.rsplit('.').next() {
+                Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),
+                Some("css") => (format!("/dashboard/{name}"), "text/css; charset=utf-8"),
+                Some("svg") => (format!("/dashboard/{name}"), "image/svg+xml"),
+                _ => (format!("/dashboard/{name}"), "text/javascript; charset=utf-8"),
+            };
+            let serve = async move |State(web): State<Arc<Web>>| {
+                let policy = format!("{POLICY} {}", web.sites.nodes.join(" "));
+                (
+                    [(header::CONTENT_TYPE, content_type)],
+                    [(header::CONTENT_SECURITY_POLICY, policy)],
+                    content,
+                )
+            };
+            router.route(&path, get(serve))
+        },
+    )
+}

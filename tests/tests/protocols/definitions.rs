@@ -1,0 +1,181 @@
+//! RabbitMQ's definitions files.
+
+use anyhow::Result;
+use lapin::types::AMQPValue;
+use quorate_tests::program;
+use serde_json::{Value, json};
+
+use super::Nodes;
+use crate::amqp::{consume, declare, next, table, text};
+
+/// The hash is of the password `test12`.
+fn supported() -> Value {
+    json!({
+        "rabbit_version": "4.2.0",
+        "vhosts": [{ "name": "shop" }],
+        "users": [
+            { "name": "ann", "password_hash": "kI3GCqW5JLMJa4iX1lo7X4D6XbYqlLgxIs30+P6tENUV2POR", "tags": ["monitoring"] },
+            { "name": "bob", "password": "plain", "tags": "management, administrator" },
+        ],
+        "permissions": [{ "user": "ann", "vhost": "shop", "configure": ".*", "write": ".*", "read": ".*" }],
+        "exchanges": [{ "name": "events", "vhost": "shop", "type": "headers", "durable": true, "arguments": [] }, { "name": "amq.rabbitmq.log", "type": "topic" }],
+        "queues": [{ "name": "jobs", "vhost": "shop", "durable": true, "arguments": { "x-queue-type": "quorum", "x-max-length": 5.0, "x-dead-letter-exchange": "" } }],
+        "bindings": [
+            { "source": "events", "vhost": "shop", "destination": "jobs", "destination_type": "queue", "arguments": { "x-match": "any", "size": 5, "kind": "5" } },
+            { "source": "amq.topic", "vhost": "shop", "destination": "events", "destination_type": "exchange", "routing_key": "#" },
+        ],
+        "global_parameters": [{ "name": "cluster_name", "value": "rabbit" }],
+    })
+}
+
+async fn import(nodes: &Nodes, query: &str, file: &Value) -> Result<Value> {
+    let response = nodes
+        .http(0, &format!("POST /api/v1/definitions{query}"), file.to_string())
+        .await?;
+    assert_eq!(response.status, 200, "{}", response.json);
+    Ok(response.json)
+}
+
+async fn export(nodes: &Nodes) -> Result<Value> {
+    Ok(nodes.http(0, "GET /api/v1/definitions", "").await?.json)
+}
+
+fn total(report: &Value, outcome: &str) -> u64 {
+    report
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter_map(|(_, counts)| counts[outcome].as_u64())
+        .sum()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Result<()> {
+    let (first, second) = tokio::try_join!(Nodes::start(3), Nodes::start(1))?;
+    let empty = export(&first).await?;
+    assert_eq!(
+        total(&import(&first, "?dry_run=true", &supported()).await?, "created"),
+        8
+    );
+    assert_eq!(export(&first).await?, empty);
+    let report = import(&first, "", &supported()).await?;
+    assert_eq!((total(&report, "created"), &report["notes"]), (8, &json!([])));
+    assert_eq!(total(&import(&first, "", &supported()).await?, "unchanged"), 8);
+
+    let exported = export(&first).await?;
+    assert_eq!(total(&import(&first, "", &exported).await?, "unchanged"), 10);
+    assert_eq!(import(&second, "", &exported).await?["notes"], json!([]));
+    assert_eq!(export(&second).await?, exported);
+
+    // The passwords, the arguments and the typed header match have come along.
+    assert!(second.amqp.connect(0, "ann:test13", "shop").await.is_err());
+    second.amqp.connect(0, "bob:plain", "shop").await?;
+    let connection = second.amqp.connect(0, "ann:test12", "shop").await?;
+    let channel = connection.create_channel().await?;
+    declare(
+        &channel,
+        "jobs",
+        table([
+            ("x-max-length", AMQPValue::ShortInt(5)),
+            ("x-dead-letter-exchange", text("")),
+        ]),
+    )
+    .await?;
+    for (body, size) in [("text", text("5")), ("number", AMQPValue::LongInt(5))] {
+        let properties = lapin::BasicProperties::default().with_headers(table([("size", size)]));
+        channel
+            .basic_publish(
+                "amq.topic".into(),
+                "a".into(),
+                Default::default(),
+                body.as_bytes(),
+                properties,
+            )
+            .await?;
+    }
+    assert_eq!(next(&mut consume(&channel, "jobs").await?).await?.data, b"number");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    nodes
+        .cluster()
+        .client()
+        .await?
+        .declare_queue("native")
+        .max_deliveries(7)
+        .send()
+        .await?;
+    let file = json!({
+        "users": [{ "name": "old", "password_hash": "AAAA", "hashing_algorithm": "rabbit_password_hashing_md5", "tags": ["impersonator"] }],
+        "permissions": [{ "user": "old", "vhost": "/", "configure": "(", "write": "", "read": "" }],
+        "exchanges": [{ "name": "shards", "type": "x-consistent-hash" }],
+        "queues": [
+            { "name": "log", "arguments": { "x-queue-type": "stream" } },
+            { "name": "native", "arguments": { "x-max-length": 1 } },
+            { "name": "kept", "arguments": { "x-queue-leader-locator": "balanced" } },
+            { "name": "lost", "vhost": "nowhere" },
+        ],
+        "bindings": [{ "source": "amq.direct", "destination": "log", "destination_type": "queue" }],
+        "policies": [{ "name": "ttl", "vhost": "/", "pattern": ".*", "definition": { "message-ttl": 5 } }],
+        "parameters": [{ "name": "up", "component": "federation-upstream", "value": { "uri": "amqp://u:secret@h" } }],
+        "topic_permissions": [{ "user": "old", "vhost": "/" }],
+    });
+    let (planned, done) = (
+        import(&nodes, "?dry_run=true", &file).await?,
+        import(&nodes, "", &file).await?,
+    );
+    assert_eq!(planned["notes"], done["notes"]);
+    assert_eq!((total(&done, "created"), total(&done, "skipped")), (2, 6));
+    let notes = done["notes"].to_string();
+    for part in [
+        "md5",
+        "impersonator",
+        "regular expression",
+        "x-consistent-hash",
+        "x-queue-type",
+        "x-max-length: is none",
+        "leader-locator",
+        "vhost 'nowhere' does not",
+        "queue 'log' does not",
+        "message-ttl",
+        "federation-upstream",
+        "topic permissions",
+    ] {
+        assert!(notes.contains(part), "{part}: {notes}");
+    }
+    assert!(!notes.contains("secret"), "{notes}");
+
+    // As PowerShell saves it.
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("definitions.json").display().to_string();
+    std::fs::write(
+        &path,
+        format!("\u{feff}{file}")
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect::<Vec<_>>(),
+    )?;
+    let run = |code, arguments: &[&str]| program::run(nodes.cluster(), arguments)?.exits(code);
+    assert!(
+        run(1, &["definitions", "import", &path])?
+            .output
+            .contains("x-consistent-hash")
+    );
+    assert!(
+        run(0, &["definitions", "export", &path])?
+            .error
+            .contains("max_deliveries 7")
+    );
+    run(0, &["definitions", "import", &path])?;
+    for malformed in ["", "[]", "{}", r#"{"queues":[{"name":5}]}"#] {
+        assert_eq!(
+            nodes.http(0, "POST /api/v1/definitions", malformed).await?.status,
+            400,
+            "{malformed}"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,149 @@
+//! RabbitMQ's management API, and the dashboard's files and summaries.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use quorate_client::{Message, Permissions, Role};
+use serde_json::json;
+
+use super::Nodes;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let client = nodes.cluster().client().await?;
+    client.declare_vhost("shop").await?;
+    nodes.http(0, "PUT /api/v1/queues/orders?vhost=shop", "").await?;
+    client.declare_queue("eu/jobs").send().await?;
+    let delayed = Message::new("later").delay(Duration::from_secs(3_600));
+    client
+        .publish_all("eu/jobs", ["a".into(), "b".into(), "c".into(), delayed])
+        .await?;
+    nodes.http(0, "POST /api/v1/queues/eu%2Fjobs/lease", "").await?;
+
+    let lengths = json!({ "messages": 3, "messages_ready": 2, "messages_unacknowledged": 1 });
+    for node in 0..3 {
+        let get = async |path: &str| nodes.http(node, &format!("GET /api/{path}"), "").await;
+        let queue = get("queues/%2F/eu%2Fjobs?columns=messages").await?.json;
+        assert!(
+            lengths
+                .as_object()
+                .into_iter()
+                .flatten()
+                .all(|(field, count)| queue[field] == *count),
+            "{queue}"
+        );
+        assert_eq!((&queue["consumers"], &queue["vhost"]), (&json!(0), &json!("/")));
+        assert_eq!(get("queues/%2f").await?.json, json!([queue]));
+        assert_eq!(get("queues").await?.json.as_array().map(Vec::len), Some(2));
+        assert_eq!(
+            get("queues?page=1&use_regex=true&name=%5Eeu.*s$").await?.json["items"],
+            json!([queue])
+        );
+        assert_eq!(get("overview").await?.json["queue_totals"], lengths);
+        assert_eq!(get("health/checks/alarms").await?.json, json!({ "status": "ok" }));
+        for (path, status) in [
+            ("queues/%2F/orders", 404),
+            ("queues/mall", 404),
+            ("queues?page=0", 400),
+        ] {
+            assert_eq!(get(path).await?.status, status, "{path}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alarm_fails_the_health_check() -> Result<()> {
+    let nodes = Nodes::of(
+        quorate_test_cluster::Cluster::builder(1).setting("disk-free-min", "1000000GiB"),
+        1,
+    )
+    .await?;
+    let failed = async {
+        loop {
+            let response = nodes.http(0, "GET /api/health/checks/alarms", "").await?;
+            if response.status == 503 {
+                return anyhow::Ok(response.json);
+            }
+        }
+    };
+    assert_eq!(
+        tokio::time::timeout(crate::amqp::PATIENCE, failed).await??["status"],
+        "failed"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_sees_only_permitted_queues_and_no_definitions() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let client = nodes.cluster().client().await?;
+    client
+        .declare_exchange("own.all", quorate_client::ExchangeKind::Fanout)
+        .send()
+        .await?;
+    for queue in ["own.jobs", "payroll"] {
+        client.declare_queue(queue).send().await?;
+        client
+            .bind(quorate_client::Binding::new("own.all", queue))
+            .await?;
+    }
+    client
+        .publish(quorate_client::Target::exchange("own.all"), "x")
+        .await?;
+    client.add_user("root", Some("secret"), Role::Admin).await?;
+    client.add_user("ann", Some("right"), Role::User).await?;
+    client
+        .set_permissions(
+            "ann",
+            "/",
+            Some(Permissions {
+                read: "^own".to_owned(),
+                ..Permissions::default()
+            }),
+        )
+        .await?;
+    client.set_auth_enabled(true).await?;
+
+    let as_ann = async |request: &str| {
+        nodes
+            .http(0, &format!("{request}\nAuthorization: Basic YW5uOnJpZ2h0"), "{}")
+            .await
+    };
+    for path in [
+        "queues",
+        "v1/overview",
+        "v1/queue-summaries?sort=-ready",
+        "v1/exchanges/own.all/route",
+    ] {
+        let seen = as_ann(&format!("GET /api/{path}")).await?.json.to_string();
+        assert!(
+            seen.contains("own.jobs") && !seen.contains("payroll"),
+            "{path}: {seen}"
+        );
+        assert_eq!(
+            nodes.http(0, &format!("GET /api/{path}"), "").await?.status,
+            401,
+            "{path}"
+        );
+    }
+    assert_eq!(
+        as_ann("GET /api/overview").await?.json["queue_totals"]["messages"],
+        1
+    );
+    for request in [
+        "GET /api/queues/%2F/payroll",
+        "GET /api/v1/definitions",
+        "POST /api/v1/definitions?dry_run=true",
+    ] {
+        assert_eq!(as_ann(request).await?.status, 403, "{request}");
+    }
+    let page = nodes.http(0, "GET /", "").await?;
+    assert!(
+        page.status == 200 && page.head.contains("content-security-policy: default-src 'none'"),
+        "{}",
+        page.head
+    );
+    Ok(())
+}
