@@ -30,6 +30,7 @@ class Node:
         # Not 5673: the Java suite would take that for a second RabbitMQ node.
         self.amqp_port = PORT + 10 * index
         self.url = amqp_url(self.amqp_port)
+        self.web_url = f"http://{HOST}:{self.port('web')}"
         self.data = data / self.name
         self.log = logs / f"{self.name}.log"
         self.process: Process | None = None
@@ -37,11 +38,12 @@ class Node:
     def port(self, name: str) -> int:
         return self.client_port + PORT_OFFSETS[name]
 
-    def start(self, peers: str) -> None:
+    def start(self, peers: str, web_nodes: str) -> None:
         flags = {
             "name": self.name,
             "data": self.data,
             "peers": peers,
+            "web-nodes": web_nodes,
             "client-port": self.client_port,
             "peer-port": self.peer_port,
             "http-port": self.client_port + 80,
@@ -77,7 +79,7 @@ class Cluster:
         """Starts the nodes, and waits until all running nodes are ready."""
         peers = ",".join(f"{HOST}:{node.peer_port}" for node in self.nodes)
         for node in nodes:
-            node.start(peers)
+            node.start(peers, ",".join(node.web_url for node in self.nodes))
         self.leader()
         wait_for("the AMQP ports", lambda: all(is_listening(node.amqp_port) for node in nodes))
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from harness.cluster import Cluster, running_cluster
 
@@ -30,3 +31,18 @@ def cluster(logs: Path) -> Iterator[Cluster]:
     with running_cluster(logs) as cluster:
         cluster.make_follower(cluster.nodes[0])
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Chrome]:
+    options = ChromeOptions()
+    for argument in (
+        "--headless",
+        "--no-sandbox",
+        "--disable-dev-shm-usage",
+        "--disable-background-networking",
+    ):
+        options.add_argument(argument)
+    options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
+    with Chrome(options, ChromeService("/usr/bin/chromedriver")) as browser:
+        yield browser

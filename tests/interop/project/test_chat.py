@@ -2,12 +2,11 @@
 
 import signal
 import sys
-from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from selenium.webdriver import Chrome, ChromeOptions, ChromeService, Keys
+from selenium.webdriver import Chrome, Keys
 
 from harness.broker import HOST, is_listening
 from harness.cluster import Cluster
@@ -16,20 +15,6 @@ from harness.process import Process, wait_for
 
 CHAT = ROOT / "examples" / "chat"
 HTML = "<img src=x onerror=document.body.remove()> <b>bold</b>"
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Chrome]:
-    options = ChromeOptions()
-    for argument in (
-        "--headless",
-        "--no-sandbox",
-        "--disable-dev-shm-usage",
-        "--disable-background-networking",
-    ):
-        options.add_argument(argument)
-    with Chrome(options, ChromeService("/usr/bin/chromedriver")) as browser:
-        yield browser
 
 
 class Page:

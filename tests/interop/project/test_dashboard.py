@@ -1,0 +1,245 @@
+"""The dashboard in headless Chromium, against three nodes."""
+
+import json
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+from urllib.parse import quote
+
+import pika
+import pytest
+from selenium.common import WebDriverException
+from selenium.webdriver import ActionChains, Chrome, Keys
+
+from harness.cluster import Cluster
+from harness.process import wait_for
+
+HTML = "<img src=x onerror=document.body.remove()><b>bold</b>"
+
+
+class Dashboard:
+    def __init__(self, browser: Chrome, base: str) -> None:
+        self.browser = browser
+        self._base = base
+
+    def open(self, view: str) -> None:
+        self.browser.get(f"{self._base}/#{view}")
+
+    def text(self, selector: str) -> str:
+        script = "return document.querySelector(arguments[0])?.innerText ?? ''"
+        return str(self.browser.execute_script(script, selector))
+
+    def wait_for(self, text: str, selector: str = "main") -> None:
+        try:
+            wait_for(repr(text), lambda: text in self.text(selector))
+        except Exception as error:
+            raise AssertionError(f"no {text!r} in {selector} of:\n{self.text('body')}") from error
+
+    def click(self, text: str, within: str = "") -> None:
+        """`within` is an XPath. An update may replace the element, so it is looked up until it is clicked."""
+
+        def has_clicked() -> bool:
+            try:
+                self.browser.find_element(
+                    "xpath", f"{within}//*[self::a or self::button][.='{text}']"
+                ).click()
+            except WebDriverException:
+                return False
+            return True
+
+        wait_for(f"a click on {text!r}", has_clicked)
+
+    def type(self, name: str, *keys: str) -> None:
+        field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
+        field.send_keys(Keys.CONTROL, "a", Keys.NULL, *keys)
+
+    def confirm(self, question: str, button: str, result: str) -> None:
+        self.wait_for(question, "dialog")
+        self.click(button, "//dialog")
+        self.wait_for(result, "#notice")
+
+
+@pytest.fixture
+def page(cluster: Cluster, browser: Chrome) -> Iterator[Dashboard]:
+    """Served by the first node. A script error or a policy violation fails the test."""
+    browser.switch_to.new_window("tab")
+    browser.set_window_size(1280, 900)
+    yield Dashboard(browser, cluster.nodes[0].web_url)
+    browser.get("about:blank")
+    log = browser.execute("getLog", {"type": "browser"})["value"]
+    assert [line for line in log if line["source"] != "network"] == []
+
+
+def counts(cluster: Cluster, queue: str) -> dict[str, int]:
+    return dict(json.loads(cluster.cli("queue", "show", queue, "--json"))["counts"])
+
+
+def fail_one(cluster: Cluster, queue: str, error: str) -> None:
+    cluster.cli("consume", queue, "--count=1", "--prefetch=1", f"--exec=echo '{error}' >&2; exit 1")
+
+
+def test_a_dead_letter_is_found_redriven_and_acked(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "shipping", "--max-deliveries=1")
+    for order, error in enumerate(["carrier is down", "no such address", "no such address"]):
+        cluster.cli("publish", "shipping", f'--body={{"order":{2**60 + order}}}', f"--dedup-id=order-{order}")
+        fail_one(cluster, "shipping", error)
+
+    page.open("/")
+    page.wait_for("Queue shipping has 3 dead letters.")
+    page.click("shipping")
+    for ending in ("undo", "keep"):
+        page.click("Redrive", "//tr[contains(., 'carrier is down')]")
+        page.confirm("Redrive 1 message?", "Redrive", "Redrove 1 message.")
+        assert (counts(cluster, "shipping")["ready"], counts(cluster, "shipping")["dead"]) == (1, 2)
+        if ending == "undo":
+            page.click("Undo")
+            page.wait_for("Undid the redrive for 1 of 1 message.", "#notice")
+
+    page.click("Trace")
+    page.type("id", " order-0 ", Keys.ENTER)
+    page.wait_for("Redriven")
+    page.click("shipping")
+    page.wait_for(f'"order": {2**60}', "#body")
+    page.click("See its trace")
+    cluster.cli("consume", "shipping", "--count=1")
+    page.wait_for("Acked")
+    timeline = page.text("#trace")
+    steps = ["Published", "Delivered", "carrier is down", "Redriven", "Redrive undone", "Acked"]
+    assert sorted(steps, key=timeline.index) == steps
+
+
+@pytest.mark.parametrize("leader", [1, 0], ids=["another node", "its own node"])
+def test_it_goes_on_when_the_leader_dies(cluster: Cluster, page: Dashboard, leader: int) -> None:
+    cluster.make_leader(cluster.nodes[leader])
+    page.open("/")
+    page.wait_for("All nodes are up")
+    cluster.nodes[leader].stop(signal.SIGKILL)
+    cluster.cli("queue", "declare", "after")
+    cluster.cli("publish", "after", "--body=x")
+    page.wait_for(f"Node node-{leader} is down")
+    page.wait_for("Queue after has 1 waiting message and no consumer.")
+    page.wait_for("live", "#live")
+
+    cluster.nodes[1 - leader].stop(signal.SIGKILL)
+    page.wait_for("No majority: 1 of 3 nodes can be reached.")
+    cluster.nodes[2].stop(signal.SIGKILL)
+    page.wait_for("This data is stale", "#stale")
+    cluster.start(*cluster.nodes)
+    page.wait_for("live", "#live")
+
+
+def test_markup_stays_text(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", HTML, "--max-deliveries=1")
+    cluster.cli("exchange", "declare", HTML, "--kind=topic")
+    cluster.cli("bind", HTML, HTML, f"--key={HTML}")
+    labels = ["--body", "--group", "--dedup-id", "--header=name"]
+    published = json.loads(cluster.cli("publish", HTML, "--json", *(f"{label}={HTML}" for label in labels)))
+    fail_one(cluster, HTML, HTML)
+    name, message = quote(HTML, safe=""), published["message_ids"][0]
+    queue_views = ["", "/messages", f"/messages/{message}", "/dead-letters"]
+    parameters = pika.URLParameters(cluster.nodes[1].url)
+    parameters.client_properties = {"connection_name": HTML}
+    with pika.BlockingConnection(parameters):
+        others = ["/", "/queues", f"/trace?id={name}", "/routing", "/connections", f"/queues/x{name}"]
+        for view in [*others, *(f"/queues/{name}{tab}" for tab in queue_views)]:
+            page.browser.get("about:blank")
+            page.open(view)
+            page.wait_for(HTML)
+            assert page.browser.find_elements("xpath", "//img | //b[.='bold']") == [], view
+
+
+def test_queues_and_messages_are_managed(cluster: Cluster, page: Dashboard) -> None:
+    for queue in ("jobs", "other"):
+        cluster.cli("queue", "declare", queue)
+    page.open("/queues/jobs")
+    page.click("Edit settings")
+    page.type("lease_ms", "soon", Keys.ENTER)
+    page.wait_for("is not a duration", "dialog")
+    page.type("lease_ms", "1m 30s", Keys.ENTER)
+    page.wait_for("1m 30s")
+    page.click("Publish")
+    page.type("body", "later")
+    page.type("headers", "tenant=a")
+    page.type("delay", "1h", Keys.ENTER)
+    page.wait_for("Published", "#notice")
+    cluster.cli("publish", "jobs", "--count=4", "--size=10")
+    page.click("Pause")
+    page.wait_for("paused", "#explanation")
+
+    page.click("Messages")
+    page.type("header", "tenant=a", Keys.ENTER)
+    wait_for("the filter", lambda: page.text("tbody").count("\n") < 2 and "later" in page.text("tbody"))
+    page.browser.find_element("css selector", "thead input").click()
+    page.click("Run now")
+    page.confirm("Run 1 message now?", "Run now", "Done for 1 message.")
+    assert counts(cluster, "jobs")["ready"] == 5
+    page.click("Move")
+    page.type("to", "other", Keys.ENTER)
+    page.wait_for("No messages match.")
+
+    page.click("Purge")
+    page.wait_for("Ready and delayed: 4 messages", "dialog")
+    ActionChains(page.browser).send_keys(Keys.ESCAPE).perform()
+    assert counts(cluster, "jobs")["ready"] == 4
+    page.click("Purge")
+    page.confirm("Purge jobs?", "Purge", "Purged 4 messages.")
+
+    page.open("/queues/other/messages")
+    page.wait_for("later")
+    page.browser.find_element("css selector", "tbody input").click()
+    page.click("Delete")
+    page.confirm("Delete 1 message?", "Delete", "Done for 1 message.")
+    assert counts(cluster, "other")["deleted"] == 1
+
+
+def test_search_sort_and_routing_with_10000_queues(cluster: Cluster, page: Dashboard, logs: Path) -> None:
+    bindings = {"queue-17": "order.*.eu", "queue-18": "order.#", "queue-19": "refund.#"}
+    definitions = {
+        "queues": [{"name": f"queue-{number}"} for number in range(10_000)],
+        "bindings": [
+            {"source": "amq.topic", "destination": queue, "destination_type": "queue", "routing_key": key}
+            for queue, key in bindings.items()
+        ],
+    }
+    (logs / "definitions.json").write_text(json.dumps(definitions))
+    cluster.cli("definitions", "import", str(logs / "definitions.json"))
+    cluster.cli("publish", "queue-7777", "--body=x")
+
+    page.open("/queues")
+    page.wait_for("1 to 50 of 10,000 queues")
+    page.click("Ready")
+    page.wait_for("queue-7777", "tbody tr")
+    ActionChains(page.browser).send_keys("/", "E-999").perform()
+    page.wait_for("1 to 11 of 11 queues")
+    page.browser.refresh()
+    page.wait_for("1 to 11 of 11 queues")
+
+    page.click("Routing")
+    page.type("key", "order.placed.eu")
+    page.wait_for("2 queues would get this message: queue-17, queue-18", "#route")
+    page.type("key", "invoice")
+    page.wait_for("No queue would get this message.", "#route")
+
+
+def test_logins_and_permissions_apply(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("vhost", "add", "shop")
+    for queue in ("shop.orders", "payroll"):
+        cluster.cli("queue", "declare", queue, "--vhost=shop")
+    cluster.cli("user", "add", "root", "--role=admin", "--password=secret")
+    cluster.cli("user", "add", "shop", "--password=pässword")
+    cluster.cli("permission", "set", "shop", "--vhost=shop", "--read=^shop")
+    cluster.cli("auth", "enable")
+
+    page.open("/queues")
+    page.type("name", "shop")
+    page.type("password", "wrong", Keys.ENTER)
+    page.wait_for("the password is wrong")
+    page.type("password", "pässword", Keys.ENTER)
+    page.wait_for("shop.orders")
+    assert "payroll" not in page.text("main")
+    page.click("Overview")
+    page.wait_for("All nodes are up")
+    page.click("Users")
+    page.wait_for("does not have the role admin")
+    page.click("Log out shop")
+    page.wait_for("Log in")
