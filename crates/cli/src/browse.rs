@@ -7,8 +7,8 @@ use crate::exit::Failure;
 use crate::filter::FilterArgs;
 use crate::json;
 use crate::message_text::{list_text, message_text};
-use crate::moment::now_ms;
 use crate::options::{Context, Options};
+use crate::timestamp::now_ms;
 use crate::values::{messages, state};
 
 /// Arguments of `browse`.

@@ -9,9 +9,9 @@ use crate::body::escaped_line;
 use crate::cluster::silence_text;
 use crate::exit::Failure;
 use crate::json;
-use crate::moment::{now_ms, rough};
 use crate::options::{Context, Options};
 use crate::table::{Align, table};
+use crate::timestamp::{now_ms, rough};
 
 /// Arguments of `connections`.
 #[derive(Debug, Args)]

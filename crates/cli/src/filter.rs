@@ -6,7 +6,7 @@ use clap::Args;
 use quorate_client::MessageFilter;
 
 use crate::json::millis;
-use crate::moment::now_ms;
+use crate::timestamp::now_ms;
 use crate::values::{duration, header};
 
 /// Message filters. A message must match all that are given.

@@ -27,7 +27,7 @@
 //! | `worker` | runs the `--exec` command for a message |
 //! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
 //! | `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
-//! | `values`, `moment` | parsing and formatting of sizes, durations, timestamps and pairs |
+//! | `values`, `timestamp` | parsing and formatting of sizes, durations, timestamps and pairs |
 
 #![allow(clippy::print_stderr, reason = "it talks to a person")]
 
@@ -50,7 +50,6 @@ mod lease;
 mod login;
 mod message;
 mod message_text;
-mod moment;
 mod options;
 mod output;
 mod permission;
@@ -63,6 +62,7 @@ mod quota;
 mod redrive;
 mod settle;
 mod table;
+mod timestamp;
 mod token;
 mod trace;
 mod transact;

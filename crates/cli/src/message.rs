@@ -9,8 +9,8 @@ use crate::browse::ViewArgs;
 use crate::exit::Failure;
 use crate::json;
 use crate::message_text::message_text;
-use crate::moment::{delivery_moment, now_ms};
 use crate::options::{Context, Options};
+use crate::timestamp::{delivery_time, now_ms};
 use crate::values::duration;
 
 /// Arguments of `message`.
@@ -66,7 +66,7 @@ enum MessageCommand {
     },
     /// Change the delivery time of ready or delayed messages
     #[command(
-        override_usage = "quorate message reschedule [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>> <--delay <DURATION>|--deliver-at <MOMENT>>",
+        override_usage = "quorate message reschedule [OPTIONS] <QUEUE> <MESSAGE_ID...|--dedup-id <DEDUP_ID>> <--delay <DURATION>|--deliver-at <TIME>>",
         group = ArgGroup::new("when").required(true).args(["delay", "deliver_at"]),
         after_help = "Examples:\n  quorate message reschedule reminders 17-0 --delay 2h\n  \
             quorate message reschedule reminders --dedup-id order-9 --deliver-at 2030-12-24T18:00:00Z",
@@ -78,7 +78,7 @@ enum MessageCommand {
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         delay: Option<Duration>,
         /// Deliver at this time: RFC 3339, or milliseconds since 1970
-        #[arg(long, value_name = "MOMENT", value_parser = delivery_moment)]
+        #[arg(long, value_name = "TIME", value_parser = delivery_time)]
         deliver_at: Option<u64>,
     },
     /// Make delayed messages ready immediately

@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_client::MessageInfo;
 
 use crate::body::{escaped, escaped_line};
-use crate::moment::{ago, ahead, lease_end_text, moment_text, rough};
 use crate::table::{Align, indented, pairs, table};
+use crate::timestamp::{ago, ahead, lease_end_text, rough, timestamp_text};
 use crate::values::bytes;
 
 /// One row for each message.
@@ -91,7 +91,7 @@ pub(crate) fn message_text(message: &MessageInfo, now_ms: u64) -> String {
     ];
     let mut add = |name, value: Option<String>| lines.extend(value.map(|value| (name, value)));
     let told = |text: &Option<String>| text.as_ref().map(|text| escaped_line(text));
-    add("expires", message.expires_at_ms.map(moment_text));
+    add("expires", message.expires_at_ms.map(timestamp_text));
     add("exchange", told(&message.exchange));
     add("routing key", told(&message.routing_key));
     add("priority", Some(message.priority.to_string()));
@@ -133,7 +133,7 @@ fn state_text(message: &MessageInfo, now_ms: u64) -> String {
         return format!(
             "{state}, ready {} at {}",
             ahead(ready_at, now_ms),
-            moment_text(ready_at)
+            timestamp_text(ready_at)
         );
     }
     if let Some(lease) = &message.lease {
@@ -151,16 +151,16 @@ fn state_text(message: &MessageInfo, now_ms: u64) -> String {
     match &message.dead {
         Some(dead) if dead.backlog => format!(
             "{state} since {}: {}, waits for its dead-letter target",
-            moment_text(dead.since_ms),
+            timestamp_text(dead.since_ms),
             dead.reason
         ),
-        Some(dead) => format!("{state} since {}: {}", moment_text(dead.since_ms), dead.reason),
+        Some(dead) => format!("{state} since {}: {}", timestamp_text(dead.since_ms), dead.reason),
         None => state.to_string(),
     }
 }
 
 fn at(ms: u64, now_ms: u64) -> String {
-    format!("{}, {}", moment_text(ms), ago(ms, now_ms))
+    format!("{}, {}", timestamp_text(ms), ago(ms, now_ms))
 }
 
 #[cfg(test)]

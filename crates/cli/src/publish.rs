@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, Subject, quoted};
 use crate::json;
-use crate::moment::delivery_moment;
 use crate::options::{Context, Options};
+use crate::timestamp::delivery_time;
 use crate::values::{duration, header, messages, positive_duration, size};
 
 /// Arguments of `publish`.
@@ -56,7 +56,7 @@ pub struct PublishArgs {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     delay: Option<Duration>,
     /// Delay delivery until this time: RFC 3339, or milliseconds since 1970
-    #[arg(long, value_name = "MOMENT", value_parser = delivery_moment)]
+    #[arg(long, value_name = "TIME", value_parser = delivery_time)]
     deliver_at: Option<u64>,
     /// Time to live: the message expires if it is not leased within this time
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]

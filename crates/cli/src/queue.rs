@@ -8,10 +8,10 @@ use serde_json::json;
 use crate::body::escaped;
 use crate::connections;
 use crate::exit::Failure;
-use crate::moment::{ago, now_ms};
 use crate::options::{Context, Options};
 use crate::queue_settings::{SettingsArgs, settings_pairs};
 use crate::table::{Align, indented, pairs, table};
+use crate::timestamp::{ago, now_ms};
 use crate::values::{bytes, messages, state};
 use crate::{hint, json};
 

@@ -7,9 +7,9 @@ use serde_json::json;
 
 use crate::exit::Failure;
 use crate::json;
-use crate::moment::moment_text;
 use crate::options::{Context, Options};
 use crate::table::Align;
+use crate::timestamp::timestamp_text;
 use crate::values::positive_duration;
 
 /// Arguments of `token`.
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: TokenArgs, context: &Context) -> Result<(), Failur
                     token.name.clone(),
                     token
                         .expires_at_ms
-                        .map_or_else(|| "never".to_owned(), moment_text),
+                        .map_or_else(|| "never".to_owned(), timestamp_text),
                 ]
             },
         ),

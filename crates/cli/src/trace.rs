@@ -10,9 +10,9 @@ use crate::body::escaped_line;
 use crate::cluster::silence_text;
 use crate::exit::Failure;
 use crate::json;
-use crate::moment::{lease_end_text, moment_text, rough};
 use crate::options::{Context, Options};
 use crate::table::{Align, indented, table};
+use crate::timestamp::{lease_end_text, rough, timestamp_text};
 use crate::values::header;
 
 /// Arguments of `trace`.
@@ -86,7 +86,7 @@ fn earliest(trace: &Trace) -> Option<&TracedNode> {
 fn begin_text(node: &TracedNode) -> String {
     match node.begins_at_ms {
         0 => format!("log index {}", node.begins_at_index),
-        ms => format!("log index {} ({})", node.begins_at_index, moment_text(ms)),
+        ms => format!("log index {} ({})", node.begins_at_index, timestamp_text(ms)),
     }
 }
 
@@ -133,7 +133,7 @@ fn timeline_text(events: &[&TraceEvent], addresses: &Addresses<'_>) -> String {
             let after = before.map(|before| event.at_ms.saturating_sub(before));
             before = Some(event.at_ms);
             [
-                moment_text(event.at_ms),
+                timestamp_text(event.at_ms),
                 after.map_or_else(String::new, |ms| format!("+{}", rough(Duration::from_millis(ms)))),
                 event.log_index.to_string(),
                 event.change.clone(),
@@ -189,7 +189,7 @@ fn about_text(event: &TraceEvent, addresses: &Addresses<'_>) -> String {
     }
     parts.extend(event.until_ms.map(|until| match event.change.as_str() {
         "leased" | "extended" => lease_end_text(event.at_ms, until),
-        _ => format!("ready from {}", moment_text(until)),
+        _ => format!("ready from {}", timestamp_text(until)),
     }));
     parts.join(", ")
 }

@@ -13,7 +13,7 @@ use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::usage::Meter;
 use crate::workload::{Counts, Shape, WINDOW_MAX, Workload};
-use crate::{Size, room};
+use crate::{Size, disk_space};
 
 /// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -193,9 +193,9 @@ impl BenchArgs {
     /// Estimated disk bytes that the fill needs on `nodes` nodes sharing one disk. `None` without `--fill` or with
     /// `--force`.
     #[must_use]
-    pub fn room_needed(&self, nodes: u64) -> Option<u64> {
+    pub fn disk_needed(&self, nodes: u64) -> Option<u64> {
         let messages = self.fill.filter(|_| !self.force)?;
-        Some(room::needed(nodes, messages, self.size.0))
+        Some(disk_space::needed(nodes, messages, self.size.0))
     }
 
     fn shape(&self) -> Shape {
@@ -380,8 +380,8 @@ mod tests {
     }
 
     #[test]
-    fn a_fill_needs_room_for_every_node_unless_it_is_forced() {
-        let needed = |arguments: &[&str]| parse(arguments).expect("they go together").room_needed(3);
+    fn a_fill_needs_disk_space_for_every_node_unless_it_is_forced() {
+        let needed = |arguments: &[&str]| parse(arguments).expect("they go together").disk_needed(3);
         let fill = ["--fill", "1000000", "--size", "2KiB"];
         assert_eq!(needed(&fill), Some(3 * 1_000_000 * (2_048 + 64) * 3));
         assert_eq!(needed(&[&fill[..], &["--force"]].concat()), None);

@@ -8,11 +8,11 @@
 //! | --- | --- |
 //! | [`workload`] | publishers, consumers and their live counters |
 //! | [`ledger`] | per-message records and the verdict |
-//! | `alarm` | a precise timer for pacing |
+//! | `timer` | a precise timer for pacing |
 //! | `stamp` | the sequence number and send time inside a body |
 //! | [`usage`] | CPU time, memory and disk writes of the nodes |
 //! | [`mod@bench`] | the command's options and phases |
-//! | [`room`] | the disk space check before a fill |
+//! | [`disk_space`] | the disk space check before a fill |
 //! | `report` | the report as a table and as JSON |
 //! | `series` | per-second statistics |
 //! | `plot` | an SVG plot of those statistics |
@@ -23,16 +23,16 @@
 
 #![allow(clippy::print_stdout, reason = "the report goes to standard output")]
 
-mod alarm;
 pub mod bench;
+pub mod disk_space;
 pub mod ledger;
 mod plot;
 pub mod progress;
 mod report;
-pub mod room;
 mod series;
 pub mod size;
 mod stamp;
+mod timer;
 pub mod usage;
 pub mod workload;
 

@@ -14,10 +14,10 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::alarm::Alarm;
 use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
+use crate::timer::Timer;
 
 /// Upper bound of the histograms, in microseconds.
 const LATENCY_MAX_US: u64 = 600_000_000;
@@ -102,7 +102,7 @@ struct Shared {
     /// Distinguishes this run's messages from others in the queue.
     run: u64,
     began: Instant,
-    alarm: Alarm,
+    timer: Timer,
     ledger: Ledger,
     /// Latencies and gaps are recorded now.
     measuring: AtomicBool,
@@ -142,7 +142,7 @@ impl Workload {
             queue: queue.into(),
             run: rand::random(),
             began: Instant::now(),
-            alarm: Alarm::new(),
+            timer: Timer::new(),
             ledger: Ledger::new(shape.publishers),
             shape,
             measuring: AtomicBool::new(false),
@@ -360,7 +360,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
                 // Overdue messages are sent immediately, in a burst.
                 if next_ns > shared.now_ns() {
                     shared
-                        .alarm
+                        .timer
                         .wait_until(shared.began + Duration::from_nanos(next_ns))
                         .await;
                 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use quorate_client::Client;
-use quorate_load::{Shape, Workload, room};
+use quorate_load::{Shape, Workload, disk_space};
 use quorate_test_cluster::Cluster;
 
 /// The allocator of `quorate bench`: the load generator competes with the nodes for CPU.
@@ -55,7 +55,12 @@ async fn main() -> Result<()> {
         log_engine,
     } = Arguments::parse();
     let dir = std::env::temp_dir();
-    room::check(&dir, 3, room::needed(3, messages, size as u64), room::free(&dir)?)?;
+    disk_space::check(
+        &dir,
+        3,
+        disk_space::needed(3, messages, size as u64),
+        disk_space::free(&dir)?,
+    )?;
     let mut cluster = Cluster::builder(3).log_engine(&log_engine).start().await?;
     let client = cluster.client().await?;
     let mut deep = workload(&client, "deep", size, None, Some(messages)).await?;

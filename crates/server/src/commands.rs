@@ -6,7 +6,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use quorate_cli::LoginOptions;
 use quorate_client::Client;
 use quorate_load::bench::BenchArgs;
-use quorate_load::room;
+use quorate_load::disk_space;
 use quorate_test_cluster::Cluster;
 
 use crate::build_info;
@@ -95,8 +95,8 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
     let kept = if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
-        if let Some(needed) = args.room_needed(BENCH_NODES) {
-            check_room(&dir, needed, room::free(&dir)?)?;
+        if let Some(needed) = args.disk_needed(BENCH_NODES) {
+            check_disk_space(&dir, needed, disk_space::free(&dir)?)?;
         }
         let cluster = engine
             .apply(Cluster::builder(BENCH_NODES as usize))
@@ -123,8 +123,8 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
     }
 }
 
-fn check_room(dir: &Path, needed: u64, free: u64) -> Result<(), Fatal> {
-    room::check(dir, BENCH_NODES, needed, free)
+fn check_disk_space(dir: &Path, needed: u64, free: u64) -> Result<(), Fatal> {
+    disk_space::check(dir, BENCH_NODES, needed, free)
         .map_err(|error| Fatal::usage(format!("{error}; --force skips this check")))
 }
 
@@ -138,10 +138,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fill_that_has_no_room_is_refused_with_what_to_do() {
+    fn a_fill_that_lacks_disk_space_is_refused_with_what_to_do() {
         let dir = Path::new("somewhere");
-        assert!(check_room(dir, 5 << 30, 5 << 30).is_ok());
-        let refused = check_room(dir, 900 << 30, 79 << 30).expect_err("there is no room");
+        assert!(check_disk_space(dir, 5 << 30, 5 << 30).is_ok());
+        let refused = check_disk_space(dir, 900 << 30, 79 << 30).expect_err("there is no room");
         let told = refused.to_string();
         for part in [
             "900GiB in somewhere",

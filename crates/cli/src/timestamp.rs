@@ -33,14 +33,14 @@ pub(crate) fn moment(text: &str) -> Result<u64, String> {
 
 /// A [moment] at which something is delivered: at most ten years ahead, which is
 /// the broker's bound. Cluster time has the last word, this clock may be wrong.
-pub(crate) fn delivery_moment(text: &str) -> Result<u64, String> {
+pub(crate) fn delivery_time(text: &str) -> Result<u64, String> {
     within_horizon(moment(text)?, now_ms())
 }
 
 fn within_horizon(at_ms: u64, now_ms: u64) -> Result<u64, String> {
     let latest_ms = now_ms.saturating_add(HORIZON_MS);
     if at_ms > latest_ms {
-        let latest = moment_text(latest_ms);
+        let latest = timestamp_text(latest_ms);
         return Err(format!("more than 10 years ahead; the latest is {latest}"));
     }
     Ok(at_ms)
@@ -70,7 +70,7 @@ fn two_digits(text: &str, end: i64) -> Option<i64> {
 }
 
 /// A moment in UTC, to the millisecond.
-pub(crate) fn moment_text(ms: u64) -> String {
+pub(crate) fn timestamp_text(ms: u64) -> String {
     if ms >= RFC3339_END_MS {
         return format!("{ms} ms since 1970");
     }
@@ -82,7 +82,7 @@ pub(crate) fn lease_end_text(since_ms: u64, until_ms: u64) -> String {
     if until_ms.saturating_sub(since_ms) > HORIZON_MS / 2 {
         return "without a timeout".to_owned();
     }
-    format!("until {}", moment_text(until_ms))
+    format!("until {}", timestamp_text(until_ms))
 }
 
 /// How long ago a moment is, such as `2m 3s ago`. One that is not over yet, by
@@ -153,10 +153,10 @@ mod tests {
     #[test]
     fn what_is_shown_can_be_typed() {
         for ms in [0, 1_796_083_200_123, RFC3339_END_MS - 1] {
-            assert_eq!(moment(&moment_text(ms)), Ok(ms));
+            assert_eq!(moment(&timestamp_text(ms)), Ok(ms));
         }
-        assert_eq!(moment_text(1_000), "1970-01-01T00:00:01.000Z");
-        assert_eq!(moment_text(u64::MAX), "18446744073709551615 ms since 1970");
+        assert_eq!(timestamp_text(1_000), "1970-01-01T00:00:01.000Z");
+        assert_eq!(timestamp_text(u64::MAX), "18446744073709551615 ms since 1970");
     }
 
     #[test]

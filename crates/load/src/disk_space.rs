@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fill_that_has_no_room_is_refused_with_what_to_do() {
+    fn a_fill_that_lacks_disk_space_is_refused_with_what_to_do() {
         let dir = Path::new(".");
         let free = free(dir).unwrap();
         check(dir, 3, 1, free).unwrap();

@@ -21,11 +21,11 @@ struct Shared {
 
 /// Wakes waiters at their deadlines. Its thread ends when it is dropped.
 #[derive(Debug)]
-pub(crate) struct Alarm {
+pub(crate) struct Timer {
     shared: Arc<Shared>,
 }
 
-impl Alarm {
+impl Timer {
     pub(crate) fn new() -> Self {
         let shared = Arc::new(Shared::default());
         let watched = Arc::downgrade(&shared);
@@ -54,7 +54,7 @@ impl Alarm {
     }
 }
 
-impl Drop for Alarm {
+impl Drop for Timer {
     fn drop(&mut self) {
         self.shared.changed.notify_one();
     }
@@ -88,12 +88,12 @@ mod tests {
 
     #[tokio::test]
     async fn everybody_wakes_in_order_and_not_early() {
-        let alarm = Alarm::new();
+        let timer = Timer::new();
         let start = Instant::now();
         let order = Mutex::new(Vec::new());
         let wait = async |millis: u64| {
             let moment = start + Duration::from_millis(millis);
-            alarm.wait_until(moment).await;
+            timer.wait_until(moment).await;
             assert!(Instant::now() >= moment);
             order.lock().unwrap().push(millis);
         };
