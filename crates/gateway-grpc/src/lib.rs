@@ -183,10 +183,11 @@ async fn run(
     let wrap = |error: Box<dyn std::error::Error + Send + Sync>| Error(error);
     let (reporter, health) = tonic_health::server::health_reporter();
     let reporting = tokio::spawn(report_health(broker.clone(), reporter));
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .map_err(|error| wrap(error.into()))?;
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
     let result = Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(10)))
@@ -219,7 +220,9 @@ async fn run(
         .add_service(AdminServer::new(service::Service).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(ClusterServer::new(service::Service))
         .add_service(health)
-        .add_service(reflection)
+        .add_service(reflection().build_v1().map_err(|error| wrap(error.into()))?)
+        // Python's reflection client and older tools know only this version.
+        .add_service(reflection().build_v1alpha().map_err(|error| wrap(error.into()))?)
         .serve_with_incoming_shutdown(incoming, shutdown)
         .await;
     reporting.abort();

@@ -36,6 +36,7 @@ def _suite(
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
 DASHBOARD = _suite("dashboard", 7, {"chromedriver": "chromium-driver"})
 FLOWER = _suite("flower", 1)
+GRPC = _suite("grpc", 2)
 OPENAPI = _suite("openapi", 1)
 PAGES = _suite("pages", 4, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 ZEROMQ = _suite("zeromq", 3)
