@@ -60,7 +60,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
         .await
         .map_err(failed)?;
 
-    eprintln!("waiting for the leader to write a snapshot");
+    note!("waiting for the leader to write a snapshot");
     let mut backup = client.cluster().backup().await?;
     let (mut index, mut length) = (0, 0);
     let mut told_at: Option<Instant> = None;
@@ -68,7 +68,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
         file.write_all(&part.data).await.map_err(failed)?;
         (index, length) = (part.index, length + part.data.len() as u64);
         if told_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
-            eprintln!(
+            note!(
                 "{} of about {}",
                 bytes(length),
                 bytes(part.estimated_bytes.max(length))

@@ -93,7 +93,7 @@ async fn warn_of_ignored_headers(exchange: &str, context: &Context) {
         return;
     };
     if let Some(kind) = info.kind.filter(|kind| *kind != ExchangeKind::Headers) {
-        eprintln!("quorate: exchange {exchange} is a {kind} exchange: it ignores the headers of the binding");
+        note!("quorate: exchange {exchange} is a {kind} exchange: it ignores the headers of the binding");
     }
 }
 

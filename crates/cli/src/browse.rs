@@ -9,7 +9,7 @@ use crate::json;
 use crate::message_text::{list_text, message_text};
 use crate::options::{Context, Options};
 use crate::timestamp::now_ms;
-use crate::values::{messages, state};
+use crate::values::{States, client_address, messages, states};
 
 /// Arguments of `browse`.
 #[derive(Debug, Args)]
@@ -23,9 +23,9 @@ pub struct BrowseArgs {
     /// Queue to browse
     queue: String,
     /// Only messages in these states: ready, delayed, leased, dead [default: all]
-    #[arg(long, value_name = "STATE,…", value_delimiter = ',', value_parser = state(&["ready", "delayed", "leased", "dead"]),
-        hide_possible_values = true, help_heading = "Which messages")]
-    state: Vec<MessageState>,
+    #[arg(long, value_name = "STATE,…", value_parser = states(&["ready", "delayed", "leased", "dead"]),
+        help_heading = "Which messages")]
+    state: Vec<States>,
     /// Also show headers and body
     #[arg(long)]
     body: bool,
@@ -69,7 +69,7 @@ pub(crate) struct ViewArgs {
     #[arg(long, conflicts_with = "at")]
     local: bool,
     /// Read the local state of the node at this client address
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", value_parser = client_address)]
     at: Option<String>,
 }
 
@@ -96,7 +96,10 @@ struct Part {
 }
 
 pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failure> {
-    let mut filter = args.filter.filter().states(args.state);
+    let mut filter = args
+        .filter
+        .filter()
+        .states(args.state.into_iter().flat_map(|states| states.0));
     if let Some(redrive) = args.redrive {
         filter = filter.redrive(redrive);
     }
@@ -121,7 +124,7 @@ pub(crate) async fn schedule(args: ScheduleArgs, context: &Context) -> Result<()
     let (part, later) = soonest(browse, limit).await.map_err(Failure::of_queue(&queue))?;
     show(&part, &queue, context)?;
     if later > 0 && !context.output.is_json() {
-        eprintln!("{} more due later: a higher --limit shows them", messages(later));
+        note!("{} more due later: a higher --limit shows them", messages(later));
     }
     Ok(())
 }
@@ -205,9 +208,9 @@ fn show(part: &Part, queue: &str, context: &Context) -> Result<(), Failure> {
         }
         return Ok(());
     }
-    context.output.bytes(part_text(part, now_ms()).as_bytes())?;
+    context.output.text(&part_text(part, now_ms()))?;
     if let Some(next) = part.next {
-        eprintln!("there may be more in queue {queue}: to continue, repeat the command with --from {next}");
+        note!("there may be more in queue {queue}: to continue, repeat the command with --from {next}");
     }
     Ok(())
 }

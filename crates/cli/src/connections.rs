@@ -6,10 +6,10 @@ use clap::Args;
 use quorate_client::{ConnectionInfo, ConsumerInfo, Member};
 
 use crate::body::escaped_line;
-use crate::cluster::silence_text;
 use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::status::silence_text;
 use crate::table::{Align, table};
 use crate::timestamp::{now_ms, rough};
 

@@ -12,7 +12,6 @@ use crate::exit::{Class, Failure, quoted};
 use crate::interrupts::Interrupts;
 use crate::json;
 use crate::options::{Context, Options};
-use crate::output::note;
 use crate::pipe::Pipe;
 use crate::values::{messages, positive_duration};
 use crate::worker::{self, Outcome};
@@ -188,11 +187,14 @@ impl Session<'_> {
     /// Reports that the queue is paused, once per pause.
     fn tell_paused(&mut self, paused: bool) {
         if paused && !self.paused {
-            note(&self.context.hint(&format!(
-                "quorate: queue {0} is paused and not empty; waiting for `quorate queue resume {1}`",
-                self.args.queue,
-                quoted(&self.args.queue)
-            )));
+            note!(
+                "{}",
+                self.context.hint(&format!(
+                    "quorate: queue {0} is paused and not empty; waiting for `quorate queue resume {1}`",
+                    self.args.queue,
+                    quoted(&self.args.queue)
+                ))
+            );
         }
         self.paused = paused;
     }
@@ -253,7 +255,7 @@ impl Session<'_> {
                         if last {
                             break None;
                         }
-                        note("quorate: waiting for the command to end; interrupt again to kill it");
+                        note!("quorate: waiting for the command to end; interrupt again to kill it");
                         last = true;
                     }
                 }
@@ -269,11 +271,10 @@ impl Session<'_> {
                 return self.give_back(delivery, Failure::OutputClosed).await;
             }
             Some(Outcome::Failed(why)) => {
-                note(&worker::failed_line(
-                    &delivery,
-                    &why,
-                    self.context.output.is_json(),
-                ));
+                note!(
+                    "{}",
+                    worker::failed_line(&delivery, &why, self.context.output.is_json(),)
+                );
                 delivery.nack(why)
             }
             None => return self.give_back(delivery, Failure::Interrupted).await,
@@ -302,7 +303,7 @@ fn tell(result: Result<quorate_client::Settled, quorate_client::Error>) -> u64 {
     match result {
         Ok(_) => 0,
         Err(error) => {
-            note(&format!("quorate: a message was not settled: {error}"));
+            note!("quorate: a message was not settled: {error}");
             1
         }
     }

@@ -11,7 +11,6 @@ use serde_json::json;
 use crate::body::escaped_line;
 use crate::exit::{Class, Failure};
 use crate::options::{Context, Options};
-use crate::output::note;
 use crate::table::{Align, table};
 use crate::{input, json};
 
@@ -125,7 +124,7 @@ async fn export(file: &Path, context: &Context) -> Result<(), Failure> {
     definitions
         .notes
         .iter()
-        .for_each(|line| note(&format!("quorate: {}", escaped_line(line))));
+        .for_each(|line| note!("quorate: {}", escaped_line(line)));
     let content = json::escape_controls(definitions.json) + "\n";
     if file == Path::new("-") {
         return context.output.bytes(content.as_bytes());

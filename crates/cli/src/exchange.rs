@@ -174,10 +174,10 @@ async fn list(context: &Context) -> Result<(), Failure> {
     if rows.is_empty() {
         let hint =
             context.hint("no exchanges; create one with `quorate exchange declare NAME --kind direct`");
-        eprintln!("{hint}");
+        note!("{hint}");
         return Ok(());
     }
-    context.output.bytes(list_text(&rows).as_bytes())
+    context.output.text(&list_text(&rows))
 }
 
 fn row(exchange: &ExchangeInfo) -> [String; 6] {

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use quorate_client::{Error, Reason, Refusal, Sought};
 use serde_json::{Value, json};
 
-use crate::body::escaped;
 use crate::{hint, json};
 
 /// Why a command failed.
@@ -106,11 +105,11 @@ impl Failure {
     pub(crate) fn report(&self, json: bool, vhost: Option<&str>) -> ExitCode {
         if !matches!(self, Failure::OutputClosed) {
             if json {
-                eprintln!("{}", json::text(&self.to_json(vhost)));
+                note!("{}", json::text(&self.to_json(vhost)));
             } else {
-                eprintln!("quorate: {}", escaped(self.message().as_bytes()));
+                note!("quorate: {}", self.message());
                 if let Some(advice) = self.advice(vhost) {
-                    eprintln!("  {advice}");
+                    note!("  {advice}");
                 }
             }
         }

@@ -58,7 +58,7 @@ impl FilterArgs {
             filter = filter.dedup_id(dedup_id);
         }
         if let Some(reason) = &self.reason {
-            filter = filter.reason(reason);
+            filter = filter.reason(reason.to_lowercase());
         }
         filter
     }

@@ -8,17 +8,21 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use crate::exit::Failure;
 
-/// Opens a text file, or standard input for `-`. A byte order mark is removed, and UTF-16 that has one becomes UTF-8.
-pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
-    let bytes: Box<dyn io::Read + Send> = match path == Path::new("-") {
+/// Opens a file, or standard input for `-`.
+pub(crate) fn open(path: &Path) -> Result<Box<dyn io::Read + Send>, Failure> {
+    Ok(match path == Path::new("-") {
         true => Box::new(io::stdin()),
         false => Box::new(File::open(path).map_err(failed(path))?),
-    };
+    })
+}
+
+/// Opens text. A byte order mark is removed, and UTF-16 that has one becomes UTF-8.
+pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
     Ok(BufReader::new(
         DecodeReaderBytesBuilder::new()
             .utf8_passthru(true)
             .strip_bom(true)
-            .build(bytes),
+            .build(open(path)?),
     ))
 }
 
@@ -43,5 +47,8 @@ pub(crate) fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure
 }
 
 pub(crate) fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure + use<> {
-    Failure::io(format!("read {}", path.display()))
+    Failure::io(match path == Path::new("-") {
+        true => "read standard input".to_owned(),
+        false => format!("read {}", path.display()),
+    })
 }

@@ -40,7 +40,7 @@ pub(crate) async fn run(args: LeaseArgs, context: &Context) -> Result<(), Failur
     }
     let deliveries = call.send().await.map_err(Failure::of_queue(&args.queue))?;
     if deliveries.is_empty() && !context.output.is_json() {
-        eprintln!("no message in queue {}", args.queue);
+        note!("no message in queue {}", args.queue);
     }
     for delivery in &deliveries {
         context

@@ -19,17 +19,20 @@
 //! | `queue`, `exchange`, `binding` | queues and routing |
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | publishing, consuming and settling |
 //! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
-//! | `cluster`, `backup` | node status, membership and backups |
+//! | `cluster`, `status`, `backup` | node status, membership and backups |
 //! | `vhost`, `connections` | vhosts and client connections |
 //! | `definitions` | RabbitMQ's definitions files |
 //! | `user`, `permission`, `token`, `quota`, `auth` | access control |
 //! | `queue_settings`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
 //! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
-//! | `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
+//! | `input`, `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
 //! | `values`, `timestamp` | parsing and formatting of sizes, durations, timestamps and pairs |
 
-#![allow(clippy::print_stderr, reason = "it talks to a person")]
+#![deny(clippy::print_stderr)]
+
+#[macro_use]
+mod output;
 
 mod auth;
 mod backup;
@@ -51,7 +54,6 @@ mod login;
 mod message;
 mod message_text;
 mod options;
-mod output;
 mod permission;
 #[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
 mod pipe;
@@ -61,6 +63,7 @@ mod queue_settings;
 mod quota;
 mod redrive;
 mod settle;
+mod status;
 mod table;
 mod timestamp;
 mod token;
@@ -78,7 +81,9 @@ use quorate_json as json;
 
 use exit::Failure;
 pub use login::LoginOptions;
-use options::{Context, Options};
+use options::Context;
+pub use options::Options;
+pub use values::endpoints;
 
 /// The commands, to be flattened into a program's own.
 #[derive(Debug, Subcommand)]
@@ -330,13 +335,14 @@ mod tests {
     #[test]
     fn what_makes_no_sense_is_a_usage_error() {
         for line in [
-            "publish jobs",
+            "publish jobs a --body b",
+            "publish jobs a --exchange orders",
+            "publish jobs --lines --dedup-id a",
             "publish jobs --body a --file b",
             "publish jobs --body a --size 1KiB",
             "publish jobs --body a --header novalue",
             "publish jobs --body a --delay soon",
             "publish --body a",
-            "publish jobs --exchange orders --body a",
             "publish jobs --routing-key a --body a",
             "publish jobs --mandatory --body a",
             "publish jobs --body a --priority 10",
@@ -354,6 +360,7 @@ mod tests {
             "queue declare jobs --group-weight a=1001",
             "queue declare jobs --single-active-consumer=perhaps",
             "queue purge jobs --state leased",
+            "queue purge jobs --state ,",
             "browse",
             "browse jobs --state acked",
             "browse jobs --reason sadness",

@@ -77,7 +77,7 @@ enum MessageCommand {
         /// Deliver after this delay, counted from now
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         delay: Option<Duration>,
-        /// Deliver at this time: RFC 3339, or milliseconds since 1970
+        /// Deliver at this time: RFC 3339, or Unix seconds or milliseconds
         #[arg(long, value_name = "TIME", value_parser = delivery_time)]
         deliver_at: Option<u64>,
     },
@@ -190,10 +190,10 @@ fn tell(
     let name = named(selector, &result.message_id);
     match &result.result {
         _ if context.output.is_json() => context.output.line(&json::operated(result, done)),
-        Ok(()) => context.output.bytes(format!("{done} {name}\n").as_bytes()),
+        Ok(()) => context.output.text(&format!("{done} {name}\n")),
         Err(_) if count == 1 => Ok(()),
         Err(error) => {
-            eprintln!("{name}: {error}");
+            note!("{name}: {error}");
             Ok(())
         }
     }

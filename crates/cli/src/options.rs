@@ -9,7 +9,7 @@ use crate::exit::Failure;
 use crate::hint;
 use crate::login::LoginOptions;
 use crate::output::Output;
-use crate::values::duration;
+use crate::values::{duration, endpoints};
 
 /// Where `quorate dev` and a default configuration listen.
 pub(crate) const ENDPOINTS_DEFAULT: [&str; 3] = ["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420"];
@@ -19,7 +19,7 @@ const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Options of every command.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Options {
+pub struct Options {
     /// Client addresses of nodes, separated by commas; one reachable node is enough [default:
     /// 127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420]
     #[arg(
@@ -60,7 +60,18 @@ pub(crate) struct Context {
 
 impl Context {
     pub(crate) fn new(options: &Options) -> Result<Self, Failure> {
-        let given = options.endpoint.clone().filter(|endpoints| !endpoints.is_empty());
+        let given = options
+            .endpoint
+            .as_deref()
+            .map(endpoints)
+            .transpose()
+            .map_err(Failure::Usage)?;
+        if given.as_ref().is_some_and(Vec::is_empty) {
+            // An unset variable in a script must not select the default cluster.
+            return Err(Failure::Usage(
+                "--endpoint or QUORATE_ENDPOINT is empty".to_owned(),
+            ));
+        }
         let endpoints_guessed = given.is_none();
         let endpoints = given.unwrap_or_else(|| ENDPOINTS_DEFAULT.map(str::to_owned).to_vec());
         let client = options

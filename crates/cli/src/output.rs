@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use serde_json::{Value, json};
 
-use crate::body::escaped_line;
+use crate::body::{escaped, escaped_line};
 use crate::exit::Failure;
 use crate::json;
 use crate::table::{Align, table};
@@ -53,7 +53,7 @@ impl Output {
         if self.json {
             self.line(&json())
         } else {
-            self.bytes(text().as_bytes())
+            self.text(&text())
         }
     }
 
@@ -87,15 +87,27 @@ impl Output {
             .try_for_each(|name| self.show(|| json!({ "name": name }), || format!("{name}\n")))
     }
 
+    /// Prints text. Control characters other than line ends and tabs are escaped.
+    pub(crate) fn text(self, text: &str) -> Result<(), Failure> {
+        self.bytes(escaped(text.as_bytes()).as_bytes())
+    }
+
     pub(crate) fn bytes(self, bytes: &[u8]) -> Result<(), Failure> {
         let mut out = io::stdout().lock();
         written(out.write_all(bytes).and_then(|()| out.flush()))
     }
 }
 
-/// Writes a line to standard error. Unlike `eprintln!` it does not panic if the reader has gone.
-pub(crate) fn note(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
+/// Writes a line to standard error. Unlike `eprintln!` it escapes control characters, and does not panic if the reader has gone.
+macro_rules! note {
+    ($($arguments:tt)*) => {
+        $crate::output::write_error(&(format!($($arguments)*) + "
+"))
+    };
+}
+
+pub(crate) fn write_error(text: &str) {
+    let _ = io::stderr().write_all(escaped(text.as_bytes()).as_bytes());
 }
 
 pub(crate) fn written(result: io::Result<()>) -> Result<(), Failure> {

@@ -1,28 +1,30 @@
 //! `quorate publish`
 
 use std::collections::VecDeque;
-use std::io::Read as _;
+use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{ArgGroup, Args};
-use quorate_client::{Confirm, Message, Published, Target};
+use futures_util::FutureExt as _;
+use quorate_client::{Message, Published, Target};
 use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, Subject, quoted};
-use crate::json;
 use crate::options::{Context, Options};
+use crate::output::write_error;
 use crate::timestamp::delivery_time;
 use crate::values::{duration, header, messages, positive_duration, size};
+use crate::{input, json};
 
 /// Arguments of `publish`.
 #[derive(Debug, Args)]
 #[command(
-    group = ArgGroup::new("where").required(true).args(["queue", "exchange"]),
-    group = ArgGroup::new("what").required(true).multiple(true).args(["body", "file", "count"]),
-    after_help = "Examples:\n  quorate publish jobs --body 'resize 17.png' --header trace=a1b2\n  \
+    override_usage = "quorate publish [OPTIONS] <QUEUE|--exchange <EXCHANGE>> [BODY]",
+    after_help = "Examples:\n  quorate publish jobs 'resize 17.png' --header trace=a1b2\n  \
+        quorate publish jobs --lines --file jobs.jsonl\n  \
         quorate publish jobs --body 'invoice 9' --dedup-id invoice-9 --group tenant-a --delay 10s\n  \
         quorate publish --exchange orders --routing-key eu.paid --mandatory --body 'order 9'"
 )]
@@ -30,15 +32,19 @@ pub struct PublishArgs {
     #[command(flatten)]
     pub(crate) options: Options,
     /// Queue to publish to
+    #[arg(required_unless_present = "exchange")]
     queue: Option<String>,
+    /// Message body; - is standard input [default: standard input, if that is not a terminal]
+    #[arg(value_name = "BODY", conflicts_with_all = ["exchange", "body", "file", "size", "lines"])]
+    text: Option<String>,
     /// Exchange to publish to, instead of a queue
     #[arg(long)]
     exchange: Option<String>,
     /// Routing key for a direct or topic exchange
-    #[arg(long, value_name = "KEY", conflicts_with = "queue")]
+    #[arg(long, value_name = "KEY", requires = "exchange")]
     routing_key: Option<String>,
     /// Refuse an unroutable message [default: drop it]
-    #[arg(long, conflicts_with = "queue")]
+    #[arg(long, requires = "exchange")]
     mandatory: bool,
     /// Message body, as text
     #[arg(long, value_name = "TEXT", conflicts_with = "file")]
@@ -46,6 +52,9 @@ pub struct PublishArgs {
     /// Read the body from this file; - is standard input
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
+    /// Publish each line of --file or standard input as a message, except empty lines
+    #[arg(long, conflicts_with_all = ["body", "count", "dedup_id"])]
+    lines: bool,
     /// Publish this many messages: copies of the given body, or numbered messages if there is none
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -55,7 +64,7 @@ pub struct PublishArgs {
     /// Delay delivery by this long
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     delay: Option<Duration>,
-    /// Delay delivery until this time: RFC 3339, or milliseconds since 1970
+    /// Delay delivery until this time: RFC 3339, or Unix seconds or milliseconds
     #[arg(long, value_name = "TIME", value_parser = delivery_time)]
     deliver_at: Option<u64>,
     /// Time to live: the message expires if it is not leased within this time
@@ -83,36 +92,101 @@ const BODY_BYTES_MAX: u64 = 16 << 20;
 /// flight.
 const CONFIRMS_KEPT: usize = 4_096;
 
-pub(crate) async fn run(args: PublishArgs, context: &Context) -> Result<(), Failure> {
+/// How often a bulk publish reports its progress.
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+
+pub(crate) async fn run(mut args: PublishArgs, context: &Context) -> Result<(), Failure> {
+    // With --exchange, the only positional argument is the body.
+    if args.exchange.is_some() && args.queue.is_some() {
+        if args.body.is_some() || args.file.is_some() || args.count.is_some() || args.lines {
+            return Err(Failure::Usage("give either a queue or --exchange".to_owned()));
+        }
+        args.text = args.queue.take();
+    }
     if args.size.is_some_and(|size| size > BODY_BYTES_MAX) {
-        return Err(Failure::Usage("a message can be at most 16 MiB".to_owned()));
+        return Err(too_large("a message"));
+    }
+    if args.lines {
+        return publish_many(
+            &args,
+            lines(args.file.as_deref().unwrap_or(Path::new("-")))?,
+            context,
+        )
+        .await;
     }
     let body = given_body(&args)?;
     match args.count {
-        Some(count) => publish_many(&args, body.as_ref(), count, context).await,
-        None => publish_one(&args, body.unwrap_or_default(), context).await,
+        Some(count) => {
+            let bodies = (1..=count).map(|n| Ok((n, body.clone().unwrap_or_else(|| numbered(n, args.size)))));
+            publish_many(&args, bodies, context).await
+        }
+        None => publish_one(&args, body.map_or_else(piped_body, Ok)?, context).await,
     }
 }
 
 fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {
-    if let Some(body) = &args.body {
-        return Ok(Some(body.clone().into()));
+    match (&args.text, &args.body, &args.file) {
+        (Some(text), ..) if text == "-" => read_body(Path::new("-")).map(Some),
+        (Some(text), ..) | (_, Some(text), _) => Ok(Some(text.clone().into())),
+        (.., file) => file.as_deref().map(read_body).transpose(),
     }
-    let Some(path) = &args.file else { return Ok(None) };
-    let mut bytes = Vec::new();
-    if path == Path::new("-") {
-        // One byte more shows that it is too large, without reading all of it.
-        let mut input = std::io::stdin().lock().take(BODY_BYTES_MAX + 1);
-        input
-            .read_to_end(&mut bytes)
-            .map_err(Failure::io("read standard input"))?;
+}
+
+/// An empty input is refused, because it usually means that a script forgot the body.
+fn piped_body() -> Result<Bytes, Failure> {
+    let body = if std::io::stdin().is_terminal() {
+        Bytes::new()
     } else {
-        bytes = std::fs::read(path).map_err(Failure::io(format!("read {}", path.display())))?;
+        read_body(Path::new("-"))?
+    };
+    if body.is_empty() {
+        return Err(Failure::Usage("there is no body: give it as an argument, with --file, or on standard input; --body '' is an empty one".to_owned()));
     }
+    Ok(body)
+}
+
+fn read_body(path: &Path) -> Result<Bytes, Failure> {
+    let mut bytes = Vec::new();
+    // One byte more shows that it is too large, without reading all of it.
+    input::open(path)?
+        .take(BODY_BYTES_MAX + 1)
+        .read_to_end(&mut bytes)
+        .map_err(input::failed(path))?;
     if bytes.len() as u64 > BODY_BYTES_MAX {
-        return Err(Failure::Usage("a message can be at most 16 MiB".to_owned()));
+        return Err(too_large("a message"));
     }
-    Ok(Some(bytes.into()))
+    Ok(bytes.into())
+}
+
+/// The lines that are not empty, with their numbers and without their line ends.
+fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failure>>, Failure> {
+    let mut text = input::open_text(path)?;
+    let read = move |number: u64| {
+        let mut line = Vec::new();
+        if text
+            .by_ref()
+            .take(BODY_BYTES_MAX + 2)
+            .read_until(b'\n', &mut line)
+            .map_err(input::failed(path))?
+            == 0
+        {
+            return Ok(None);
+        }
+        line.pop_if(|byte| *byte == b'\n');
+        line.pop_if(|byte| *byte == b'\r');
+        if line.len() as u64 > BODY_BYTES_MAX {
+            return Err(too_large(&format!("line {number}")));
+        }
+        Ok(Some((number, Bytes::from(line))))
+    };
+    Ok((1..)
+        .map(read)
+        .map_while(Result::transpose)
+        .filter(|line| !line.as_ref().is_ok_and(|(_, body)| body.is_empty())))
+}
+
+fn too_large(what: &str) -> Failure {
+    Failure::Usage(format!("{what} can be at most 16 MiB"))
 }
 
 async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Result<(), Failure> {
@@ -128,7 +202,7 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
         || format!("{}\n", published.message_id()),
     )?;
     if !context.output.is_json() {
-        eprint!("{}", context.hint(&note(&args.subject(), &published)));
+        write_error(&context.hint(&note(&args.subject(), &published)));
     }
     Ok(())
 }
@@ -149,31 +223,49 @@ fn note(subject: &Subject, published: &Published) -> String {
     String::new()
 }
 
+/// Publishes numbered bodies in order. If reading one fails, those before it are still confirmed and reported.
 async fn publish_many(
     args: &PublishArgs,
-    body: Option<&Bytes>,
-    count: u64,
+    bodies: impl Iterator<Item = Result<(u64, Bytes), Failure>>,
     context: &Context,
 ) -> Result<(), Failure> {
     let publisher = context.client.publisher(args.target()).start();
-    let mut tally = Tally::default();
-    let mut confirms = VecDeque::new();
-    let start = Instant::now();
-    for n in 1..=count {
-        let body = body.cloned().unwrap_or_else(|| numbered(n, args.size));
-        confirms.push_back(publisher.send(message(args, body)).await);
-        if confirms.len() > CONFIRMS_KEPT
-            && let Some(confirm) = confirms.pop_front()
+    let (mut tally, mut confirms, mut input) = (
+        Tally {
+            unit: if args.lines { "line" } else { "message" },
+            ..Tally::default()
+        },
+        VecDeque::new(),
+        Ok(()),
+    );
+    let (start, mut reported) = (Instant::now(), Instant::now());
+    let shows_progress = !context.output.is_json() && (args.lines || std::io::stderr().is_terminal());
+    for (number, body) in bodies.map_while(|body| body.map_err(|failure| input = Err(failure)).ok()) {
+        confirms.push_back((number, publisher.send(message(args, body)).await));
+        while let (must_wait, Some((number, confirm))) =
+            (confirms.len() > CONFIRMS_KEPT, confirms.front_mut())
         {
-            tally.add(confirm).await;
+            let Some(result) = (if must_wait {
+                Some(confirm.await)
+            } else {
+                confirm.now_or_never()
+            }) else {
+                break;
+            };
+            tally.add(*number, result);
+            confirms.pop_front();
         }
         // If the first message is refused, for example because the queue is missing, the rest would be too.
         if tally.published == 0 && tally.failed > 0 {
             break;
         }
+        if shows_progress && reported.elapsed() >= PROGRESS_EVERY {
+            note!("{} published, at {} {number}", tally.published, tally.unit);
+            reported = Instant::now();
+        }
     }
-    for confirm in confirms {
-        tally.add(confirm).await;
+    for (number, confirm) in confirms {
+        tally.add(number, confirm.await);
     }
     publisher.close().await;
     let elapsed = start.elapsed();
@@ -187,7 +279,7 @@ async fn publish_many(
         || tally.to_text(&args.subject(), elapsed),
     )?;
     match &tally.first_error {
-        None => Ok(()),
+        None => input,
         Some(error) => Err(Failure::Partly {
             class: tally.worst,
             message: tally.failure_text(error),
@@ -205,6 +297,10 @@ struct Tally {
     unknown: u64,
     worst: Class,
     first_error: Option<quorate_client::Error>,
+    /// The number of the line or message that had the first error.
+    first_failed: u64,
+    /// `line` or `message`.
+    unit: &'static str,
 }
 
 impl Default for Tally {
@@ -217,13 +313,15 @@ impl Default for Tally {
             unknown: 0,
             worst: Class::Ok,
             first_error: None,
+            first_failed: 0,
+            unit: "message",
         }
     }
 }
 
 impl Tally {
-    async fn add(&mut self, confirm: Confirm) {
-        match confirm.await {
+    fn add(&mut self, number: u64, result: quorate_client::Result<Published>) {
+        match result {
             Ok(published) => {
                 self.published += 1;
                 self.duplicates += published.duplicates.len() as u64;
@@ -236,7 +334,9 @@ impl Tally {
                     self.failed += 1;
                 }
                 self.worst = self.worst.max(Class::of(&error));
-                self.first_error.get_or_insert(error);
+                if self.first_error.is_none() {
+                    (self.first_error, self.first_failed) = (Some(error), number);
+                }
             }
         }
     }
@@ -249,7 +349,12 @@ impl Tally {
             .filter(|(count, _)| *count > 0)
             .map(|(count, what)| format!("{} {what}", messages(count)))
             .collect();
-        format!("{}; the first error: {first}", parts.join(", "))
+        format!(
+            "{}; the first error, at {} {}: {first}",
+            parts.join(", "),
+            self.unit,
+            self.first_failed
+        )
     }
 
     fn to_json(&self, subject: &Subject, elapsed: Duration) -> Value {
@@ -365,15 +470,16 @@ mod tests {
         let tally = |failed, unknown| Tally {
             failed,
             unknown,
+            first_failed: 7,
             ..Tally::default()
         };
         assert_eq!(
             tally(3, 0).failure_text(&error),
-            "3 messages certainly not published; the first error: invalid: x"
+            "3 messages certainly not published; the first error, at message 7: invalid: x"
         );
         assert_eq!(
             tally(1, 2).failure_text(&error),
-            "1 message certainly not published, 2 messages with an unknown outcome; the first error: \
+            "1 message certainly not published, 2 messages with an unknown outcome; the first error, at message 7: \
              invalid: x"
         );
     }

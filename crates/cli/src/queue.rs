@@ -12,7 +12,7 @@ use crate::options::{Context, Options};
 use crate::queue_settings::{SettingsArgs, settings_pairs};
 use crate::table::{Align, indented, pairs, table};
 use crate::timestamp::{ago, now_ms};
-use crate::values::{bytes, messages, state};
+use crate::values::{States, bytes, messages, states};
 use crate::{hint, json};
 
 /// Arguments of `queue`.
@@ -87,10 +87,10 @@ enum QueueCommand {
     Purge {
         /// Name of the queue
         queue: String,
-        /// States of the messages to remove
-        #[arg(long, value_name = "STATE,…", value_delimiter = ',', value_parser = state(&["ready", "delayed", "dead"]),
+        /// States of the messages to remove: ready, delayed, dead
+        #[arg(long, value_name = "STATE,…", value_parser = states(&["ready", "delayed", "dead"]),
             default_value = "ready,delayed")]
-        state: Vec<MessageState>,
+        state: Vec<States>,
     },
     /// Delete a queue with all its messages
     #[command(after_help = "Example:\n  quorate queue delete jobs --if-empty --if-unused")]
@@ -119,7 +119,14 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
         QueueCommand::Update { queue, settings } => update(&queue, (*settings).into(), context).await,
         QueueCommand::Pause { queue } => pause(&queue, true, context).await,
         QueueCommand::Resume { queue } => pause(&queue, false, context).await,
-        QueueCommand::Purge { queue, state } => purge(&queue, state, context).await,
+        QueueCommand::Purge { queue, state } => {
+            purge(
+                &queue,
+                state.into_iter().flat_map(|states| states.0).collect(),
+                context,
+            )
+            .await
+        }
         QueueCommand::Delete {
             queue,
             if_empty,
@@ -160,13 +167,13 @@ async fn list(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     if rows.is_empty() {
-        eprintln!(
+        note!(
             "{}",
             context.hint("no queues; create one with `quorate queue declare NAME`")
         );
         return Ok(());
     }
-    context.output.bytes(list_text(&rows).as_bytes())
+    context.output.text(&list_text(&rows))
 }
 
 fn row(queue: &QueueInfo) -> [String; 8] {

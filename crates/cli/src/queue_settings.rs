@@ -61,7 +61,7 @@ pub(crate) struct SettingsArgs {
     #[arg(long, conflicts_with = "group_weight")]
     no_group_weights: bool,
     /// Deliver to one consumer at a time; =false turns this off [new queue: false]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
     single_active_consumer: Option<bool>,
     /// How long dedup ids are kept, 0s = no deduplication [new queue: 5m]
     #[arg(long, value_name = "DURATION", value_parser = duration)]

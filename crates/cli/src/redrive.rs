@@ -131,7 +131,7 @@ async fn follow(mut batches: impl Batches, context: &Context) -> Result<Tally, F
             Some(Err(error)) => tally.stopped = Some(error),
         }
         if !context.output.is_json() && shown.elapsed() >= PROGRESS_PAUSE {
-            eprintln!("{} redriven, {} refused", tally.redriven, tally.refused);
+            note!("{} redriven, {} refused", tally.redriven, tally.refused);
             shown = Instant::now();
         }
     }
@@ -151,10 +151,10 @@ async fn next(
             batch = &mut batch => return batch,
             () = interrupts.next() => {
                 if *interrupted {
-                    eprintln!("quorate: one more batch than reported may have been redriven");
+                    note!("quorate: one more batch than reported may have been redriven");
                     return None;
                 }
-                eprintln!("quorate: waiting for the batch to end; interrupt again to exit immediately");
+                note!("quorate: waiting for the batch to end; interrupt again to exit immediately");
                 *interrupted = true;
             }
         }

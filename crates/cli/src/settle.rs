@@ -128,9 +128,9 @@ async fn settle(
             if context.output.is_json() {
                 context.output.line(&json::settlement(token, done, &result))?;
             } else if let Err(error) = &result {
-                eprintln!("{token}: {error}");
+                note!("{token}: {error}");
             } else {
-                context.output.bytes(format!("{done} {token}\n").as_bytes())?;
+                context.output.text(&format!("{done} {token}\n"))?;
             }
             errors.extend(result.err());
         }

@@ -51,6 +51,31 @@ pub(crate) fn pairs(pairs: &[(&str, String)]) -> String {
         .collect()
 }
 
+/// Breaks lines at 100 columns. A command in backticks stays on one line, so that it can be copied.
+pub(crate) fn wrapped(text: &str) -> String {
+    const COLUMNS: usize = 100;
+    let mut wrapped = String::new();
+    for line in text.lines() {
+        let (mut is_quoted, mut column) = (false, 0);
+        let words = line.split(|character| {
+            is_quoted ^= character == '`';
+            character == ' ' && !is_quoted
+        });
+        for word in words {
+            let width = word.chars().count();
+            match column {
+                0 => {}
+                _ if column + 1 + width > COLUMNS => (wrapped, column) = (wrapped + "\n", 0),
+                _ => (wrapped, column) = (wrapped + " ", column + 1),
+            }
+            wrapped += word;
+            column += width;
+        }
+        wrapped.push('\n');
+    }
+    wrapped
+}
+
 /// Indents every line by two spaces.
 pub(crate) fn indented(text: &str) -> String {
     text.lines().map(|line| format!("  {line}\n")).collect()

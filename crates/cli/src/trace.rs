@@ -7,10 +7,10 @@ use clap::{ArgGroup, Args};
 use quorate_client::{Trace, TraceEvent, Traced, TracedNode};
 
 use crate::body::escaped_line;
-use crate::cluster::silence_text;
 use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::status::silence_text;
 use crate::table::{Align, indented, table};
 use crate::timestamp::{lease_end_text, rough, timestamp_text};
 use crate::values::header;

@@ -39,7 +39,7 @@ pub(crate) async fn run(args: TransactArgs, context: &Context) -> Result<(), Fai
         Err(error) => {
             let part = error.refusal().and_then(Refusal::refused_part);
             if let Some(part) = part.filter(|_| !context.output.is_json()) {
-                eprintln!("{}: {}", args.part_text(part.part), part.reason);
+                note!("{}: {}", args.part_text(part.part), part.reason);
             }
             return Err(error.into());
         }

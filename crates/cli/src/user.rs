@@ -185,7 +185,7 @@ impl HiddenInput {
         hidden.local_flags.remove(LocalFlags::ECHO);
         hidden.local_flags.insert(LocalFlags::ECHONL);
         tcsetattr(io::stdin(), SetArg::TCSANOW, &hidden).map_err(|_| no_password())?;
-        eprint!("New password of {user}: ");
+        crate::output::write_error(&format!("New password of {user}: "));
         Ok(Self(before))
     }
 }

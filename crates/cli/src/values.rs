@@ -1,17 +1,12 @@
-//! Durations, sizes, rates and pairs as people write them.
+//! Parses and formats the values of options.
 
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use quorate_client::MessageState;
+pub(crate) use quorate_values::duration;
+use quorate_values::{CLIENT_PORT, PEER_PORT, Size, address, items};
 
-/// `500ms`, `30s`, `5m`, `12h`, `1d`, or 0.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text).map_err(|error| format!("{error}; write it like 500ms, 30s, 5m or 12h"))
-}
-
-/// Whole milliseconds at least, so that nothing shorter turns into zero on the
-/// way.
+/// At least a millisecond: the API would round a shorter duration to zero, which means none.
 pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     match duration(text)? {
         span if span < Duration::from_millis(1) => Err("it must be at least 1ms".to_owned()),
@@ -19,66 +14,45 @@ pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Text of a duration: `5m`, `1s 500ms`.
+/// Formats a duration: `5m`, `1s 500ms`.
 pub(crate) fn span(span: Duration) -> String {
     humantime::format_duration(span).to_string()
 }
 
 /// `4096`, `64KiB`, `1.5MiB`, `2GB`.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 13] = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("TiB", 1 << 40),
-        ("KB", 1_000),
-        ("kB", 1_000),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("TB", 1_000_000_000_000),
-        ("K", 1 << 10),
-        ("M", 1 << 20),
-        ("G", 1 << 30),
-        ("B", 1),
-    ];
-    let malformed = || format!("{text:?} is not a size; write it like 4096, 64KiB, 1.5MiB or 2GB");
-    let text = text.trim();
-    let unit = UNITS
-        .iter()
-        .find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, *bytes)));
-    let (number, bytes) = unit.unwrap_or((text, 1));
-    let number = number.trim_end();
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if fraction.len() > 9 || !fraction.bytes().all(|digit| digit.is_ascii_digit()) {
-        return Err(malformed());
-    }
-    let whole = whole
-        .parse::<u64>()
-        .ok()
-        .and_then(|whole| whole.checked_mul(bytes))
-        .ok_or_else(malformed)?;
-    let fraction = fraction
-        .bytes()
-        .rev()
-        .fold(0.0, |sum, digit| (sum + f64::from(digit - b'0')) / 10.0);
-    whole
-        .checked_add((fraction * bytes as f64).round() as u64)
-        .ok_or_else(malformed)
+    text.parse().map(|Size(bytes)| bytes)
 }
 
-/// Text of a size: the largest unit that keeps it above one.
+/// Formats a size, rounded: `1.5 KiB`.
 pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let mut value = bytes as f64 / 1024.0;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    format!("{value:.1} {}", UNITS[unit])
+    bytesize::ByteSize(bytes).to_string()
+}
+
+/// The client address of a node.
+pub(crate) fn client_address(text: &str) -> Result<String, String> {
+    let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text));
+    let address = address(rest.trim_end_matches('/'), CLIENT_PORT)?;
+    Ok(if scheme.is_empty() {
+        address
+    } else {
+        format!("{}://{address}", scheme.to_lowercase())
+    })
+}
+
+/// Parses the values of `--endpoint`.
+///
+/// # Errors
+///
+/// If one is not a host, `host:port` or a URL.
+pub fn endpoints(given: &[String]) -> Result<Vec<String>, String> {
+    items(given)
+        .map(|item| client_address(item).map_err(|problem| format!("endpoint {problem}")))
+        .collect()
+}
+
+pub(crate) fn peer_address(text: &str) -> Result<String, String> {
+    address(text, PEER_PORT)
 }
 
 /// `name=value`; the value may contain `=`.
@@ -109,16 +83,32 @@ pub(crate) fn group_weight(text: &str) -> Result<(String, u32), String> {
 
 /// `50/s`, or 50: a whole number per second, at least 1.
 pub(crate) fn rate(text: &str) -> Result<u32, String> {
-    let number = text.strip_suffix("/s").unwrap_or(text);
+    let number = text
+        .strip_suffix("/s")
+        .or(text.strip_suffix("/S"))
+        .unwrap_or(text)
+        .trim();
     match number.parse() {
         Ok(rate @ 1..) => Ok(rate),
         _ => Err(format!("{text:?} is not a rate; write it like 50/s")),
     }
 }
 
-/// One of the states of these names.
-pub(crate) fn state(names: &'static [&'static str]) -> impl TypedValueParser<Value = MessageState> + use<> {
-    PossibleValuesParser::new(names).try_map(|name| name.parse::<MessageState>())
+/// One value of `--state`.
+#[derive(Clone, Debug)]
+pub(crate) struct States(pub(crate) Vec<MessageState>);
+
+/// Parses a list of the states with these names.
+pub(crate) fn states(names: &'static [&'static str]) -> impl Fn(&str) -> Result<States, String> + Clone {
+    move |text| {
+        let text = [text.to_lowercase()];
+        let state = |name| names.contains(&name).then(|| name.parse().ok())?;
+        let states: Option<Vec<_>> = items(&text).map(state).collect();
+        states
+            .filter(|states| !states.is_empty())
+            .map(States)
+            .ok_or_else(|| format!("possible values: {}", names.join(", ")))
+    }
 }
 
 /// `3 messages`, `1 message`.

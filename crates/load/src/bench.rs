@@ -5,15 +5,17 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use anstream::{print, println};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use quorate_client::Client;
+use quorate_values::{Size, duration};
 
+use crate::disk_space;
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::usage::Meter;
 use crate::workload::{Counts, Shape, WINDOW_MAX, Workload};
-use crate::{Size, disk_space};
 
 /// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -47,13 +49,13 @@ pub struct BenchArgs {
     #[arg(long, value_name = "N")]
     rate: Option<f64>,
     /// Measure for this long
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, conflicts_with = "count")]
+    #[arg(long, default_value = "10s", value_parser = duration, conflicts_with = "count")]
     duration: Duration,
     /// Publish this many messages instead of running for --duration, without warm-up
     #[arg(long, value_name = "N")]
     count: Option<u64>,
     /// Run the load for this long before measuring
-    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2s", value_parser = duration)]
     warm_up: Duration,
     /// Publish this many messages without consumers; they stay in the queue unless --drain is also given
     #[arg(long, value_name = "N", conflicts_with_all = ["count", "duration"])]
@@ -65,7 +67,7 @@ pub struct BenchArgs {
     #[arg(long)]
     queue: Option<String>,
     /// How long consumers may take to empty the queue at the end
-    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "10m", value_parser = duration)]
     drain_timeout: Duration,
     /// Write an SVG plot of latency and throughput per second to this file
     #[arg(long, value_name = "FILE")]

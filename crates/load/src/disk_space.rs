@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::statvfs::statvfs;
 
-use crate::Size;
+use quorate_values::Size;
 
 /// Worst-case disk bytes on a node per message byte: one copy in the log, one in the contents until the log entry is
 /// purged, and metadata in two snapshots and the journal.

@@ -17,7 +17,6 @@
 //! | `series` | per-second statistics |
 //! | `plot` | an SVG plot of those statistics |
 //! | [`progress`] | progress output |
-//! | [`size`] | parsing and formatting of byte sizes |
 //!
 //! The crate reaches a cluster through its endpoints, like any client. The caller starts the cluster.
 
@@ -30,12 +29,10 @@ mod plot;
 pub mod progress;
 mod report;
 mod series;
-pub mod size;
-mod stamp;
+pub mod stamp;
 mod timer;
 pub mod usage;
 pub mod workload;
 
 pub use ledger::{Ledger, Verdict};
-pub use size::Size;
 pub use workload::{Shape, Workload};

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use anstream::eprintln;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use quorate_cli::LoginOptions;
 use quorate_client::Client;
@@ -9,13 +10,14 @@ use quorate_load::bench::BenchArgs;
 use quorate_load::disk_space;
 use quorate_test_cluster::Cluster;
 
-use crate::build_info;
+use crate::completions::{CompletionsArgs, ManArgs};
 use crate::config::ServeArgs;
 use crate::demo::DemoArgs;
 use crate::dev::DevArgs;
 use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
 use crate::tls_init::TlsCommand;
+use crate::{arguments, build_info};
 
 /// Quorate, a Raft-replicated message broker.
 #[derive(Debug, Parser)]
@@ -45,20 +47,33 @@ pub(crate) enum Command {
     /// Create TLS certificates for a cluster and its clients
     #[command(subcommand)]
     Tls(TlsCommand),
+    /// Print a completion script for a shell
+    Completions(CompletionsArgs),
+    /// Print the man page, or write the pages of all commands
+    Man(ManArgs),
     #[command(flatten)]
     Operator(Box<quorate_cli::Command>),
 }
 
 impl Cli {
+    /// The definition of the command line.
+    pub(crate) fn program() -> clap::Command {
+        arguments::lenient(Self::command())
+    }
+
     /// Parses the command line. Exits the process on `--help` and on usage errors.
     pub(crate) fn from_command_line() -> Self {
-        let matches = grouped(Self::command()).get_matches();
+        let program = Self::program();
+        let arguments = arguments::with_options_last(&program, std::env::args_os().collect());
+        let matches = grouped(program).get_matches_from(arguments);
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }
 
 /// The help group of this crate's commands.
 const NODE_COMMANDS: (&str, &[&str]) = ("Run nodes", &["serve", "dev", "demo", "bench", "tls"]);
+
+const SHELL_COMMANDS: (&str, &[&str]) = ("Shell", &["completions", "man"]);
 
 /// Sets a help template that groups the commands by purpose.
 fn grouped(program: clap::Command) -> clap::Command {
@@ -72,7 +87,11 @@ fn grouped(program: clap::Command) -> clap::Command {
         *program.get_styles().get_literal(),
     );
     let mut commands = String::new();
-    for (heading, names) in [NODE_COMMANDS].iter().chain(&quorate_cli::COMMAND_GROUPS) {
+    for (heading, names) in [NODE_COMMANDS]
+        .iter()
+        .chain(&quorate_cli::COMMAND_GROUPS)
+        .chain([&SHELL_COMMANDS])
+    {
         commands.push_str(&format!("{header}{heading}:{header:#}\n"));
         for name in *names {
             let about = program.find_subcommand(name).and_then(clap::Command::get_about);
@@ -83,7 +102,8 @@ fn grouped(program: clap::Command) -> clap::Command {
     }
     program.help_template(format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{commands}{header}Options:{header:#}\n{{options}}\n\n\
-         `quorate COMMAND --help` shows the options and examples of a command.\n"
+         `quorate COMMAND --help` shows the options and examples of a command. --endpoint, --vhost, --json,\n\
+         --timeout and the login options may also come before the command.\n"
     ))
 }
 
@@ -109,7 +129,7 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
             eprintln!("warning: --log-engine has no effect with --endpoint, which starts no nodes");
         }
         let client = login
-            .apply(Client::builder().endpoints(&args.endpoint))
+            .apply(Client::builder().endpoints(quorate_cli::endpoints(&args.endpoint).map_err(Fatal::usage)?))
             .map_err(Fatal::usage)?;
         quorate_load::bench::run(&args, client).await?
     };
@@ -157,7 +177,9 @@ mod tests {
     #[test]
     fn every_command_is_in_the_help_under_what_it_is_for() {
         let program = Cli::command();
-        let groups = [NODE_COMMANDS].into_iter().chain(quorate_cli::COMMAND_GROUPS);
+        let groups = [NODE_COMMANDS, SHELL_COMMANDS]
+            .into_iter()
+            .chain(quorate_cli::COMMAND_GROUPS);
         let mut grouped_names: Vec<_> = groups.flat_map(|(_, names)| names).copied().collect();
         let mut names: Vec<_> = program.get_subcommands().map(clap::Command::get_name).collect();
         grouped_names.sort_unstable();

@@ -7,11 +7,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anstream::println;
 use clap::Args;
+use quorate_load::Workload;
 use quorate_load::progress::{Progress, grouped, short};
 use quorate_load::workload::{Outcome, Shape};
-use quorate_load::{Size, Workload};
 use quorate_test_cluster::Cluster;
+use quorate_values::Size;
 
 use crate::commands::this_program;
 use crate::exit::{Exit, Fatal};

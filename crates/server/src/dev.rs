@@ -6,6 +6,7 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 
+use anstream::println;
 use clap::Args;
 use quorate_test_cluster::{Cluster, Ports};
 

@@ -22,6 +22,7 @@ use std::io;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anstream::eprintln;
 use quorate_node::{Failure, StartError};
 
 /// The exit codes of `serve`, `dev`, `demo` and `bench`; the operator commands

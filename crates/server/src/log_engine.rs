@@ -2,10 +2,10 @@
 
 use clap::{Args, ValueEnum};
 use quorate_test_cluster::Builder;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// [`quorate_node::LogEngine`] on the command line and in the configuration file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogEngine {
     /// A sled database

@@ -3,16 +3,17 @@
 //! [`serve`] runs a node from startup to shutdown. `dev`, `demo` and `bench` start nodes as child processes of this
 //! same binary. The operator commands are clients and come from `quorate-cli`.
 
-#![allow(clippy::print_stdout, reason = "it talks to a person")]
-
 use std::num::NonZeroU8;
 use std::process::ExitCode;
 
+use anstream::print;
 use quorate_node::Node;
 use tracing::info;
 
+mod arguments;
 mod build_info;
 mod commands;
+mod completions;
 mod config;
 mod demo;
 mod descriptors;
@@ -23,8 +24,8 @@ mod log_engine;
 mod ready_file;
 mod runtime;
 mod security;
+mod settings;
 mod signals;
-mod span;
 mod telemetry;
 mod tls_init;
 
@@ -49,6 +50,8 @@ fn main() -> ExitCode {
         Command::Dev(args) => runtime::run(threads, async { exit::report(dev::run(args).await) }),
         Command::Demo(args) => runtime::run(threads, async { exit::report(demo::run(args).await) }),
         Command::Tls(command) => exit::report(tls_init::run(command)),
+        Command::Completions(args) => exit::report(completions::completions(&args)),
+        Command::Man(args) => exit::report(completions::man(&args)),
         Command::Bench { args, engine, login } => runtime::run(threads, async {
             exit::report(commands::bench(args, engine, &login).await)
         }),

@@ -4,13 +4,14 @@ use std::panic;
 
 use clap::ValueEnum;
 use quorate_node::access::AUDIT_TARGET;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 use crate::exit::{Exit, Fatal};
 
 /// The format of log lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum LogFormat {
     /// Human-readable lines.
@@ -25,10 +26,21 @@ const ENGINES: &str = "openraft=error,sled=error";
 /// Starts logging with a filter such as `info` or `info,quorate_raft=debug`. Audit lines are logged unless the filter
 /// overrides their target.
 pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
-    let filter = EnvFilter::try_new(format!("{ENGINES},{AUDIT_TARGET}=info,{filter}"))
-        .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
+    let directives: Vec<_> = filter
+        .split(',')
+        .map(directive)
+        .filter(|directive| !directive.is_empty())
+        .collect();
+    // A later directive wins, so warnings are logged unless the filter sets a level.
+    let filter = EnvFilter::try_new(format!(
+        "warn,{ENGINES},{AUDIT_TARGET}=info,{}",
+        directives.join(",")
+    ))
+    .map_err(|error| Fatal::usage(format!("log = \"{filter}\": {error}")))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
+        // It would report a closed standard error on standard error, and panic.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr);
     match format {
         LogFormat::Human => logs
@@ -36,8 +48,33 @@ pub(crate) fn start(filter: &str, format: LogFormat) -> Result<(), Fatal> {
             .init(),
         LogFormat::Json => logs.json().flatten_event(true).init(),
     }
+    let is_plain_word =
+        |text: &&String| text.chars().all(char::is_alphabetic) && !text.starts_with("quorate");
+    for word in directives
+        .iter()
+        .filter(is_plain_word)
+        .filter(|word| word.parse::<LevelFilter>().is_err())
+    {
+        tracing::warn!(
+            "log: `{word}` is not one of error, warn, info, debug, trace and off; it is read as a module name"
+        );
+    }
     stop_on_panic();
     Ok(())
+}
+
+/// Translates the level names of other programs, which the filter would take for module names.
+fn directive(text: &str) -> String {
+    let (target, level) = text
+        .trim()
+        .split_at(text.trim().rfind('=').map_or(0, |at| at + 1));
+    let level = match level.to_lowercase().as_str() {
+        "warning" => "warn",
+        "err" | "critical" | "fatal" => "error",
+        "none" => "off",
+        _ => level,
+    };
+    format!("{target}{level}")
 }
 
 /// Exits the process on a panic in any task: a panic is a broken invariant, and the node must not run on without that

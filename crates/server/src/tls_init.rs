@@ -7,6 +7,7 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use anstream::println;
 use anyhow::{Context as _, Result, ensure};
 use clap::{Args, Subcommand};
 use rcgen::{

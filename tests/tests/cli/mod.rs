@@ -3,6 +3,7 @@
 mod consume;
 mod dead_letters;
 mod exec;
+mod input;
 mod messages;
 mod mistakes;
 mod routing;

@@ -1,0 +1,403 @@
+//! `quorate cluster status`
+
+use std::time::Duration;
+
+use quorate_client::{Error, Member, NodeDetails};
+
+use crate::exit::{Class, Failure, quoted};
+use crate::json::{self, Answers, leader, machine_version};
+use crate::options::Context;
+use crate::table::{Align, table, wrapped};
+use crate::timestamp::rough;
+use crate::values::bytes;
+
+pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure> {
+    let answers = answers(context).await?;
+    context.output.show(
+        || json::cluster_status(&answers),
+        || status_text(&answers, details),
+    )?;
+    match leader(&answers) {
+        Some(_) => Ok(()),
+        None => Err(Failure::Partly {
+            class: Class::Unreachable,
+            message:
+                "there is no leader: a majority of the voters must be running and able to reach each other"
+                    .to_owned(),
+        }),
+    }
+}
+
+/// The status of each node. Fails if no node responds.
+pub(crate) async fn answers(context: &Context) -> Result<Answers, Failure> {
+    let mut answers = context.client.cluster().details_all().await;
+    if let Some((_, Err(error))) = answers.first()
+        && answers.iter().all(|(_, answer)| answer.is_err())
+    {
+        return Err(error.clone().into());
+    }
+    // The same node may have been asked at several addresses.
+    let mut seen = Vec::new();
+    answers.retain(|(_, answer)| match answer {
+        Ok(status) if seen.contains(&status.node_id) => false,
+        Ok(status) => {
+            seen.push(status.node_id);
+            true
+        }
+        Err(_) => true,
+    });
+    if context.endpoints_guessed {
+        // The endpoints are defaults, so an unreachable one is reported only if it is a member.
+        let members: Vec<_> = answers
+            .iter()
+            .filter_map(|(_, answer)| answer.as_ref().ok())
+            .collect();
+        let is_member = |address: &str| {
+            members
+                .iter()
+                .flat_map(|status| &status.members)
+                .any(|member| member.client_address == address)
+        };
+        let silent_strangers: Vec<_> = answers
+            .iter()
+            .filter(|(address, answer)| answer.is_err() && !is_member(address))
+            .map(|(address, _)| address.clone())
+            .collect();
+        answers.retain(|(address, _)| !silent_strangers.contains(address));
+    }
+    Ok(answers)
+}
+
+/// The nodes that answered.
+fn answering(answers: &Answers) -> impl Iterator<Item = (&String, &NodeDetails)> {
+    answers
+        .iter()
+        .filter_map(|(address, answer)| Some((address, answer.as_ref().ok()?)))
+}
+
+/// The machine version, and the nodes that keep it from being raised.
+fn version_text(answers: &Answers) -> String {
+    let in_force = machine_version(answers).unwrap_or(1);
+    let supported = answering(answers).map(|(_, node)| node.machine_version_max);
+    let newest = supported.max().unwrap_or(in_force);
+    let mut text = format!("\nMachine version {in_force}.");
+    if newest > in_force {
+        text += &format!(" Version {newest} is activated once every member is running and supports it.");
+        for (address, node) in answering(answers).filter(|(_, node)| node.machine_version_max < newest) {
+            text += &format!(
+                "\n{address} supports versions up to {}.",
+                node.machine_version_max
+            );
+        }
+    }
+    text + "\n"
+}
+
+/// What each part of a data directory holds.
+const DISK_PARTS: &str = "\
+log: entries since the last snapshot, plus some for lagging followers. sled frees unused space at the next start, segments 16 MiB at a time.
+contents: bodies of messages whose log entries were purged. A file is freed when a snapshot finds it mostly unused.
+snapshots: the state as of the last snapshot; two copies while a new one is written.
+journal: message history for `quorate trace`, limited by journal-bytes and journal-age.
+";
+
+/// Health first, then the nodes.
+fn status_text(answers: &Answers, details: bool) -> String {
+    let problems = problems_text(answers);
+    let health = match (leader(answers), problems.is_empty()) {
+        (None, _) => "Unavailable: there is no leader".to_owned(),
+        (Some((address, _)), true) => format!("Healthy: the leader is {address}"),
+        (Some((address, _)), false) => format!("Degraded: the leader is {address}"),
+    };
+    let summary = format!(
+        "{health}, and {} of {} nodes answer.\n",
+        answering(answers).count(),
+        answers.len()
+    );
+    let mut text =
+        wrapped(&(summary + &problems)) + "\n" + &nodes_table(answers) + &wrapped(&version_text(answers));
+    if details {
+        text += &format!(
+            "\n{}\n{}\n{}",
+            indexes_table(answers),
+            disk_table(answers),
+            wrapped(DISK_PARTS)
+        );
+    }
+    text
+}
+
+fn members(answers: &Answers) -> impl Iterator<Item = &Member> {
+    answering(answers).flat_map(|(_, node)| &node.members)
+}
+
+/// The member that answered from an address, or else the one that is registered there.
+fn member_at<'a>(
+    answers: &'a Answers,
+    address: &str,
+    answer: &Result<NodeDetails, Error>,
+) -> Option<&'a Member> {
+    members(answers).find(|member| {
+        answer.as_ref().map_or(member.client_address == address, |node| {
+            member.node_id == node.node_id
+        })
+    })
+}
+
+fn nodes_table(answers: &Answers) -> String {
+    let columns = [
+        ("NODE", Align::Left),
+        ("ADDRESS", Align::Left),
+        ("ROLE", Align::Left),
+        ("TERM", Align::Right),
+        ("APPLIED", Align::Right),
+        ("DISK", Align::Right),
+        ("UP", Align::Right),
+        ("VERSION", Align::Left),
+    ];
+    let row = |(address, answer): &(String, Result<NodeDetails, Error>)| {
+        let cell = |of: fn(&NodeDetails) -> String| answer.as_ref().map_or_else(|_| "-".to_owned(), of);
+        [
+            member_at(answers, address, answer)
+                .map_or("-", |member| &member.name)
+                .to_owned(),
+            address.clone(),
+            answer.as_ref().map_or("silent", |node| &node.role).to_owned(),
+            cell(|node| node.term.to_string()),
+            cell(|node| node.applied_index.to_string()),
+            cell(|node| bytes(node.disk_bytes)),
+            cell(|node| rough(Duration::from_secs(node.uptime.as_secs()))),
+            cell(|node| node.version.clone()),
+        ]
+    };
+    table(columns, &answers.iter().map(row).collect::<Vec<_>>())
+}
+
+fn indexes_table(answers: &Answers) -> String {
+    let columns = [
+        ("ADDRESS", Align::Left),
+        ("ID", Align::Right),
+        ("LAST INDEX", Align::Right),
+        ("SNAPSHOT", Align::Right),
+        ("LOG", Align::Right),
+    ];
+    let row = |(address, answer): &(String, Result<NodeDetails, Error>)| {
+        let cell = |of: fn(&NodeDetails) -> String| answer.as_ref().map_or_else(|_| "-".to_owned(), of);
+        [
+            address.clone(),
+            member_at(answers, address, answer).map_or_else(
+                || cell(|node| node.node_id.to_string()),
+                |member| member.node_id.to_string(),
+            ),
+            cell(|node| node.last_log_index.to_string()),
+            cell(|node| node.snapshot_index.to_string()),
+            cell(|node| bytes(node.log_bytes)),
+        ]
+    };
+    table(columns, &answers.iter().map(row).collect::<Vec<_>>())
+}
+
+fn disk_table(answers: &Answers) -> String {
+    let columns = [
+        ("ADDRESS", Align::Left),
+        ("PART", Align::Left),
+        ("ON DISK", Align::Right),
+        ("IN USE", Align::Right),
+    ];
+    let parts =
+        answering(answers).flat_map(|(address, node)| node.disk.iter().map(move |part| (address, part)));
+    let rows = parts.map(|(address, part)| {
+        [
+            address.clone(),
+            part.part.clone(),
+            bytes(part.disk_bytes),
+            part.live_bytes.map_or_else(|| "-".to_owned(), bytes),
+        ]
+    });
+    table(columns, &rows.collect::<Vec<_>>())
+}
+
+/// A paragraph for each problem, with its repair.
+fn problems_text(answers: &Answers) -> String {
+    let mut text = String::new();
+    for (address, answer) in answers {
+        let member = members(answers).find(|member| member.client_address == *address);
+        if let Some(problem) = problem_text(address, answer, member) {
+            text.push_str(&format!("\n{problem}\n"));
+        }
+    }
+    let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
+    for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
+        if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
+            text.push_str(&format!(
+                "\n{address} belongs to another cluster than the leader. To bring it into this one, stop it, empty its \
+                 data directory, start it, and run `quorate cluster add` with its peer address.\n"
+            ));
+        }
+    }
+    let refusing = leading.and_then(|leader| leader.alarm.as_ref());
+    if let Some(alarm) = refusing.or_else(|| answering(answers).find_map(|(_, node)| node.alarm.as_ref())) {
+        let effect = if refusing.is_some() {
+            "Publishes are refused"
+        } else {
+            "A node is low on disk space or memory"
+        };
+        text.push_str(&format!(
+            "\n{effect}: {alarm}. Consume or purge messages, or give the node more disk space or memory.\n"
+        ));
+    }
+    text.extend(lost_majority_text(answers));
+    text
+}
+
+/// Recovery advice, if there is no leader and no majority of the voters responds with its data.
+fn lost_majority_text(answers: &Answers) -> Option<String> {
+    let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
+    let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
+    let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
+    let present = voters.iter().filter(answers_as).count();
+    (leader(answers).is_none() && !voters.is_empty() && present <= voters.len() / 2).then(|| {
+        format!(
+            "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
+             lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
+             flags, and add empty nodes with `quorate cluster add`.\n",
+            voters.len()
+        )
+    })
+}
+
+/// Describes a node's problem and how to repair it. `member` is the member registered at `address`.
+fn problem_text(
+    address: &str,
+    answer: &Result<NodeDetails, Error>,
+    member: Option<&Member>,
+) -> Option<String> {
+    let peer = member.map_or("PEER_ADDRESS", |member| &member.peer_address);
+    let add = format!("`quorate cluster add {}`", quoted(peer));
+    let node = match (answer, member) {
+        (Ok(node), _) => node,
+        (Err(error), None) => return Some(silence_text(address, error)),
+        (Err(error), Some(member)) => {
+            return Some(format!(
+                "{}\nStart it again. If its data is lost, start it empty and run {add}; if it will not return, run \
+                 `quorate cluster remove {}`. Both need a majority.",
+                silence_text(address, error),
+                quoted(&member.name)
+            ));
+        }
+    };
+    if let Some(how) = &node.diverged {
+        Some(format!(
+            "{address} has diverged and serves no clients: {how}.\n\
+             Stop it, empty its data directory, start it, and run {add}."
+        ))
+    } else if member.is_some_and(|member| member.node_id != node.node_id) && node.role == "waiting" {
+        Some(format!(
+            "{address} has lost its data, and is not a member any more. Run {add}."
+        ))
+    } else {
+        node.not_ready
+            .as_ref()
+            .map(|why| format!("{address} is not ready: {why}."))
+    }
+}
+
+/// Why a node did not answer.
+pub(crate) fn silence_text(address: &str, error: &Error) -> String {
+    let cause = match error {
+        Error::Unreachable { cause, .. } => cause.clone(),
+        error => error.to_string(),
+    };
+    format!("{address} does not answer: {cause}")
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::Sought;
+
+    use quorate_client::NodeStatus;
+
+    use super::*;
+    use crate::json::member_id;
+
+    fn member(node_id: u64, name: &str, client_address: &str) -> Member {
+        Member {
+            node_id,
+            name: name.to_owned(),
+            client_address: client_address.to_owned(),
+            voter: true,
+            ..Default::default()
+        }
+    }
+
+    fn cluster() -> Answers {
+        let members = vec![
+            member(11, "a", "h:1"),
+            member(22, "b", "h:2"),
+            member(33, "b", "h:3"),
+        ];
+        let leader = NodeStatus {
+            cluster_id: "c0ffee".to_owned(),
+            node_id: 11,
+            role: "leader".to_owned(),
+            term: 4,
+            members,
+            version: "0.1.0".to_owned(),
+            uptime: Duration::from_millis(61_400),
+            ..Default::default()
+        };
+        let silent = Err(Error::Unreachable {
+            who: Sought::Node("h:2".to_owned()),
+            cause: "connection refused".to_owned(),
+            request_id: None,
+        });
+        let mut details = NodeDetails::default();
+        details.status = leader;
+        vec![("h:1".to_owned(), Ok(details)), ("h:2".to_owned(), silent)]
+    }
+
+    #[test]
+    fn a_silent_node_is_shown_with_what_the_others_know() {
+        let text = status_text(&cluster(), false);
+        assert!(
+            text.starts_with("Degraded: the leader is h:1, and 1 of 2 nodes answer.\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("\na     h:1      leader     4        0   0 B  1m 1s  0.1.0\n"),
+            "{text}"
+        );
+        assert!(text.contains("\nb     h:2      silent     -"), "{text}");
+        assert!(!text.contains("ON DISK"), "{text}");
+        let details = status_text(&cluster(), true);
+        assert!(
+            details.contains("\nh:2      22 ") && details.contains("ON DISK"),
+            "{details}"
+        );
+        assert!(
+            details.lines().all(|line| line.chars().count() <= 100),
+            "{details}"
+        );
+        assert!(text.contains("h:2 does not answer: connection refused"));
+    }
+
+    #[test]
+    fn the_status_in_json_names_the_leader() {
+        let value = json::cluster_status(&cluster());
+        assert_eq!(value["cluster_id"], "c0ffee");
+        assert_eq!(value["leader"], "h:1");
+        assert_eq!(value["nodes"][0]["uptime_ms"], 61_400);
+        assert!(value["nodes"][1]["error"].is_string());
+    }
+
+    #[test]
+    fn a_member_has_three_names() {
+        let answers = cluster();
+        let status = answers[0].1.as_ref().unwrap();
+        assert_eq!(member_id("11", status), Some(11));
+        assert_eq!(member_id("a", status), Some(11));
+        assert_eq!(member_id("h:3", status), Some(33));
+        assert_eq!(member_id("b", status), None, "two are called that");
+        assert_eq!(member_id("nobody", status), None);
+    }
+}

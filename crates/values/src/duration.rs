@@ -1,0 +1,86 @@
+//! Durations such as `150ms` and `1m 30s`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// Parses a duration. Case is ignored.
+///
+/// # Errors
+///
+/// If it is malformed or has no unit, or has the unit `M`, which people use for minutes and for months.
+pub fn duration(text: &str) -> Result<std::time::Duration, String> {
+    if text
+        .split(|character: char| !character.is_alphabetic())
+        .any(|unit| unit == "M")
+    {
+        return Err("the unit M is ambiguous; write 5m for minutes or 5months for months".to_owned());
+    }
+    humantime::parse_duration(&text.trim().to_lowercase())
+        .map_err(|error| format!("{error}; write it like 500ms, 30s, 5m or 12h"))
+}
+
+/// A [`duration`] in a settings file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Duration(pub std::time::Duration);
+
+impl FromStr for Duration {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        duration(text).map(Self)
+    }
+}
+
+impl fmt::Display for Duration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_duration(self.0).fmt(f)
+    }
+}
+
+impl TryFrom<String> for Duration {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<Duration> for String {
+    fn from(duration: Duration) -> Self {
+        duration.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_need_an_unambiguous_unit() {
+        for (text, ms) in [
+            ("75ms", 75),
+            ("1m 30s", 90_000),
+            ("500MS", 500),
+            ("1H", 3_600_000),
+            ("5Min", 300_000),
+            ("1.5s", 1_500),
+            ("0", 0),
+        ] {
+            assert_eq!(duration(text).map(|span| span.as_millis()), Ok(ms), "{text}");
+        }
+        assert_eq!(
+            "90s".parse::<Duration>().map(String::from).as_deref(),
+            Ok("1m 30s")
+        );
+        assert!(duration("75").is_err());
+        for ambiguous in ["5M", "1H30M", "5 M 3s"] {
+            assert!(
+                duration(ambiguous).unwrap_err().contains("ambiguous"),
+                "{ambiguous}"
+            );
+        }
+    }
+}
