@@ -31,11 +31,11 @@
 //! Taking a snapshot needs no transaction, because its steps have this order: `put_all`, `flush`,
 //! [`SnapshotWriter::finish`](crate::SnapshotWriter::finish), then purge the log and `retain`.
 
-mod lent;
+mod linked_segments;
 mod list;
 mod run;
-mod shelf;
 mod volume;
+mod volume_cache;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -46,15 +46,15 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::run::Packer;
-use self::shelf::Shelf;
 #[cfg(feature = "simulation")]
 pub(crate) use self::volume::PARTS;
-use self::volume::{Cursor, Found, Held, Volume};
-use crate::door::Door;
+use self::volume::{Cursor, Found, Volume, VolumeSummary};
+use self::volume_cache::VolumeCache;
+use crate::backend::Backend;
+use crate::data_dir::DirLock;
 use crate::error::{OpenError, StorageError};
 use crate::failure::Failure;
-use crate::medium::Medium;
-use crate::progress::Witness;
+use crate::flush_marker::FlushMarker;
 use crate::throttle::Throttle;
 use crate::{Log, Options};
 
@@ -95,7 +95,7 @@ pub struct Contents {
 /// The open volumes, before anything uses them.
 pub(crate) struct OpenVolumes {
     volumes: Vec<Arc<Volume>>,
-    shelf: Arc<Shelf>,
+    volume_cache: Arc<VolumeCache>,
     dir: PathBuf,
     /// The number of the last flush.
     pub(crate) sequence: u64,
@@ -108,35 +108,35 @@ struct Inner {
     /// Index of the volume where the last cached lookup hit, and where the next one starts. A deep queue has hundreds
     /// of volumes and is read in order.
     found_last: AtomicUsize,
-    shelf: Arc<Shelf>,
+    volume_cache: Arc<VolumeCache>,
     /// Held while adding contents, or starting or dropping a volume. Taken before the other locks.
     writing: Mutex<()>,
     flushes: Mutex<Flushes>,
     failure: Arc<Failure>,
     bytes_per_second: Option<u64>,
     volume_bytes: u64,
-    _door: Option<Arc<Door>>,
+    _dir_lock: Option<Arc<DirLock>>,
 }
 
 /// The flush sequence number, which is stored in the newest volume and in the flush marker.
 struct Flushes {
     sequence: u64,
-    progress: Box<dyn Witness>,
+    flush_marker: Box<dyn FlushMarker>,
 }
 
 impl OpenVolumes {
     /// Creates a node's first volume and the volume list in an empty directory.
-    pub(crate) fn create(medium: &Arc<dyn Medium>, dir: &Path, node: u64) -> Result<(), StorageError> {
-        let shelf = Arc::new(Shelf::new(medium, node, &Options::default()));
-        Volume::create(&shelf, list::path_of(dir, 1), 1, 0)?;
-        list::write(&**medium, dir, &[1])
+    pub(crate) fn create(backend: &Arc<dyn Backend>, dir: &Path, node: u64) -> Result<(), StorageError> {
+        let volume_cache = Arc::new(VolumeCache::new(backend, node, &Options::default()));
+        Volume::create(&volume_cache, list::path_of(dir, 1), 1, 0)?;
+        list::write(&**backend, dir, &[1])
     }
 
     /// Returns the directories of the listed volumes, and fails if one is missing. Changes nothing.
-    pub(crate) fn look(medium: &dyn Medium, dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
-        let names = medium.names(dir)?;
+    pub(crate) fn look(backend: &dyn Backend, dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
+        let names = backend.names(dir)?;
         let mut paths = Vec::new();
-        for number in list::read(medium, dir)? {
+        for number in list::read(backend, dir)? {
             let path = list::path_of(dir, number);
             if !names.iter().any(|name| list::number_of(name) == Some(number)) {
                 return Err(OpenError::damaged(path, "it is missing"));
@@ -149,22 +149,22 @@ impl OpenVolumes {
     /// Opens the volumes, and checks that they belong to this node and hold everything up to flush `reached`. Changes
     /// no data.
     pub(crate) fn open(
-        medium: &Arc<dyn Medium>,
+        backend: &Arc<dyn Backend>,
         dir: &Path,
         node: u64,
         reached: u64,
         options: &Options,
     ) -> Result<Self, OpenError> {
-        Self::look(&**medium, dir)?;
-        let numbers = list::read(&**medium, dir)?;
+        Self::look(&**backend, dir)?;
+        let numbers = list::read(&**backend, dir)?;
         let newest = numbers.last().copied();
-        let shelf = Arc::new(Shelf::new(medium, node, options));
+        let volume_cache = Arc::new(VolumeCache::new(backend, node, options));
         let mut volumes = Vec::new();
         let mut sequence = 0;
         for number in numbers {
             let path = list::path_of(dir, number);
             let is_newest = Some(number) == newest;
-            let volume = Volume::open(&shelf, &path, number)?;
+            let volume = Volume::open(&volume_cache, &path, number)?;
             let damaged = |what: String| OpenError::damaged(&path, what);
             if is_newest {
                 sequence = volume.sequence().map_err(|error| damaged(error.to_string()))?;
@@ -173,7 +173,7 @@ impl OpenVolumes {
                         "confirmed data is missing: the volume ends at flush {sequence}, but flush {reached} was confirmed"
                     )));
                 }
-            } else if !volume.held().sealed {
+            } else if !volume.summary().sealed {
                 let what = "it is missing, and this is not the newest volume";
                 return Err(OpenError::damaged(volume.end(), what));
             }
@@ -181,7 +181,7 @@ impl OpenVolumes {
         }
         Ok(OpenVolumes {
             volumes,
-            shelf,
+            volume_cache,
             dir: dir.to_owned(),
             sequence,
         })
@@ -189,17 +189,17 @@ impl OpenVolumes {
 
     /// Removes unlisted volumes, which a crash left while they were being created or dropped.
     pub(crate) fn clean_up(&self) -> Result<(), StorageError> {
-        for name in self.shelf.medium.names(&self.dir)? {
+        for name in self.volume_cache.backend.names(&self.dir)? {
             let Some(number) = list::number_of(&name) else {
                 continue;
             };
             if self.volumes.iter().all(|volume| volume.number != number) {
                 let path = list::path_of(&self.dir, number);
                 tracing::info!(volume = %path.display(), "removing an unused or dropped content volume");
-                self.shelf.medium.remove(&path)?;
+                self.volume_cache.backend.remove(&path)?;
             }
         }
-        self.shelf.medium.sync(&self.dir)
+        self.volume_cache.backend.sync(&self.dir)
     }
 }
 
@@ -207,14 +207,14 @@ impl Contents {
     /// A handle on the opened volumes.
     pub(crate) fn new(
         opened: OpenVolumes,
-        progress: Box<dyn Witness>,
+        flush_marker: Box<dyn FlushMarker>,
         failure: Arc<Failure>,
         options: &Options,
-        door: Option<Arc<Door>>,
+        dir_lock: Option<Arc<DirLock>>,
     ) -> Self {
         let OpenVolumes {
             volumes,
-            shelf,
+            volume_cache,
             dir,
             sequence,
         } = opened;
@@ -223,13 +223,16 @@ impl Contents {
                 dir,
                 volumes: Mutex::new(volumes),
                 found_last: AtomicUsize::new(0),
-                shelf,
+                volume_cache,
                 writing: Mutex::new(()),
-                flushes: Mutex::new(Flushes { sequence, progress }),
+                flushes: Mutex::new(Flushes {
+                    sequence,
+                    flush_marker,
+                }),
                 failure,
                 bytes_per_second: options.snapshot_bytes_per_second,
                 volume_bytes: options.contents_volume_bytes.max(1),
-                _door: door,
+                _dir_lock: dir_lock,
             }),
         }
     }
@@ -251,7 +254,7 @@ impl Contents {
             let sequence = flushes.sequence + 1;
             self.newest().flush(sequence)?;
             flushes.sequence = sequence;
-            flushes.progress.note(sequence)
+            flushes.flush_marker.note(sequence)
         })
     }
 
@@ -274,23 +277,23 @@ impl Contents {
         bytes: &BTreeMap<u64, u64>,
     ) -> Result<Vec<(u64, u32)>, StorageError> {
         let inner = &self.inner;
-        if inner.shelf.split.is_none() {
+        if inner.volume_cache.split.is_none() {
             return Ok(live.to_vec());
         }
         let _writing = inner.writing.lock();
         let log = log.engine();
-        let (lent, others) = lent::divide(log, live, bytes)?;
-        if lent.is_empty() {
+        let (linked, others) = linked_segments::divide(log, live, bytes)?;
+        if linked.is_empty() {
             return Ok(others);
         }
         let flushes = inner.flushes.lock();
         self.write(|| {
             let mut number = self.newest().number;
             let mut kept = Vec::new();
-            for lent in &lent {
+            for linked in &linked {
                 number += 1;
                 let path = list::path_of(&inner.dir, number);
-                let Some(volume) = Volume::keep(&inner.shelf, path, number, log, lent)? else {
+                let Some(volume) = Volume::keep(&inner.volume_cache, path, number, log, linked)? else {
                     kept.iter().for_each(Volume::remove_when_dropped);
                     return Ok(live.to_vec());
                 };
@@ -312,10 +315,10 @@ impl Contents {
         let mut total = 0;
         for item in items {
             let content = item?;
-            let held = volume.held();
-            let last = packer.last().or(held.ids.map(|(_, highest)| highest));
-            let full = held.bytes + packer.bytes() >= self.inner.volume_bytes;
-            if held.sealed || full || last.is_some_and(|last| content.id() <= last) {
+            let summary = volume.summary();
+            let last = packer.last().or(summary.ids.map(|(_, highest)| highest));
+            let full = summary.bytes + packer.bytes() >= self.inner.volume_bytes;
+            if summary.sealed || full || last.is_some_and(|last| content.id() <= last) {
                 self.put(&volume, &mut packer)?;
                 volume = self.begin()?;
             }
@@ -343,7 +346,7 @@ impl Contents {
         // Held so that no flush goes to a sealed volume.
         let flushes = self.inner.flushes.lock();
         let newest = self.newest();
-        if newest.held().ids.is_none() && !newest.held().sealed {
+        if newest.summary().ids.is_none() && !newest.summary().sealed {
             return Ok(newest);
         }
         self.write(|| self.start_next_volume(Vec::new(), &flushes))
@@ -356,12 +359,17 @@ impl Contents {
         let number = kept.last().map_or(previous.number, |volume| volume.number) + 1;
         let mut volumes = self.volumes();
         // An empty volume is dropped, and needs no end.
-        let empty = volumes.pop_if(|previous| previous.held().ids.is_none());
+        let empty = volumes.pop_if(|previous| previous.summary().ids.is_none());
         if empty.is_none() {
             previous.seal()?;
         }
         let path = list::path_of(&self.inner.dir, number);
-        let newest = Arc::new(Volume::create(&self.inner.shelf, path, number, flushes.sequence)?);
+        let newest = Arc::new(Volume::create(
+            &self.inner.volume_cache,
+            path,
+            number,
+            flushes.sequence,
+        )?);
         volumes.extend(kept.into_iter().map(Arc::new));
         volumes.push(Arc::clone(&newest));
         self.list(volumes)?;
@@ -374,7 +382,7 @@ impl Contents {
     /// Durably replaces the list of volumes.
     fn list(&self, volumes: Vec<Arc<Volume>>) -> Result<(), StorageError> {
         let numbers: Vec<u64> = volumes.iter().map(|volume| volume.number).collect();
-        list::write(&*self.inner.shelf.medium, &self.inner.dir, &numbers)?;
+        list::write(&*self.inner.volume_cache.backend, &self.inner.dir, &numbers)?;
         *self.inner.volumes.lock() = volumes;
         Ok(())
     }
@@ -412,7 +420,7 @@ impl Contents {
         let _writing = self.inner.writing.lock();
         let before = self.volumes();
         if let Some(newest) = before.last()
-            && Share::of(newest, live, index_max).is_some_and(|share| share.live == 0)
+            && LiveBytes::of(newest, live, index_max).is_some_and(|live_bytes| live_bytes.live == 0)
         {
             self.begin()?;
         }
@@ -420,19 +428,19 @@ impl Contents {
         let mut dead = BTreeSet::new();
         let (mut thin, mut small) = (Vec::new(), Vec::new());
         for volume in &before {
-            let Some(share) = Share::of(volume, live, index_max) else {
+            let Some(live_bytes) = LiveBytes::of(volume, live, index_max) else {
                 continue;
             };
-            volume.note_live(share.bytes());
+            volume.note_live(live_bytes.bytes());
             if volume.number == newest {
                 continue;
             }
-            if share.live == 0 {
+            if live_bytes.live == 0 {
                 dead.insert(volume.number);
-            } else if share.live * THIN < share.held.count {
-                thin.push((share, volume));
-            } else if share.held.bytes * THIN < self.inner.volume_bytes {
-                small.push((share, volume));
+            } else if live_bytes.live * THIN < live_bytes.summary.count {
+                thin.push((live_bytes, volume));
+            } else if live_bytes.summary.bytes * THIN < self.inner.volume_bytes {
+                small.push((live_bytes, volume));
             }
         }
         if small.len() > SMALL_MAX {
@@ -441,8 +449,8 @@ impl Contents {
         }
         let mut room = self.inner.volume_bytes;
         let mut rewritten = Vec::new();
-        for (share, volume) in thin {
-            let bytes = share.bytes();
+        for (live_bytes, volume) in thin {
+            let bytes = live_bytes.bytes();
             if bytes > room && !rewritten.is_empty() {
                 break;
             }
@@ -483,10 +491,10 @@ impl Contents {
             }
             Ok(false)
         };
-        let mut walk = Walk::new(volumes.to_vec(), (0, 0));
+        let mut merge_iter = MergeIter::new(volumes.to_vec(), (0, 0));
         let mut wanted = std::iter::from_fn(|| {
             loop {
-                match walk.step().transpose()? {
+                match merge_iter.step().transpose()? {
                     Ok((number, content)) => {
                         if live.binary_search(&content.id()).is_err() {
                             continue;
@@ -518,7 +526,7 @@ impl Contents {
         }
         self.write(|| self.list(volumes))?;
         for volume in &dropped {
-            tracing::debug!(volume = %volume.path().display(), held = ?volume.held(), "dropping a content volume");
+            tracing::debug!(volume = %volume.path().display(), summary = ?volume.summary(), "dropping a content volume");
             // The last reader removes it.
             volume.remove_when_dropped();
         }
@@ -574,59 +582,59 @@ impl Contents {
     /// Iterates over the contents in id order, starting at `from`. Skips a content whose write a crash interrupted. A
     /// dropped volume stays on disk until the iterator is done with it.
     pub fn range(&self, from: (u64, u32)) -> impl Iterator<Item = Result<Content, StorageError>> + '_ {
-        let mut walk = Walk::new(self.volumes(), from);
+        let mut merge_iter = MergeIter::new(self.volumes(), from);
         std::iter::from_fn(move || {
-            let step = walk.step().transpose()?;
+            let step = merge_iter.step().transpose()?;
             Some(step.map(|(_, content)| content))
         })
     }
 }
 
 /// An upper bound on the live part of a volume.
-struct Share {
-    held: Held,
+struct LiveBytes {
+    summary: VolumeSummary,
     /// The number of live ids in the volume's range. Some may be stored elsewhere, but 0 means that nothing in it is
     /// live.
     live: u64,
 }
 
-impl Share {
+impl LiveBytes {
     /// `None` if the volume is empty or has contents of entries after `index_max`.
-    fn of(volume: &Volume, live: &[Id], index_max: u64) -> Option<Share> {
-        let held = volume.held();
-        let (lowest, highest) = held.ids.filter(|(_, highest)| highest.0 <= index_max)?;
+    fn of(volume: &Volume, live: &[Id], index_max: u64) -> Option<LiveBytes> {
+        let summary = volume.summary();
+        let (lowest, highest) = summary.ids.filter(|(_, highest)| highest.0 <= index_max)?;
         let from = live.partition_point(|id| *id < lowest);
         let to = live.partition_point(|id| *id <= highest);
         let live = (to - from) as u64;
-        Some(Share { held, live })
+        Some(LiveBytes { summary, live })
     }
 
     /// Approximate live bytes.
     fn bytes(&self) -> u64 {
-        let Held { count, bytes, .. } = self.held;
+        let VolumeSummary { count, bytes, .. } = self.summary;
         bytes / count.max(1) * self.live.min(count)
     }
 }
 
 /// Merges several volumes into one sequence in id order, without duplicates.
-struct Walk {
+struct MergeIter {
     /// Volumes without a cursor yet, in descending order of their lowest ids.
     waiting: Vec<(Id, Arc<Volume>)>,
     cursors: Vec<Cursor>,
     from: Id,
 }
 
-impl Walk {
+impl MergeIter {
     fn new(volumes: Vec<Arc<Volume>>, from: Id) -> Self {
         let mut waiting: Vec<_> = volumes
             .into_iter()
             .filter_map(|volume| {
-                let (lowest, highest) = volume.held().ids?;
+                let (lowest, highest) = volume.summary().ids?;
                 (highest >= from).then_some((lowest, volume))
             })
             .collect();
         waiting.sort_by_key(|(lowest, _)| std::cmp::Reverse(*lowest));
-        Walk {
+        MergeIter {
             waiting,
             cursors: Vec::new(),
             from,

@@ -18,10 +18,10 @@ use bytes::Bytes;
 
 use crate::error::StorageError;
 
-pub(crate) mod disk;
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) mod memory;
 pub(crate) mod segments;
+pub(crate) mod sled;
 #[cfg(test)]
 mod suite;
 
@@ -37,7 +37,7 @@ pub(crate) struct Space(pub(crate) usize);
 pub(crate) type Pair = (Bytes, Bytes);
 
 /// An iterator over a space, in either direction.
-pub(crate) type Walk<'a> = Box<dyn Iterator<Item = Result<Pair, StorageError>> + 'a>;
+pub(crate) type SpaceIter<'a> = Box<dyn Iterator<Item = Result<Pair, StorageError>> + 'a>;
 
 /// A file of an engine, and the locations of its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,9 +73,9 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Reads one value.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError>;
     /// Iterates upwards from `from`.
-    fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_>;
+    fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_>;
     /// Iterates downwards from `to`, inclusive.
-    fn descend(&self, space: Space, to: &[u8]) -> Walk<'_>;
+    fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_>;
     /// Up to `count_max` keys, from `from` upwards.
     fn keys(&self, space: Space, from: &[u8], count_max: usize) -> Result<Vec<Bytes>, StorageError> {
         let walk = self.ascend(space, from).take(count_max);
@@ -97,7 +97,7 @@ pub(crate) trait Engine: Send + Sync + 'static {
     }
     /// Hard-links a finished file as `name`, so that it survives when the engine retires it. Returns false if the file
     /// system cannot do that. The link is durable once its directory is synced.
-    fn lend(&self, _file: u64, _name: &Path) -> Result<bool, StorageError> {
+    fn link_source(&self, _file: u64, _name: &Path) -> Result<bool, StorageError> {
         Ok(false)
     }
     /// Reclaims some of the disk space of removed values. Returns whether there may be more.

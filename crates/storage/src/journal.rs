@@ -36,9 +36,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::chunk::HEADER_BYTES;
-use self::writer::{Order, Writer};
+use self::writer::{WriteOp, Writer};
 use crate::Options;
-use crate::door::Door;
+use crate::data_dir::DirLock;
 use crate::error::StorageError;
 use crate::files;
 
@@ -92,7 +92,7 @@ impl std::fmt::Debug for Journal {
 struct Inner {
     shared: Arc<Shared>,
     /// `None` if the journal is off, or closed.
-    orders: Mutex<Option<SyncSender<Order>>>,
+    ops: Mutex<Option<SyncSender<WriteOp>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -104,7 +104,7 @@ struct Shared {
     age_max_ms: u64,
     state: Mutex<State>,
     /// Held as long as anything may still write.
-    _door: Option<Arc<Door>>,
+    _dir_lock: Option<Arc<DirLock>>,
 }
 
 #[derive(Default)]
@@ -153,15 +153,20 @@ impl Journal {
         Journal {
             inner: Arc::new(Inner {
                 shared: Arc::new(Shared::new(None, Path::new(""), 0, &options)),
-                orders: Mutex::default(),
+                ops: Mutex::default(),
                 writer: Mutex::default(),
             }),
         }
     }
 
     /// Opens the journal in a store's directory.
-    pub(crate) fn open_behind(door: Option<Arc<Door>>, dir: &Path, node: u64, options: &Options) -> Self {
-        let shared = Arc::new(Shared::new(door, dir, node, options));
+    pub(crate) fn open_behind(
+        dir_lock: Option<Arc<DirLock>>,
+        dir: &Path,
+        node: u64,
+        options: &Options,
+    ) -> Self {
+        let shared = Arc::new(Shared::new(dir_lock, dir, node, options));
         let started = if options.journal_bytes == 0 {
             files::remove_dir(dir).map(|()| None)
         } else {
@@ -170,7 +175,7 @@ impl Journal {
                 .and_then(|()| Writer::start(Arc::clone(&shared)))
                 .map(Some)
         };
-        let (orders, writer) = started
+        let (ops, writer) = started
             .unwrap_or_else(|error| {
                 shared.failed("open the journal", &error);
                 None
@@ -179,7 +184,7 @@ impl Journal {
         Journal {
             inner: Arc::new(Inner {
                 shared,
-                orders: Mutex::new(orders),
+                ops: Mutex::new(ops),
                 writer: Mutex::new(writer),
             }),
         }
@@ -187,7 +192,7 @@ impl Journal {
 
     /// Whether anything that is appended is kept.
     pub fn is_on(&self) -> bool {
-        self.inner.orders.lock().is_some()
+        self.inner.ops.lock().is_some()
     }
 
     /// The chunk size in bytes that suits the journal's size limit.
@@ -200,8 +205,8 @@ impl Journal {
     /// the disk cannot keep up or failed earlier, or the chunk does not follow all others.
     pub fn append(&self, coverage: Coverage, bytes: Bytes) -> bool {
         let shared = &self.inner.shared;
-        let orders = self.inner.orders.lock();
-        let Some(orders) = orders.as_ref() else {
+        let ops = self.inner.ops.lock();
+        let Some(ops) = ops.as_ref() else {
             return false;
         };
         if coverage.last < coverage.first
@@ -219,7 +224,7 @@ impl Journal {
             place: Place::Memory(bytes),
         };
         shared.state.lock().insert(chunk);
-        match orders.try_send(Order::Write(coverage.first)) {
+        match ops.try_send(WriteOp::Write(coverage.first)) {
             Ok(()) => true,
             Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => {
                 let error = StorageError::io("write the journal")(io::ErrorKind::TimedOut.into());
@@ -232,12 +237,12 @@ impl Journal {
     /// Makes all appended chunks durable, as far as the disk allows. Returns `true` if none was lost since the previous
     /// sync. Blocks on the disk.
     pub fn sync(&self) -> bool {
-        let Some(orders) = self.inner.orders.lock().clone() else {
+        let Some(ops) = self.inner.ops.lock().clone() else {
             return false;
         };
         let (done, synced) = mpsc::sync_channel(1);
         // An error: the thread has ended, which it does when the journal is closed.
-        orders.send(Order::Sync(done)).is_ok() && synced.recv().unwrap_or(false)
+        ops.send(WriteOp::Sync(done)).is_ok() && synced.recv().unwrap_or(false)
     }
 
     /// The coverage of all chunks, in order. A gap between two means that chunks are missing.
@@ -290,7 +295,7 @@ impl Journal {
 
 impl Inner {
     fn stop(&self) {
-        drop(self.orders.lock().take());
+        drop(self.ops.lock().take());
         if let Some(writer) = self.writer.lock().take()
             && writer.join().is_err()
         {
@@ -323,14 +328,14 @@ impl State {
 }
 
 impl Shared {
-    fn new(door: Option<Arc<Door>>, dir: &Path, node: u64, options: &Options) -> Self {
+    fn new(dir_lock: Option<Arc<DirLock>>, dir: &Path, node: u64, options: &Options) -> Self {
         Shared {
             dir: dir.to_owned(),
             node,
             bytes_max: options.journal_bytes,
             age_max_ms: u64::try_from(options.journal_age.as_millis()).unwrap_or(u64::MAX),
             state: Mutex::default(),
-            _door: door,
+            _dir_lock: dir_lock,
         }
     }
 

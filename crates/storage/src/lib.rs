@@ -59,7 +59,7 @@
 //! # Simulation
 //!
 //! With the feature `simulation`, a store can run on an in-memory disk that crashes on demand, and its log needs no
-//! writer thread. The seams are the traits `Engine` and `Medium`, and the two ways to drive the log's writer. See
+//! writer thread. The seams are the traits `Engine` and `Backend`, and the two ways to drive the log's writer. See
 //! `simulation`.
 //!
 //! # Limits
@@ -71,23 +71,23 @@
 //! A directory that is refused is left unchanged, with one exception: sled writes to a database while opening it, and
 //! overwrites everything after the first corrupt record. See [`Store::open`].
 
+mod backend;
 mod chunk;
 mod contents;
-mod door;
+mod data_dir;
 mod engine;
 mod error;
 mod failure;
 mod files;
+mod flush_marker;
 #[doc(hidden)]
 pub mod hook;
 mod journal;
 mod log;
-mod medium;
 mod meta;
 mod opening;
 mod options;
 mod panics;
-mod progress;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod sled_log;

@@ -31,13 +31,13 @@ pub(crate) use self::steps::Steps;
 use self::writer::Writer;
 use crate::Options;
 use crate::chunk::Packer;
-use crate::door::Door;
+use crate::data_dir::DirLock;
 use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::failure::Failure;
+use crate::flush_marker::FlushMarker;
 use crate::hook;
 use crate::meta::MetaKey;
-use crate::progress::Witness;
 
 /// One log entry. Its bytes are opaque to this crate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ struct Shared {
     failure: Arc<Failure>,
     options: Options,
     /// Held as long as anything may still write.
-    _door: Option<Arc<Door>>,
+    _dir_lock: Option<Arc<DirLock>>,
 }
 
 impl Log {
@@ -102,10 +102,10 @@ impl Log {
     pub(crate) fn start(
         engine: Arc<dyn Engine>,
         recovered: Recovered,
-        progress: Option<Box<dyn Witness>>,
+        flush_marker: Option<Box<dyn FlushMarker>>,
         failure: Arc<Failure>,
         options: Options,
-        door: Option<Arc<Door>>,
+        dir_lock: Option<Arc<DirLock>>,
         pace: Pace,
     ) -> Result<Log, StorageError> {
         let sequence = recovered.sequence;
@@ -115,11 +115,11 @@ impl Log {
             wake: Condvar::new(),
             failure,
             options,
-            _door: door,
+            _dir_lock: dir_lock,
         });
         let writer = Writer {
             engine: Arc::clone(&engine),
-            progress,
+            flush_marker,
             sequence,
             purging,
             reclaiming: false,

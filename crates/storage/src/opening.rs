@@ -6,35 +6,35 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use crate::backend::{Backend, Files};
 use crate::contents::OpenVolumes;
-use crate::door::{self, Door, Found, Paths};
+use crate::data_dir::{self, DirLock, Found, Paths};
 use crate::engine::Engine;
-use crate::engine::disk;
-use crate::engine::segments::{self, Segments, Trust};
+use crate::engine::segments::{self, RecoveryMode, Segments};
+use crate::engine::sled;
 use crate::error::{OpenError, StorageError};
+use crate::flush_marker::{FlushMarker, MarkerFile};
 use crate::log::{Pace, Recovered};
-use crate::medium::{Files, Medium};
 use crate::meta::{self, MetaKey};
-use crate::progress::{Progress, Witness};
 use crate::snapshots::{self, SnapshotInfo};
 use crate::{Identity, LogEngine, Options, files, hook, sled_log};
 
 /// A directory or simulated disk that passed every check and has recorded the new incarnation.
 pub(crate) struct Opened {
     pub(crate) paths: Paths,
-    pub(crate) medium: Arc<dyn Medium>,
+    pub(crate) backend: Arc<dyn Backend>,
     pub(crate) identity: Identity,
     pub(crate) log_engine: LogEngine,
     pub(crate) log: Arc<dyn Engine>,
     pub(crate) recovered: Recovered,
-    pub(crate) progress: Box<dyn Witness>,
+    pub(crate) flush_marker: Box<dyn FlushMarker>,
     /// How the log's writer is driven.
     pub(crate) pace: Pace,
     pub(crate) image: Option<SnapshotInfo>,
     pub(crate) contents: OpenVolumes,
-    pub(crate) contents_progress: Box<dyn Witness>,
+    pub(crate) contents_flush_marker: Box<dyn FlushMarker>,
     /// Last, so that it is dropped last. A simulated disk has another lock.
-    pub(crate) door: Option<Arc<Door>>,
+    pub(crate) dir_lock: Option<Arc<DirLock>>,
 }
 
 /// Opens a data directory, or initializes an empty one as a new node.
@@ -43,46 +43,46 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         return Err(OpenError::HookInactive);
     }
     let paths = Paths::new(dir);
-    let medium: Arc<dyn Medium> = Arc::new(Files);
-    let (door, found) = Door::open(&paths)?;
+    let backend: Arc<dyn Backend> = Arc::new(Files);
+    let (dir_lock, found) = DirLock::open(&paths)?;
     let wanted = options.log_engine.unwrap_or_default();
     let (node, log_engine, created) = match found {
         Found::Node(node, engine) => (node, engine, false),
-        Found::Nothing => (create(&paths, &medium, wanted, options)?, wanted, true),
+        Found::Nothing => (create(&paths, &backend, wanted, options)?, wanted, true),
     };
 
-    let (reached, contents_reached) = look_around(&paths, &*medium)?;
-    let contents = OpenVolumes::open(&medium, &paths.contents, node, contents_reached, options)?;
+    let (reached, contents_reached) = look_around(&paths, &*backend)?;
+    let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
     // As late as possible, because sled writes to a database while it opens it.
     let mut log = open_log(&paths, log_engine, options)?;
-    let (recovered, past, image) = check_log(&paths, &*log, node, reached, options)?;
+    let (recovered, recovered_meta, image) = check_log(&paths, &*log, node, reached, options)?;
     if let Some(image) = &image {
-        disk::inspect(&snapshots::path_of(&paths.images, image))?;
+        sled::inspect(&snapshots::path_of(&paths.images, image))?;
     }
 
     // All checks passed: from here on the directory is written to.
     clean_up(&paths)?;
     contents.clean_up()?;
-    let identity = begin_run(&*log, &recovered, &past, created)?;
+    let identity = begin_run(&*log, &recovered, &recovered_meta, created)?;
     if log_engine == LogEngine::Sled {
         log = sled_log::shrink(log, &paths, &recovered, options)?;
     }
     report_engine(dir, log_engine, options.log_engine);
-    let progress = Box::new(Progress::open(&paths.progress, recovered.sequence)?);
-    let contents_progress = Box::new(Progress::open(&paths.contents_progress, contents.sequence)?);
+    let flush_marker = Box::new(MarkerFile::open(&paths.flush_marker, recovered.sequence)?);
+    let contents_flush_marker = Box::new(MarkerFile::open(&paths.contents_flush_marker, contents.sequence)?);
     Ok(Opened {
         paths,
-        medium,
+        backend,
         identity,
         log_engine,
         log,
         recovered,
-        progress,
+        flush_marker,
         pace: Pace::Thread,
         image,
         contents,
-        contents_progress,
-        door: Some(Arc::new(door)),
+        contents_flush_marker,
+        dir_lock: Some(Arc::new(dir_lock)),
     })
 }
 
@@ -96,7 +96,7 @@ fn open_log(paths: &Paths, engine: LogEngine, options: &Options) -> Result<Arc<d
             &paths.log,
             meta::SPACES,
             options.log_segment_bytes,
-            Trust::Disk,
+            RecoveryMode::Disk,
         )?),
     })
 }
@@ -118,13 +118,13 @@ fn report_engine(dir: &Path, engine: LogEngine, wanted: Option<LogEngine>) {
 pub(crate) fn begin_run(
     log: &dyn Engine,
     recovered: &Recovered,
-    past: &Past,
+    recovered_meta: &RecoveredMeta,
     created: bool,
 ) -> Result<Identity, StorageError> {
     let identity = Identity {
-        node_id: past.node,
-        cluster_id: past.cluster,
-        incarnation: past.incarnation + 1,
+        node_id: recovered_meta.node,
+        cluster_id: recovered_meta.cluster,
+        incarnation: recovered_meta.incarnation + 1,
         created,
     };
     recovered.repair(log)?;
@@ -135,17 +135,17 @@ pub(crate) fn begin_run(
 }
 
 /// Runs the checks that need no open database, and returns the flush markers of the log and of the contents.
-fn look_around(paths: &Paths, medium: &dyn Medium) -> Result<(u64, u64), OpenError> {
+fn look_around(paths: &Paths, backend: &dyn Backend) -> Result<(u64, u64), OpenError> {
     let reached = (
-        Progress::read(&paths.progress)?,
-        Progress::read(&paths.contents_progress)?,
+        MarkerFile::read(&paths.flush_marker)?,
+        MarkerFile::read(&paths.contents_flush_marker)?,
     );
     for dir in [&paths.images, &paths.contents] {
         if !dir.is_dir() {
             return Err(OpenError::damaged(dir, "it is missing"));
         }
     }
-    for volume in OpenVolumes::look(medium, &paths.contents)? {
+    for volume in OpenVolumes::look(backend, &paths.contents)? {
         segments::inspect(&volume)?;
     }
     Ok(reached)
@@ -158,14 +158,14 @@ pub(crate) fn check_log(
     node: u64,
     reached: u64,
     options: &Options,
-) -> Result<(Recovered, Past, Option<SnapshotInfo>), OpenError> {
+) -> Result<(Recovered, RecoveredMeta, Option<SnapshotInfo>), OpenError> {
     let damaged = |what: String| OpenError::damaged(&paths.log, what);
     let unreadable = |error: StorageError| damaged(error.to_string());
     let recovered = Recovered::read(log, options.tail_bytes).map_err(unreadable)?;
-    let past = Past::read(log).map_err(unreadable)?;
+    let recovered_meta = RecoveredMeta::read(log).map_err(unreadable)?;
     let image = snapshots::read_pointer(log).map_err(unreadable)?;
-    if past.node != node {
-        let owner = past.node;
+    if recovered_meta.node != node {
+        let owner = recovered_meta.node;
         return Err(damaged(format!(
             "it belongs to node {owner:016x}, but this data directory belongs to node {node:016x}"
         )));
@@ -176,7 +176,7 @@ pub(crate) fn check_log(
             "confirmed data is missing: the log ends at write {end}, but write {reached} was confirmed"
         )));
     }
-    Ok((recovered, past, image))
+    Ok((recovered, recovered_meta, image))
 }
 
 /// Removes leftovers of interrupted work. `Snapshots` cleans up the images.
@@ -191,7 +191,7 @@ fn clean_up(paths: &Paths) -> Result<(), StorageError> {
 /// Writes the directory of a new node. `IDENTITY` comes last: until it is there, the next open starts again.
 fn create(
     paths: &Paths,
-    medium: &Arc<dyn Medium>,
+    backend: &Arc<dyn Backend>,
     engine: LogEngine,
     options: &Options,
 ) -> Result<u64, OpenError> {
@@ -208,11 +208,11 @@ fn create(
             create_log(&log, node)?;
         }
     }
-    OpenVolumes::create(medium, &paths.contents, node)?;
-    Progress::create(&paths.progress)?;
-    Progress::create(&paths.contents_progress)?;
+    OpenVolumes::create(backend, &paths.contents, node)?;
+    MarkerFile::create(&paths.flush_marker)?;
+    MarkerFile::create(&paths.contents_flush_marker)?;
     files::sync(&paths.dir)?;
-    door::write_identity(&paths.identity, node, engine)?;
+    data_dir::write_identity(&paths.identity, node, engine)?;
     files::remove_file(&paths.creating)?;
     files::sync(&paths.dir)?;
     tracing::info!(dir = %paths.dir.display(), node = format!("{node:016x}"), "created a data directory");
@@ -236,18 +236,18 @@ pub(crate) fn random_id() -> u64 {
 }
 
 /// The identity that an earlier run stored in the `meta` space.
-pub(crate) struct Past {
+pub(crate) struct RecoveredMeta {
     node: u64,
     incarnation: u64,
     cluster: Option<[u8; 16]>,
 }
 
-impl Past {
-    fn read(engine: &dyn Engine) -> Result<Past, StorageError> {
+impl RecoveredMeta {
+    fn read(engine: &dyn Engine) -> Result<RecoveredMeta, StorageError> {
         let mut payload = meta::get(engine, MetaKey::Node)?
             .ok_or_else(|| StorageError::corrupt("the node's identity is missing"))?;
         let cluster = meta::get(engine, MetaKey::Cluster)?;
-        Ok(Past {
+        Ok(RecoveredMeta {
             node: meta::take_u64(&mut payload)?,
             incarnation: meta::take_u64(&mut payload)?,
             cluster: cluster

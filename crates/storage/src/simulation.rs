@@ -33,15 +33,15 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::backend::{Backend, VolumeState};
 use crate::contents::{self, OpenVolumes};
-use crate::door::Paths;
+use crate::data_dir::Paths;
 use crate::engine::memory::Memory;
-use crate::engine::{Engine, Space, VALUE_LEN_MAX, Walk};
+use crate::engine::{Engine, Space, SpaceIter, VALUE_LEN_MAX};
 use crate::error::{OpenError, StorageError};
+use crate::flush_marker::FlushMarker;
 use crate::log::{Pace, Recovered, Steps};
-use crate::medium::{Form, Medium};
 use crate::opening::{self, Opened};
-use crate::progress::Witness;
 use crate::{Options, Record, meta};
 
 pub use crate::log::Step;
@@ -66,7 +66,7 @@ impl fmt::Debug for Disk {
 #[derive(Default)]
 struct State {
     /// The generation of the current or last open store. Handles of an earlier generation are invalid.
-    life: u64,
+    generation: u64,
     /// Whether that store still has handles.
     held: bool,
     /// What `IDENTITY` would say.
@@ -74,7 +74,7 @@ struct State {
     databases: BTreeMap<PathBuf, Arc<Memory>>,
     /// Small files, which are durable as soon as they are there.
     files: BTreeMap<PathBuf, Bytes>,
-    progress: BTreeMap<PathBuf, Noted>,
+    flush_marker: BTreeMap<PathBuf, MarkerState>,
     faults: Faults,
     stats: DiskStats,
     steps: Weak<Steps>,
@@ -83,7 +83,7 @@ struct State {
 
 /// The state of a flush marker: its last value and its durable value.
 #[derive(Clone, Copy, Default)]
-struct Noted {
+struct MarkerState {
     durable: u64,
     last: u64,
 }
@@ -182,7 +182,7 @@ impl Disk {
 
     /// Invalidates the open store, if any, and decides which unflushed writes survive.
     pub fn crash(&self, unflushed: Unflushed) {
-        let mut chance = Chance(match unflushed {
+        let mut rng = Rng(match unflushed {
             Unflushed::Killed { seed } | Unflushed::Prefix { seed } => seed,
             Unflushed::Kept | Unflushed::Lost => 0,
         });
@@ -195,19 +195,19 @@ impl Disk {
             let kept = match unflushed {
                 Unflushed::Kept => keepable,
                 Unflushed::Lost => 0,
-                Unflushed::Killed { .. } | Unflushed::Prefix { .. } => chance.prefix(keepable),
+                Unflushed::Killed { .. } | Unflushed::Prefix { .. } => rng.prefix(keepable),
             };
             lost += (all - kept) as u64;
             *memory = Arc::new(memory.crash(kept));
         }
-        for noted in state.progress.values_mut() {
-            let behind = noted.last - noted.durable;
-            noted.last = match unflushed {
-                Unflushed::Kept | Unflushed::Killed { .. } => noted.last,
-                Unflushed::Lost => noted.durable,
-                Unflushed::Prefix { .. } => noted.durable + chance.below(behind + 1),
+        for marker in state.flush_marker.values_mut() {
+            let behind = marker.last - marker.durable;
+            marker.last = match unflushed {
+                Unflushed::Kept | Unflushed::Killed { .. } => marker.last,
+                Unflushed::Lost => marker.durable,
+                Unflushed::Prefix { .. } => marker.durable + rng.below(behind + 1),
             };
-            noted.durable = noted.last;
+            marker.durable = marker.last;
         }
         state.stats.writes_lost += lost;
     }
@@ -217,10 +217,10 @@ impl Disk {
     pub fn copy(&self) -> Disk {
         let state = self.state.lock();
         let databases = state.databases.iter();
-        let progress = state.progress.iter().map(|(path, noted)| {
-            let Noted { durable, .. } = *noted;
+        let flush_marker = state.flush_marker.iter().map(|(path, marker)| {
+            let MarkerState { durable, .. } = *marker;
             let last = durable;
-            (path.clone(), Noted { durable, last })
+            (path.clone(), MarkerState { durable, last })
         });
         Disk {
             state: Arc::new(Mutex::new(State {
@@ -229,7 +229,7 @@ impl Disk {
                     .map(|(path, memory)| (path.clone(), Arc::new(memory.crash(0))))
                     .collect(),
                 files: state.files.clone(),
-                progress: progress.collect(),
+                flush_marker: flush_marker.collect(),
                 ..State::default()
             })),
         }
@@ -246,7 +246,7 @@ impl Disk {
         state.node = copy.node;
         state.databases = std::mem::take(&mut copy.databases);
         state.files = std::mem::take(&mut copy.files);
-        state.progress = std::mem::take(&mut copy.progress);
+        state.flush_marker = std::mem::take(&mut copy.flush_marker);
     }
 
     /// Invalidates the open store and erases the disk. The next store is a new node.
@@ -299,10 +299,10 @@ impl Disk {
             .filter(|(path, _)| path.starts_with(under))
             .map(|(_, memory)| Arc::clone(memory))
             .collect();
-        let mut chance = Chance(seed);
+        let mut rng = Rng(seed);
         let struck = databases
             .iter()
-            .any(|memory| memory.flip(space, chance.next(), chance.next()));
+            .any(|memory| memory.flip(space, rng.next(), rng.next()));
         state.stats.faults += u64::from(struck);
         struck
     }
@@ -351,37 +351,43 @@ impl Disk {
     /// Opens the disk, or initializes an empty one as a new node.
     pub(crate) fn open(&self, options: &Options) -> Result<Opened, OpenError> {
         let paths = paths();
-        let life = Arc::new(self.begin_life(&paths)?);
-        let medium: Arc<dyn Medium> = Arc::new(Device {
-            life: Arc::clone(&life),
+        let generation = Arc::new(self.begin_life(&paths)?);
+        let backend: Arc<dyn Backend> = Arc::new(Device {
+            generation: Arc::clone(&generation),
         });
         let found = self.state.lock().node;
-        let log = medium.open(&paths.log, &[], 0)?;
+        let log = backend.open(&paths.log, &[], 0)?;
         let node = match found {
             Some(node) => node,
             None => {
                 let node = opening::random_id();
                 opening::create_log(&*log, node)?;
-                OpenVolumes::create(&medium, &paths.contents, node)?;
+                OpenVolumes::create(&backend, &paths.contents, node)?;
                 self.state.lock().node = Some(node);
                 node
             }
         };
-        let reached = |path: &PathBuf| self.state.lock().progress.get(path).map_or(0, |noted| noted.last);
-        let (recovered, past, image) =
-            opening::check_log(&paths, &*log, node, reached(&paths.progress), options)?;
-        let contents_reached = reached(&paths.contents_progress);
-        let contents = OpenVolumes::open(&medium, &paths.contents, node, contents_reached, options)?;
+        let reached = |path: &PathBuf| {
+            self.state
+                .lock()
+                .flush_marker
+                .get(path)
+                .map_or(0, |marker| marker.last)
+        };
+        let (recovered, recovered_meta, image) =
+            opening::check_log(&paths, &*log, node, reached(&paths.flush_marker), options)?;
+        let contents_reached = reached(&paths.contents_flush_marker);
+        let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
         contents.clean_up()?;
-        let identity = opening::begin_run(&*log, &recovered, &past, found.is_none())?;
-        let witness = |path: &PathBuf, sequence: u64| {
-            let noted = Noted {
+        let identity = opening::begin_run(&*log, &recovered, &recovered_meta, found.is_none())?;
+        let open_marker = |path: &PathBuf, sequence: u64| {
+            let marker = MarkerState {
                 durable: sequence,
                 last: sequence,
             };
-            self.state.lock().progress.insert(path.clone(), noted);
-            Box::new(Progress {
-                life: Arc::clone(&life),
+            self.state.lock().flush_marker.insert(path.clone(), marker);
+            Box::new(SimulatedMarker {
+                generation: Arc::clone(&generation),
                 path: path.clone(),
             })
         };
@@ -390,23 +396,23 @@ impl Disk {
         self.state.lock().steps = Arc::downgrade(&steps);
         Ok(Opened {
             identity,
-            progress: witness(&paths.progress, recovered.sequence),
-            contents_progress: witness(&paths.contents_progress, contents.sequence),
+            flush_marker: open_marker(&paths.flush_marker, recovered.sequence),
+            contents_flush_marker: open_marker(&paths.contents_flush_marker, contents.sequence),
             contents,
             paths,
-            medium,
+            backend,
             // Like that engine, a simulated log gives its space back while it runs.
             log_engine: crate::LogEngine::Segments,
             log,
             recovered,
             pace: Pace::Steps(steps),
             image,
-            door: None,
+            dir_lock: None,
         })
     }
 
     /// Locks it. What an earlier process wrote and did not flush is flushed first, as at the opening of a real one.
-    fn begin_life(&self, paths: &Paths) -> Result<Life, OpenError> {
+    fn begin_life(&self, paths: &Paths) -> Result<Generation, OpenError> {
         let mut state = self.state.lock();
         if state.held {
             return Err(OpenError::Locked {
@@ -416,11 +422,11 @@ impl Disk {
         for memory in state.databases.values() {
             memory.flush()?;
         }
-        state.life += 1;
+        state.generation += 1;
         state.held = true;
-        Ok(Life {
+        Ok(Generation {
             state: Arc::clone(&self.state),
-            number: state.life,
+            number: state.generation,
         })
     }
 }
@@ -438,7 +444,7 @@ fn wake(state: &Weak<Mutex<State>>) {
 
 impl State {
     fn end_life(&mut self) {
-        self.life += 1;
+        self.generation += 1;
         self.held = false;
         self.steps = Weak::new();
     }
@@ -471,16 +477,16 @@ fn strikes(left: &mut Option<u64>) -> bool {
 }
 
 /// One generation of the store, from open to crash or close. Held by everything that can write.
-struct Life {
+struct Generation {
     state: Arc<Mutex<State>>,
     number: u64,
 }
 
-impl Life {
+impl Generation {
     /// The disk's state, if this generation is still current.
     fn state(&self) -> Result<parking_lot::MutexGuard<'_, State>, StorageError> {
         let state = self.state.lock();
-        if state.life == self.number {
+        if state.generation == self.number {
             Ok(state)
         } else {
             Err(StorageError::Engine {
@@ -491,7 +497,7 @@ impl Life {
     }
 }
 
-impl Drop for Life {
+impl Drop for Generation {
     fn drop(&mut self) {
         if let Ok(mut state) = self.state() {
             state.held = false;
@@ -501,7 +507,7 @@ impl Drop for Life {
 
 /// One database, valid for one generation of the store.
 struct Database {
-    life: Arc<Life>,
+    generation: Arc<Generation>,
     memory: Arc<Memory>,
 }
 
@@ -511,7 +517,7 @@ impl Database {
         len: usize,
         write: impl FnOnce(&Memory) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut state = self.life.state()?;
+        let mut state = self.generation.state()?;
         let full = |capacity| len > 0 && state.bytes(Path::new(ROOT)) + len as u64 > capacity;
         if state.faults.capacity.is_some_and(full) {
             return Err(state.strike(std::io::ErrorKind::StorageFull.into(), "write to"));
@@ -535,26 +541,26 @@ impl Engine for Database {
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        drop(self.life.state()?);
+        drop(self.generation.state()?);
         self.memory.get(space, key)
     }
 
-    fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_> {
-        match self.life.state().map(drop) {
+    fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_> {
+        match self.generation.state().map(drop) {
             Ok(()) => self.memory.ascend(space, from),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
     }
 
-    fn descend(&self, space: Space, to: &[u8]) -> Walk<'_> {
-        match self.life.state().map(drop) {
+    fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_> {
+        match self.generation.state().map(drop) {
             Ok(()) => self.memory.descend(space, to),
             Err(error) => Box::new(std::iter::once(Err(error))),
         }
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        let mut state = self.life.state()?;
+        let mut state = self.generation.state()?;
         if strikes(&mut state.faults.sync) {
             self.memory.give_up();
             return Err(state.strike(std::io::Error::other("input/output error"), "sync"));
@@ -566,21 +572,21 @@ impl Engine for Database {
 
 /// The disk as a backend, valid for one generation of the store.
 struct Device {
-    life: Arc<Life>,
+    generation: Arc<Generation>,
 }
 
 impl Device {
     fn database(&self, path: &Path) -> Result<Arc<dyn Engine>, StorageError> {
-        let mut state = self.life.state()?;
+        let mut state = self.generation.state()?;
         let memory = Arc::clone(state.databases.entry(path.to_owned()).or_default());
         Ok(Arc::new(Database {
-            life: Arc::clone(&self.life),
+            generation: Arc::clone(&self.generation),
             memory,
         }))
     }
 }
 
-impl Medium for Device {
+impl Backend for Device {
     fn open(&self, path: &Path, _: &[&str], _: u64) -> Result<Arc<dyn Engine>, OpenError> {
         Ok(self.database(path)?)
     }
@@ -589,12 +595,12 @@ impl Medium for Device {
         self.database(path)
     }
 
-    fn open_volume(&self, path: &Path, _: usize, _: Form) -> Result<Arc<dyn Engine>, OpenError> {
+    fn open_volume(&self, path: &Path, _: usize, _: VolumeState) -> Result<Arc<dyn Engine>, OpenError> {
         Ok(self.database(path)?)
     }
 
     fn names(&self, dir: &Path) -> Result<Vec<String>, StorageError> {
-        let state = self.life.state()?;
+        let state = self.generation.state()?;
         let below = state
             .databases
             .keys()
@@ -603,18 +609,18 @@ impl Medium for Device {
     }
 
     fn remove(&self, path: &Path) -> Result<(), StorageError> {
-        let mut state = self.life.state()?;
+        let mut state = self.generation.state()?;
         state.databases.remove(path);
         state.files.retain(|file, _| !file.starts_with(path));
         Ok(())
     }
 
     fn read(&self, path: &Path) -> Result<Option<Bytes>, StorageError> {
-        Ok(self.life.state()?.files.get(path).cloned())
+        Ok(self.generation.state()?.files.get(path).cloned())
     }
 
     fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
-        let mut state = self.life.state()?;
+        let mut state = self.generation.state()?;
         if strikes(&mut state.faults.write) {
             return Err(state.strike(std::io::Error::other("input/output error"), "write to"));
         }
@@ -628,31 +634,31 @@ impl Medium for Device {
     }
 
     fn sync(&self, _: &Path) -> Result<(), StorageError> {
-        self.life.state().map(drop)
+        self.generation.state().map(drop)
     }
 
     fn bytes(&self, dir: &Path) -> u64 {
-        self.life.state().map_or(0, |state| state.bytes(dir))
+        self.generation.state().map_or(0, |state| state.bytes(dir))
     }
 }
 
-struct Progress {
-    life: Arc<Life>,
+struct SimulatedMarker {
+    generation: Arc<Generation>,
     path: PathBuf,
 }
 
-impl Witness for Progress {
+impl FlushMarker for SimulatedMarker {
     fn note(&self, sequence: u64) -> Result<(), StorageError> {
-        let mut state = self.life.state()?;
-        state.progress.entry(self.path.clone()).or_default().last = sequence;
+        let mut state = self.generation.state()?;
+        state.flush_marker.entry(self.path.clone()).or_default().last = sequence;
         Ok(())
     }
 }
 
 /// A small random number generator (SplitMix64), which saves a dependency.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

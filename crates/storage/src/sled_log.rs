@@ -16,8 +16,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::door::Paths;
-use crate::engine::disk::{self, Disk};
+use crate::data_dir::Paths;
+use crate::engine::sled::{self, SledEngine};
 use crate::engine::{Engine, Pair, Space};
 use crate::error::{OpenError, StorageError};
 use crate::log::{Recovered, chunk_of};
@@ -34,19 +34,19 @@ const HEADROOM_BYTES: u64 = 16 << 20;
 const COPY_BATCH: usize = 256;
 
 /// Creates an empty log database.
-pub(crate) fn create(path: &Path) -> Result<Disk, OpenError> {
-    Disk::open(path, &meta::SPACE_NAMES, CACHE_BYTES)
+pub(crate) fn create(path: &Path) -> Result<SledEngine, OpenError> {
+    SledEngine::open(path, &meta::SPACE_NAMES, CACHE_BYTES)
 }
 
 /// Opens the log database of an existing directory. What can be checked without sled is checked before anything
 /// changes.
-pub(crate) fn open(paths: &Paths) -> Result<Disk, OpenError> {
+pub(crate) fn open(paths: &Paths) -> Result<SledEngine, OpenError> {
     let interrupted = !paths.log.exists() && paths.log_old.exists();
-    disk::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
+    sled::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
     if interrupted {
         files::rename(&paths.log_old, &paths.log)?;
     }
-    Disk::open(&paths.log, &meta::SPACE_NAMES, CACHE_BYTES)
+    SledEngine::open(&paths.log, &meta::SPACE_NAMES, CACHE_BYTES)
 }
 
 /// Removes what a rewrite left beside the log. Must precede the first write to the log.

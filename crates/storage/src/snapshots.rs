@@ -26,10 +26,10 @@ use parking_lot::Mutex;
 use self::image::Image;
 pub use self::reader::SnapshotReader;
 pub use self::writer::SnapshotWriter;
+use crate::backend::Backend;
 use crate::engine::Engine;
 use crate::error::StorageError;
 use crate::log::Log;
-use crate::medium::Medium;
 use crate::meta::{self, MetaKey};
 
 /// A complete, durable image.
@@ -80,7 +80,7 @@ pub struct Snapshots {
 }
 
 struct Inner {
-    medium: Arc<dyn Medium>,
+    backend: Arc<dyn Backend>,
     dir: PathBuf,
     log: Log,
     cache_bytes: u64,
@@ -106,27 +106,27 @@ pub(crate) fn read_pointer(log: &dyn Engine) -> Result<Option<SnapshotInfo>, Sto
 impl Snapshots {
     /// Starts with the image that the pointer names, and removes all others.
     pub(crate) fn open(
-        medium: Arc<dyn Medium>,
+        backend: Arc<dyn Backend>,
         dir: &Path,
         log: Log,
         current: Option<SnapshotInfo>,
     ) -> Result<Self, StorageError> {
         let kept = current.as_ref().map(|info| path_of(dir, info));
         let mut next_number = current.as_ref().map_or(1, |info| info.number + 1);
-        for name in medium.names(dir)? {
+        for name in backend.names(dir)? {
             let path = dir.join(&name);
             if Some(&path) != kept.as_ref() {
                 tracing::info!(image = %path.display(), "removing an unfinished or replaced snapshot image");
-                medium.remove(&path)?;
+                backend.remove(&path)?;
                 if let Ok(number) = u64::from_str_radix(&name, 16) {
                     next_number = next_number.max(number + 1);
                 }
             }
         }
-        medium.sync(dir)?;
+        backend.sync(dir)?;
         Ok(Snapshots {
             inner: Arc::new(Inner {
-                medium,
+                backend,
                 dir: dir.to_owned(),
                 cache_bytes: log.options().snapshot_cache_bytes,
                 bytes_per_second: log.options().snapshot_bytes_per_second,
@@ -166,7 +166,7 @@ impl Snapshots {
             Some(image) => image,
             None => {
                 let image = Arc::new(Image::open(
-                    Arc::clone(&self.inner.medium),
+                    Arc::clone(&self.inner.backend),
                     &self.path_of(info.number),
                     self.inner.cache_bytes,
                 )?);
@@ -213,8 +213,8 @@ impl Snapshots {
             image.remove_when_dropped();
             return Ok(());
         }
-        self.inner.medium.remove(&self.path_of(replaced))?;
-        self.inner.medium.sync(&self.inner.dir)
+        self.inner.backend.remove(&self.path_of(replaced))?;
+        self.inner.backend.sync(&self.inner.dir)
     }
 
     fn path_of(&self, number: u64) -> PathBuf {
@@ -253,13 +253,13 @@ mod tests {
             None,
             Pace::Thread,
         );
-        let files = Arc::new(crate::medium::Files);
+        let files = Arc::new(crate::backend::Files);
         let snapshots = Snapshots::open(files, dir.path(), log.unwrap(), None).unwrap();
         let writer = snapshots.create().unwrap();
         // The pointer is written, but its flush fails: what the disk then holds nobody knows.
         engine.fail_after(0);
         assert!(writer.finish(Bytes::new()).is_err());
-        crate::engine::disk::inspect(&path_of_number(dir.path(), 1)).unwrap();
+        crate::engine::sled::inspect(&path_of_number(dir.path(), 1)).unwrap();
     }
 
     #[test]

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::backend::Backend;
 use crate::contents::Contents;
-use crate::door::Paths;
+use crate::data_dir::Paths;
 use crate::error::{OpenError, StorageError};
 use crate::failure::Failure;
 use crate::files::{self, DiskSpace};
 use crate::journal::Journal;
 use crate::log::Log;
-use crate::medium::Medium;
 use crate::meta::MetaKey;
 use crate::opening::Opened;
 use crate::snapshots::Snapshots;
@@ -64,7 +64,7 @@ struct Inner {
     identity: Mutex<Identity>,
     log_engine: LogEngine,
     paths: Paths,
-    medium: Arc<dyn Medium>,
+    backend: Arc<dyn Backend>,
 }
 
 impl Store {
@@ -90,7 +90,7 @@ impl Store {
         }
         let opened = opening::open(dir, &options)?;
         let journal = Journal::open_behind(
-            opened.door.clone(),
+            opened.dir_lock.clone(),
             &opened.paths.journal,
             opened.identity.node_id,
             &options,
@@ -103,27 +103,27 @@ impl Store {
         let failure = Arc::new(Failure::default());
         let contents = Contents::new(
             opened.contents,
-            opened.contents_progress,
+            opened.contents_flush_marker,
             Arc::clone(&failure),
             &options,
-            opened.door.clone(),
+            opened.dir_lock.clone(),
         );
         let log = Log::start(
             opened.log,
             opened.recovered,
-            Some(opened.progress),
+            Some(opened.flush_marker),
             failure,
             options,
-            opened.door,
+            opened.dir_lock,
             opened.pace,
         )?;
-        let medium = Arc::clone(&opened.medium);
-        let snapshots = Snapshots::open(medium, &paths.images, log.clone(), opened.image)?;
+        let backend = Arc::clone(&opened.backend);
+        let snapshots = Snapshots::open(backend, &paths.images, log.clone(), opened.image)?;
         let inner = Arc::new(Inner {
             identity: Mutex::new(opened.identity),
             log_engine: opened.log_engine,
             paths,
-            medium: opened.medium,
+            backend: opened.backend,
         });
         Ok(Store {
             log,
@@ -176,7 +176,7 @@ impl Store {
         let paths = &self.inner.paths;
         let part = |name, path: &Path, live_bytes| DiskUse {
             name,
-            disk_bytes: self.inner.medium.bytes(path),
+            disk_bytes: self.inner.backend.bytes(path),
             live_bytes,
         };
         let image = self.snapshots.current().map_or(0, |current| current.bytes);

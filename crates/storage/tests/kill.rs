@@ -26,7 +26,7 @@ on_each_engine!(kill_nine_loses_nothing_that_was_answered,);
 
 /// Everything an order can do, in a form that fits on a line.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Order {
+enum WriteOp {
     Append { count: u64, len: usize },
     Truncate { keep: u64 },
     Purge { keep: u64 },
@@ -42,16 +42,16 @@ struct Model {
 }
 
 impl Model {
-    fn apply(&mut self, order: Order) {
-        match order {
-            Order::Append { count, len } => self.lens.extend((0..count).map(|_| len)),
-            Order::Truncate { keep } => self.lens.truncate(keep as usize),
-            Order::Purge { keep } => {
+    fn apply(&mut self, op: WriteOp) {
+        match op {
+            WriteOp::Append { count, len } => self.lens.extend((0..count).map(|_| len)),
+            WriteOp::Truncate { keep } => self.lens.truncate(keep as usize),
+            WriteOp::Purge { keep } => {
                 let gone = self.lens.len().saturating_sub(keep as usize);
                 self.lens.drain(..gone);
                 self.first += gone as u64;
             }
-            Order::Vote(vote) => self.vote = vote,
+            WriteOp::Vote(vote) => self.vote = vote,
         }
     }
 
@@ -134,49 +134,49 @@ fn child() {
     let mut model = Model::of(&store);
     say(model.encode());
     for number in 0_u64.. {
-        let order = match draw(20) {
-            0 => Order::Truncate {
+        let op = match draw(20) {
+            0 => WriteOp::Truncate {
                 keep: (model.lens.len() as u64).saturating_sub(draw(30)),
             },
-            1 => Order::Purge { keep: draw(300) },
-            2 => Order::Vote(draw(1 << 30)),
-            3 => Order::Append {
+            1 => WriteOp::Purge { keep: draw(300) },
+            2 => WriteOp::Vote(draw(1 << 30)),
+            3 => WriteOp::Append {
                 count: 1 + draw(3),
                 len: 10_000 + draw(60_000) as usize,
             },
-            4 => Order::Append {
+            4 => WriteOp::Append {
                 count: 50 + draw(100),
                 len: draw(300) as usize,
             },
-            _ => Order::Append {
+            _ => WriteOp::Append {
                 count: 1 + draw(5),
                 len: draw(2000) as usize,
             },
         };
         let end = model.end();
         let before = model.clone();
-        model.apply(order);
-        say(format!("order {number} {}", words(order)));
+        model.apply(op);
+        say(format!("order {number} {}", words(op)));
         let done: quorate_storage::Done = Box::new(move |result| {
             result.unwrap();
             // The standard streams lock by themselves, so this thread may print too.
             let _ = std::io::stdout().write_all(format!("\n@done {number}\n").as_bytes());
         });
-        match order {
-            Order::Append { count, len } => {
+        match op {
+            WriteOp::Append { count, len } => {
                 store
                     .log
                     .append((end..end + count).map(|index| record(index, len)).collect(), done);
             }
-            Order::Truncate { .. } => store.log.truncate_from(model.end(), done),
-            Order::Purge { .. } if model.first == 0 => done(Ok(())),
-            Order::Purge { .. } => store.log.purge_to(model.first - 1, "marker".into(), done),
-            Order::Vote(vote) => store.log.put_vote(vote.to_le_bytes().to_vec().into(), done),
+            WriteOp::Truncate { .. } => store.log.truncate_from(model.end(), done),
+            WriteOp::Purge { .. } if model.first == 0 => done(Ok(())),
+            WriteOp::Purge { .. } => store.log.purge_to(model.first - 1, "marker".into(), done),
+            WriteOp::Vote(vote) => store.log.put_vote(vote.to_le_bytes().to_vec().into(), done),
         }
         assert_eq!(
             Model::of(&store).lens.len(),
             model.lens.len(),
-            "{before:?} {order:?}"
+            "{before:?} {op:?}"
         );
         while store.log.stats().unflushed_bytes > 4 << 20 {
             std::thread::sleep(Duration::from_millis(1));
@@ -184,25 +184,25 @@ fn child() {
     }
 }
 
-fn words(order: Order) -> String {
-    match order {
-        Order::Append { count, len } => format!("append {count} {len}"),
-        Order::Truncate { keep } => format!("truncate {keep} 0"),
-        Order::Purge { keep } => format!("purge {keep} 0"),
-        Order::Vote(vote) => format!("vote {vote} 0"),
+fn words(op: WriteOp) -> String {
+    match op {
+        WriteOp::Append { count, len } => format!("append {count} {len}"),
+        WriteOp::Truncate { keep } => format!("truncate {keep} 0"),
+        WriteOp::Purge { keep } => format!("purge {keep} 0"),
+        WriteOp::Vote(vote) => format!("vote {vote} 0"),
     }
 }
 
-fn parse(words: &[&str]) -> Order {
+fn parse(words: &[&str]) -> WriteOp {
     let number = |at: usize| words[at].parse::<u64>().unwrap();
     match words[0] {
-        "append" => Order::Append {
+        "append" => WriteOp::Append {
             count: number(1),
             len: number(2) as usize,
         },
-        "truncate" => Order::Truncate { keep: number(1) },
-        "purge" => Order::Purge { keep: number(1) },
-        "vote" => Order::Vote(number(1)),
+        "truncate" => WriteOp::Truncate { keep: number(1) },
+        "purge" => WriteOp::Purge { keep: number(1) },
+        "vote" => WriteOp::Vote(number(1)),
         other => panic!("order {other}"),
     }
 }
@@ -263,7 +263,7 @@ fn kill_nine_loses_nothing_that_was_answered(engine: LogEngine) {
 fn check(dir: &Path, lines: &[String], model: &mut Model, round: u64) -> usize {
     let lines: Vec<&str> = lines.iter().filter_map(|line| line.strip_prefix('@')).collect();
     let before = model.clone();
-    let mut orders = Vec::new();
+    let mut ops = Vec::new();
     let mut answered = 0;
     for line in &lines {
         let words: Vec<&str> = line.split(' ').collect();
@@ -273,7 +273,7 @@ fn check(dir: &Path, lines: &[String], model: &mut Model, round: u64) -> usize {
                 before,
                 "round {round}: what the child found"
             ),
-            "order" if words.len() == 5 => orders.push(parse(&words[2..])),
+            "order" if words.len() == 5 => ops.push(parse(&words[2..])),
             "done" => {
                 assert_eq!(words[1], answered.to_string(), "answers come in order");
                 answered += 1;
@@ -283,22 +283,22 @@ fn check(dir: &Path, lines: &[String], model: &mut Model, round: u64) -> usize {
     }
     let store = Store::open(dir, Options::default()).unwrap_or_else(|error| panic!("round {round}: {error}"));
     let found = Model::of(&store);
-    for order in &orders[..answered] {
-        model.apply(*order);
+    for op in &ops[..answered] {
+        model.apply(*op);
     }
     // Part of a group may have reached the disk before the kill, so entries of one append may be there alone,
     // and a truncation may be half done.
     let mut candidates = vec![model.clone()];
-    for order in &orders[answered..] {
+    for op in &ops[answered..] {
         let mut step = model.clone();
-        match order {
-            Order::Append { count, len } => {
+        match op {
+            WriteOp::Append { count, len } => {
                 for _ in 0..*count {
                     step.lens.push(*len);
                     candidates.push(step.clone());
                 }
             }
-            Order::Truncate { keep } => {
+            WriteOp::Truncate { keep } => {
                 while step.lens.len() as u64 > *keep {
                     step.lens.pop();
                     candidates.push(step.clone());
@@ -306,13 +306,13 @@ fn check(dir: &Path, lines: &[String], model: &mut Model, round: u64) -> usize {
             }
             _ => {}
         }
-        model.apply(*order);
+        model.apply(*op);
         candidates.push(model.clone());
     }
     assert!(
         candidates.contains(&found),
         "round {round}: {answered} of {} orders were answered; found {}..{} vote {}, which none of the {} possible states is; last answered {}..{}",
-        orders.len(),
+        ops.len(),
         found.first,
         found.end(),
         found.vote,

@@ -14,8 +14,8 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::backend::Backend;
 use crate::error::{OpenError, StorageError};
-use crate::medium::Medium;
 
 pub(super) const NAME: &str = "VOLUMES";
 const TITLE: &str = "quorate contents 1";
@@ -32,14 +32,14 @@ pub(super) fn number_of(name: &str) -> Option<u64> {
 }
 
 /// Replaces the list, durably. It must name one volume at least.
-pub(super) fn write(medium: &dyn Medium, dir: &Path, numbers: &[u64]) -> Result<(), StorageError> {
-    medium.replace(&dir.join(NAME), encode(numbers).as_bytes())
+pub(super) fn write(backend: &dyn Backend, dir: &Path, numbers: &[u64]) -> Result<(), StorageError> {
+    backend.replace(&dir.join(NAME), encode(numbers).as_bytes())
 }
 
 /// Reads the list. Changes nothing.
-pub(super) fn read(medium: &dyn Medium, dir: &Path) -> Result<Vec<u64>, OpenError> {
+pub(super) fn read(backend: &dyn Backend, dir: &Path) -> Result<Vec<u64>, OpenError> {
     let path = dir.join(NAME);
-    let bytes = medium
+    let bytes = backend
         .read(&path)?
         .ok_or_else(|| OpenError::damaged(&path, "it is missing"))?;
     decode(&bytes).map_err(|what| OpenError::damaged(&path, what))

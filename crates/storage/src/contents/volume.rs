@@ -11,7 +11,7 @@
 //!                    highest id, wrapped as in `meta`; exists once the volume is sealed
 //! ```
 //!
-//! A volume may also be a hard link to a log segment (see `lent`). Its `end` then continues with an index of the
+//! A volume may also be a hard link to a log segment (see `linked_segments`). Its `end` then continues with an index of the
 //! segment's chunks (see `chunk`). Each has 10 bytes of key, a u64 LE file offset and a u32 LE length.
 //!
 //! A sealed volume is not read until it is needed.
@@ -24,18 +24,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::lent::Lent;
+use super::linked_segments::LinkedSegment;
 use super::run::{self, Kind, Packed, Run};
-use super::shelf::{Shelf, Slot};
+use super::volume_cache::{Slot, VolumeCache};
 use super::{Content, Id};
 use crate::Record;
+use crate::backend::VolumeState;
 use crate::chunk::ChunkKey;
 use crate::engine::segments;
 use crate::engine::{Engine, Space, ValuePlace};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 use crate::log::Entries;
-use crate::medium::Form;
 use crate::meta::{self, LOG};
 
 /// How many spaces a volume has.
@@ -54,19 +54,19 @@ const END: &str = "end";
 pub(super) struct Volume {
     pub(super) number: u64,
     slot: Arc<Slot>,
-    shelf: Arc<Shelf>,
+    volume_cache: Arc<VolumeCache>,
     path: PathBuf,
     /// Whether this is a linked log segment.
-    lent: bool,
+    linked: bool,
     remove: AtomicBool,
-    held: Mutex<Held>,
+    summary: Mutex<VolumeSummary>,
     /// Bytes that are known to be dead.
     dead_bytes: AtomicU64,
 }
 
 /// Summary of a volume's contents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct VolumeSummary {
     /// Number and bytes of the contents. They may be too low after a crash, which affects only compaction.
     pub(super) count: u64,
     pub(super) bytes: u64,
@@ -87,76 +87,92 @@ pub(super) enum Found {
 impl Volume {
     /// Begins an empty volume, at a flush sequence. Durable when it returns.
     pub(super) fn create(
-        shelf: &Arc<Shelf>,
+        volume_cache: &Arc<VolumeCache>,
         path: PathBuf,
         number: u64,
         sequence: u64,
     ) -> Result<Self, StorageError> {
-        shelf.medium.remove(&path)?;
-        let engine = shelf.medium.begin_volume(&path, SPACES)?;
-        put_number(&*engine, NODE, shelf.node)?;
+        volume_cache.backend.remove(&path)?;
+        let engine = volume_cache.backend.begin_volume(&path, SPACES)?;
+        put_number(&*engine, NODE, volume_cache.node)?;
         put_number(&*engine, SEQUENCE, sequence)?;
         engine.flush()?;
         Ok(Self::new(
-            shelf,
+            volume_cache,
             path,
             number,
             Some(engine),
-            Held::default(),
+            VolumeSummary::default(),
             false,
         ))
     }
 
     /// Hard-links a log segment as a volume. Durable when it returns. `None` if the file system has no hard links.
     pub(super) fn keep(
-        shelf: &Arc<Shelf>,
+        volume_cache: &Arc<VolumeCache>,
         path: PathBuf,
         number: u64,
         log: &dyn Engine,
-        lent: &Lent,
+        linked: &LinkedSegment,
     ) -> Result<Option<Self>, StorageError> {
-        shelf.medium.remove(&path)?;
+        volume_cache.backend.remove(&path)?;
         files::create_dir(&path)?;
-        if !log.lend(lent.file, &segments::lent_path(&path))? {
-            shelf.medium.remove(&path)?;
+        if !log.link_source(linked.file, &segments::linked_path(&path))? {
+            volume_cache.backend.remove(&path)?;
             return Ok(None);
         }
-        let end = encode_end(shelf.node, &lent.held, &lent.chunks);
-        shelf.medium.replace(&path.join(END), &end)?;
-        Ok(Some(Self::new(shelf, path, number, None, lent.held, true)))
+        let end = encode_end(volume_cache.node, &linked.summary, &linked.chunks);
+        volume_cache.backend.replace(&path.join(END), &end)?;
+        Ok(Some(Self::new(
+            volume_cache,
+            path,
+            number,
+            None,
+            linked.summary,
+            true,
+        )))
     }
 
     /// Opens and checks a volume, without reading the data of a sealed one. Changes no data.
-    pub(super) fn open(shelf: &Arc<Shelf>, path: &Path, number: u64) -> Result<Self, OpenError> {
-        let (engine, held, lent) = match read_end(shelf, path)? {
-            Some((held, chunks)) => (None, held, !chunks.is_empty()),
+    pub(super) fn open(volume_cache: &Arc<VolumeCache>, path: &Path, number: u64) -> Result<Self, OpenError> {
+        let (engine, summary, linked) = match read_end(volume_cache, path)? {
+            Some((summary, chunks)) => (None, summary, !chunks.is_empty()),
             None => {
-                let engine = shelf.medium.open_volume(path, SPACES, Form::Open)?;
-                check_owner(&*engine, path, shelf.node)?;
-                let held =
+                let engine = volume_cache
+                    .backend
+                    .open_volume(path, SPACES, VolumeState::Open)?;
+                check_owner(&*engine, path, volume_cache.node)?;
+                let summary =
                     read_held(&*engine).map_err(|error| OpenError::damaged(path, error.to_string()))?;
-                (Some(engine), held, false)
+                (Some(engine), summary, false)
             }
         };
-        Ok(Self::new(shelf, path.to_owned(), number, engine, held, lent))
+        Ok(Self::new(
+            volume_cache,
+            path.to_owned(),
+            number,
+            engine,
+            summary,
+            linked,
+        ))
     }
 
     fn new(
-        shelf: &Arc<Shelf>,
+        volume_cache: &Arc<VolumeCache>,
         path: PathBuf,
         number: u64,
         engine: Option<Arc<dyn Engine>>,
-        held: Held,
-        lent: bool,
+        summary: VolumeSummary,
+        linked: bool,
     ) -> Self {
         Volume {
             number,
             slot: Slot::new(path.clone(), engine),
-            shelf: Arc::clone(shelf),
+            volume_cache: Arc::clone(volume_cache),
             path,
-            lent,
+            linked,
             remove: AtomicBool::new(false),
-            held: Mutex::new(held),
+            summary: Mutex::new(summary),
             dead_bytes: AtomicU64::new(0),
         }
     }
@@ -170,31 +186,31 @@ impl Volume {
         &self.path
     }
 
-    pub(super) fn held(&self) -> Held {
-        *self.held.lock()
+    pub(super) fn summary(&self) -> VolumeSummary {
+        *self.summary.lock()
     }
 
     /// Records how many of its current bytes are live.
     pub(super) fn note_live(&self, bytes: u64) {
-        let dead = self.held().bytes.saturating_sub(bytes);
+        let dead = self.summary().bytes.saturating_sub(bytes);
         self.dead_bytes.store(dead, Ordering::Relaxed);
     }
 
     /// Bytes that may be alive.
     pub(super) fn live_bytes(&self) -> u64 {
         let dead = self.dead_bytes.load(Ordering::Relaxed);
-        self.held().bytes.saturating_sub(dead)
+        self.summary().bytes.saturating_sub(dead)
     }
 
     /// Whether its range includes an id.
     pub(super) fn spans(&self, id: Id) -> bool {
-        let ids = self.held.lock().ids;
+        let ids = self.summary.lock().ids;
         ids.is_some_and(|(lowest, highest)| lowest <= id && id <= highest)
     }
 
     /// How many entries its range includes.
     pub(super) fn width(&self) -> u64 {
-        let ids = self.held.lock().ids;
+        let ids = self.summary.lock().ids;
         ids.map_or(0, |(lowest, highest)| highest.0 - lowest.0)
     }
 
@@ -205,10 +221,10 @@ impl Volume {
 
     /// The volume's engine, which stays open while the result is held. The newest volume is always open.
     fn engine(&self) -> Result<Arc<dyn Engine>, StorageError> {
-        let engine = self.slot.engine(&self.shelf)?;
-        let held = self.held();
-        if held.sealed {
-            self.shelf.used(&self.slot, held.bytes);
+        let engine = self.slot.engine(&self.volume_cache)?;
+        let summary = self.summary();
+        if summary.sealed {
+            self.volume_cache.used(&self.slot, summary.bytes);
         }
         Ok(engine)
     }
@@ -220,7 +236,7 @@ impl Volume {
 
     /// Closes it until it is read again.
     pub(super) fn close(&self) {
-        self.shelf.forget(&self.slot);
+        self.volume_cache.forget(&self.slot);
     }
 
     /// Adds contents, all of them above the highest id so far.
@@ -228,24 +244,24 @@ impl Volume {
         let (lowest, highest) = packed.ids;
         {
             // Update the range first, so that a visible content can always be looked up.
-            let mut held = self.held.lock();
-            debug_assert!(held.ids.is_none_or(|(_, before)| before < lowest) && !held.sealed);
-            held.ids = Some((held.ids.map_or(lowest, |(before, _)| before), highest));
-            held.count += packed.count;
-            held.bytes += packed.bytes;
+            let mut summary = self.summary.lock();
+            debug_assert!(summary.ids.is_none_or(|(_, before)| before < lowest) && !summary.sealed);
+            summary.ids = Some((summary.ids.map_or(lowest, |(before, _)| before), highest));
+            summary.count += packed.count;
+            summary.bytes += packed.bytes;
         }
         self.engine()?.put_all(PARTS, &packed.pairs)
     }
 
     /// Makes everything written so far durable, as flush `sequence`.
     pub(super) fn flush(&self, sequence: u64) -> Result<(), StorageError> {
-        let held = self.held();
+        let summary = self.summary();
         let engine = self.engine()?;
         put_number(&*engine, SEQUENCE, sequence)?;
-        if !held.sealed {
+        if !summary.sealed {
             let mut payload = BytesMut::new();
-            payload.put_u64_le(held.count);
-            payload.put_u64_le(held.bytes);
+            payload.put_u64_le(summary.count);
+            payload.put_u64_le(summary.bytes);
             engine.put(META, HELD.as_bytes(), &meta::encode(HELD, &payload))?;
         }
         engine.flush()
@@ -254,15 +270,15 @@ impl Volume {
     /// Durably seals the volume, which must not be empty. A sealed volume is sealed again, because an earlier process
     /// may have failed before the seal was durable.
     pub(super) fn seal(&self) -> Result<(), StorageError> {
-        let held = self.held();
-        if !held.sealed {
+        let summary = self.summary();
+        if !summary.sealed {
             let engine = self.engine()?;
-            put_number(&*engine, LAST, held.count)?;
+            put_number(&*engine, LAST, summary.count)?;
             engine.flush()?;
         }
-        let end = encode_end(self.shelf.node, &held, &[]);
-        self.shelf.medium.replace(&self.end(), &end)?;
-        self.held.lock().sealed = true;
+        let end = encode_end(self.volume_cache.node, &summary, &[]);
+        self.volume_cache.backend.replace(&self.end(), &end)?;
+        self.summary.lock().sealed = true;
         // It is unlikely to be read soon.
         self.slot.close();
         Ok(())
@@ -273,7 +289,7 @@ impl Volume {
         if let Some(run) = self.slot.kept(id) {
             return Ok(run.find(id).map_or(Found::Nothing, Found::Whole));
         }
-        if self.lent {
+        if self.linked {
             let Some(run) = self.entry(id.0)? else {
                 return Ok(Found::Nothing);
             };
@@ -305,7 +321,7 @@ impl Volume {
     /// The contents of an entry, if this is a segment of the log that has it.
     fn entry(&self, index: u64) -> Result<Option<Run>, StorageError> {
         let split = self
-            .shelf
+            .volume_cache
             .split
             .ok_or_else(|| StorageError::corrupt("reading a linked log segment needs the `split` option"))?;
         let engine = self.engine()?;
@@ -329,7 +345,7 @@ impl Drop for Volume {
         // Closed first.
         self.close();
         if self.remove.load(Ordering::SeqCst)
-            && let Err(error) = self.shelf.medium.remove(&self.path)
+            && let Err(error) = self.volume_cache.backend.remove(&self.path)
         {
             // The next open removes it; until then it only takes space.
             tracing::warn!(%error, "could not remove an old content volume; the next start tries again");
@@ -357,8 +373,8 @@ enum Next {
 impl Cursor {
     /// Begins at an id.
     pub(super) fn new(volume: Arc<Volume>, from: Id) -> Result<Self, StorageError> {
-        let next = match volume.held().ids {
-            Some((lowest, _)) if volume.lent => Next::Entry(lowest.0.max(from.0)),
+        let next = match volume.summary().ids {
+            Some((lowest, _)) if volume.linked => Next::Entry(lowest.0.max(from.0)),
             _ => {
                 let key = run::encode_key(from, 0);
                 // It may be within a run.
@@ -410,7 +426,7 @@ impl Cursor {
         }
         if self
             .volume
-            .held()
+            .summary()
             .ids
             .is_some_and(|(_, highest)| index < highest.0)
         {
@@ -488,30 +504,35 @@ fn read_number(engine: &dyn Engine, name: &str) -> Result<Option<u64>, StorageEr
 
 /// Reads a volume's `end` file: its summary and, for a linked log segment, its chunks. `None` if the volume is not
 /// sealed.
-fn read_end(shelf: &Shelf, path: &Path) -> Result<Option<(Held, Vec<ValuePlace>)>, OpenError> {
+fn read_end(
+    volume_cache: &VolumeCache,
+    path: &Path,
+) -> Result<Option<(VolumeSummary, Vec<ValuePlace>)>, OpenError> {
     let end = path.join(END);
-    let Some(bytes) = shelf.medium.read(&end)? else {
+    let Some(bytes) = volume_cache.backend.read(&end)? else {
         return Ok(None);
     };
-    let (owner, held, chunks) =
+    let (owner, summary, chunks) =
         decode_end(&bytes).map_err(|error| OpenError::damaged(&end, error.to_string()))?;
-    refuse_stranger(path, owner, shelf.node)?;
-    Ok(Some((held, chunks)))
+    refuse_stranger(path, owner, volume_cache.node)?;
+    Ok(Some((summary, chunks)))
 }
 
 /// Opens the files of a sealed volume, and checks that they are complete and belong to this node.
-pub(super) fn reopen(shelf: &Shelf, path: &Path) -> Result<Arc<dyn Engine>, OpenError> {
-    let (held, chunks) =
-        read_end(shelf, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
+pub(super) fn reopen(volume_cache: &VolumeCache, path: &Path) -> Result<Arc<dyn Engine>, OpenError> {
+    let (summary, chunks) =
+        read_end(volume_cache, path)?.ok_or_else(|| OpenError::damaged(path.join(END), "it is missing"))?;
     if !chunks.is_empty() {
         let (space, values) = (LOG, chunks);
-        return shelf
-            .medium
-            .open_volume(path, SPACES, Form::Lent { space, values });
+        return volume_cache
+            .backend
+            .open_volume(path, SPACES, VolumeState::LinkedSegment { space, values });
     }
-    let engine = shelf.medium.open_volume(path, SPACES, Form::Ended)?;
-    check_owner(&*engine, path, shelf.node)?;
-    if read_number(&*engine, LAST)? != Some(held.count) {
+    let engine = volume_cache
+        .backend
+        .open_volume(path, SPACES, VolumeState::Ended)?;
+    check_owner(&*engine, path, volume_cache.node)?;
+    if read_number(&*engine, LAST)? != Some(summary.count) {
         return Err(OpenError::damaged(
             path,
             "the volume's final record is missing or does not match its `end` file",
@@ -537,12 +558,12 @@ fn refuse_stranger(path: &Path, owner: u64, node: u64) -> Result<(), OpenError> 
 }
 
 /// The summary of a volume that is not sealed.
-fn read_held(engine: &dyn Engine) -> Result<Held, StorageError> {
+fn read_held(engine: &dyn Engine) -> Result<VolumeSummary, StorageError> {
     let (count, bytes) = match read(engine, HELD)? {
         Some(mut payload) => (meta::take_u64(&mut payload)?, meta::take_u64(&mut payload)?),
         None => (0, 0),
     };
-    Ok(Held {
+    Ok(VolumeSummary {
         count,
         bytes,
         ids: read_ids(engine)?,
@@ -570,10 +591,10 @@ fn read_ids(engine: &dyn Engine) -> Result<Option<(Id, Id)>, StorageError> {
     Ok(Some(((lowest.0, lowest.1), highest)))
 }
 
-fn encode_end(node: u64, held: &Held, chunks: &[ValuePlace]) -> Bytes {
-    let (lowest, highest) = held.ids.unwrap_or_default();
+fn encode_end(node: u64, summary: &VolumeSummary, chunks: &[ValuePlace]) -> Bytes {
+    let (lowest, highest) = summary.ids.unwrap_or_default();
     let mut payload = BytesMut::new();
-    for number in [node, held.count, held.bytes] {
+    for number in [node, summary.count, summary.bytes] {
         payload.put_u64_le(number);
     }
     for (index, number) in [lowest, highest] {
@@ -590,13 +611,13 @@ fn encode_end(node: u64, held: &Held, chunks: &[ValuePlace]) -> Bytes {
 }
 
 /// Returns the node id, the summary and the chunks.
-fn decode_end(bytes: &Bytes) -> Result<(u64, Held, Vec<ValuePlace>), StorageError> {
+fn decode_end(bytes: &Bytes) -> Result<(u64, VolumeSummary, Vec<ValuePlace>), StorageError> {
     let mut payload = meta::decode(END, bytes)?;
     let mut read = || {
         let node = payload.try_get_u64_le()?;
         let (count, bytes) = (payload.try_get_u64_le()?, payload.try_get_u64_le()?);
         let mut id = || Ok((payload.try_get_u64_le()?, payload.try_get_u32_le()?));
-        let held = Held {
+        let summary = VolumeSummary {
             count,
             bytes,
             ids: Some((id()?, id()?)),
@@ -612,7 +633,7 @@ fn decode_end(bytes: &Bytes) -> Result<(u64, Held, Vec<ValuePlace>), StorageErro
                 len: payload.try_get_u32_le()?,
             });
         }
-        Ok::<_, bytes::TryGetError>((node, held, chunks))
+        Ok::<_, bytes::TryGetError>((node, summary, chunks))
     };
     read().map_err(|_| StorageError::corrupt("it is truncated"))
 }
@@ -623,13 +644,13 @@ mod tests {
 
     #[test]
     fn the_end_of_a_volume_looks_like_this() {
-        let held = Held {
+        let summary = VolumeSummary {
             count: 258,
             bytes: 3,
             ids: Some(((4, 5), (6, 7))),
             sealed: true,
         };
-        let end = encode_end(9, &held, &[]);
+        let end = encode_end(9, &summary, &[]);
         let head = [1, 6, 79, 9, 109];
         let numbers = [
             9, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0,
@@ -640,7 +661,7 @@ mod tests {
             end[..],
             [&head[..], &numbers[..], &lowest[..], &highest[..]].concat()
         );
-        assert_eq!(decode_end(&end).unwrap(), (9, held, vec![]));
+        assert_eq!(decode_end(&end).unwrap(), (9, summary, vec![]));
         assert!(decode_end(&end.slice(..end.len() - 1)).is_err());
 
         let chunk = ValuePlace {
@@ -648,9 +669,9 @@ mod tests {
             at: 258,
             len: 3,
         };
-        let lent = encode_end(9, &held, std::slice::from_ref(&chunk));
+        let linked = encode_end(9, &summary, std::slice::from_ref(&chunk));
         let places = [0, 0, 0, 0, 0, 0, 0, 4, 0, 1, 2, 1, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0];
-        assert_eq!(lent[5..], [&end[5..], &places[..]].concat());
-        assert_eq!(decode_end(&lent).unwrap(), (9, held, vec![chunk]));
+        assert_eq!(linked[5..], [&end[5..], &places[..]].concat());
+        assert_eq!(decode_end(&linked).unwrap(), (9, summary, vec![chunk]));
     }
 }

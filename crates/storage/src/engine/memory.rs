@@ -6,7 +6,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{Engine, Space, VALUE_LEN_MAX, Walk};
+use super::{Engine, Space, SpaceIter, VALUE_LEN_MAX};
 use crate::error::StorageError;
 
 type Map = BTreeMap<(Space, Bytes), Bytes>;
@@ -218,7 +218,7 @@ impl Engine for Memory {
         Ok(self.state.lock().current.get(&key).cloned())
     }
 
-    fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_> {
+    fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_> {
         let mut from = Bound::Included((space, Bytes::copy_from_slice(from)));
         // One lookup per step, as on a real disk: no lock is held in between.
         Box::new(std::iter::from_fn(move || {
@@ -229,7 +229,7 @@ impl Engine for Memory {
         }))
     }
 
-    fn descend(&self, space: Space, to: &[u8]) -> Walk<'_> {
+    fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_> {
         let mut to = Bound::Included((space, Bytes::copy_from_slice(to)));
         Box::new(std::iter::from_fn(move || {
             let state = self.state.lock();

@@ -15,7 +15,7 @@
 //! the newest segment. It leaves whole frames, possibly followed by a torn one that was never acknowledged; the log
 //! ends before that one. Each frame records how much of its segment was durable when it was written. A later frame
 //! therefore distinguishes corruption of acknowledged data from a torn write. If there is no later frame, the flush
-//! marker does (see `progress`).
+//! marker does (see `flush_marker`).
 //!
 //! # Reclaiming space
 //!
@@ -29,7 +29,7 @@
 //!
 //! Each file is synced through one descriptor, by one thread at a time, and the first failure is permanent. At open, a
 //! segment's pages are dropped from the page cache before it is read, because the cache may hold data that an earlier
-//! process failed to make durable (see [`Trust`]).
+//! process failed to make durable (see [`RecoveryMode`]).
 //!
 //! # Volumes
 //!
@@ -51,7 +51,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use self::frame::Frame;
-use super::{Engine, Pair, Space, ValueFile, ValuePlace, Walk};
+use super::{Engine, Pair, Space, SpaceIter, ValueFile, ValuePlace};
 use crate::error::{OpenError, StorageError};
 use crate::{files, hook};
 
@@ -115,7 +115,7 @@ struct Place {
 
 /// Whether an open may read from the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trust {
+pub(crate) enum RecoveryMode {
     /// Read from the disk only: an earlier process's writes may exist only in the page cache.
     Disk,
     /// The page cache may be used: the files are known to be durable.
@@ -147,17 +147,17 @@ impl Segments {
         dir: &Path,
         spaces: usize,
         segment_bytes: u64,
-        trust: Trust,
+        recovery_mode: RecoveryMode,
     ) -> Result<Self, OpenError> {
         Ok(Segments {
             dir: dir.to_owned(),
             segment_bytes,
-            state: Mutex::new(recover::read(dir, spaces, trust)?),
+            state: Mutex::new(recover::read(dir, spaces, recovery_mode)?),
         })
     }
 
-    /// Opens a [linked](Engine::lend) segment for reading, as a log with one segment and the given values of one space.
-    pub(crate) fn open_lent(dir: &Path, space: Space, values: Vec<ValuePlace>) -> Result<Self, OpenError> {
+    /// Opens a [linked](Engine::link_source) segment for reading, as a log with one segment and the given values of one space.
+    pub(crate) fn open_linked(dir: &Path, space: Space, values: Vec<ValuePlace>) -> Result<Self, OpenError> {
         let number = 1;
         let (file, file_bytes) = open_file(&path_of(dir, number), false)?;
         let mut state = State::new(space.0 + 1);
@@ -224,7 +224,7 @@ impl Segments {
         space: Space,
         start: &[u8],
         nearest: impl Fn(&BTreeMap<Bytes, Place>, Bound<&[u8]>) -> Option<(Bytes, Place)> + 'a,
-    ) -> Walk<'a> {
+    ) -> SpaceIter<'a> {
         let mut last = Some(Bound::Included(Bytes::copy_from_slice(start)));
         Box::new(std::iter::from_fn(move || {
             let from = last.take()?;
@@ -258,14 +258,14 @@ impl Engine for Segments {
         source.map(|source| self.read(source)).transpose()
     }
 
-    fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_> {
+    fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_> {
         self.walk(space, from, |places, from| {
             let next = places.range::<[u8], _>((from, Bound::Unbounded)).next();
             next.map(|(key, place)| (key.clone(), *place))
         })
     }
 
-    fn descend(&self, space: Space, to: &[u8]) -> Walk<'_> {
+    fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_> {
         self.walk(space, to, |places, to| {
             let next = places.range::<[u8], _>((Bound::Unbounded, to)).next_back();
             next.map(|(key, place)| (key.clone(), *place))
@@ -332,7 +332,7 @@ impl Engine for Segments {
         files
     }
 
-    fn lend(&self, file: u64, name: &Path) -> Result<bool, StorageError> {
+    fn link_source(&self, file: u64, name: &Path) -> Result<bool, StorageError> {
         // Held so that the segment is not retired meanwhile.
         let state = self.state.lock();
         let mut segments = state.segments.iter();
@@ -574,8 +574,8 @@ impl State {
     }
 }
 
-/// The path to [link](Engine::lend) a segment to, so that [`Segments::open_lent`] finds it in `dir`.
-pub(crate) fn lent_path(dir: &Path) -> PathBuf {
+/// The path to [link](Engine::link_source) a segment to, so that [`Segments::open_linked`] finds it in `dir`.
+pub(crate) fn linked_path(dir: &Path) -> PathBuf {
     path_of(dir, 1)
 }
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::disk::Disk;
 use super::memory::Memory;
-use super::segments::{Segments, Trust};
+use super::segments::{RecoveryMode, Segments};
+use super::sled::SledEngine;
 use super::{Engine, Space, VALUE_LEN_MAX};
 
 const A: Space = Space(0);
 const B: Space = Space(1);
 
-fn keys(walk: super::Walk<'_>) -> Vec<u8> {
+fn keys(walk: super::SpaceIter<'_>) -> Vec<u8> {
     walk.map(|pair| pair.unwrap().0[0]).collect()
 }
 
@@ -82,12 +82,12 @@ fn memory() {
 fn disk() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    let engine = Arc::new(Disk::open(&path, &["a", "b"], 1 << 20).unwrap());
+    let engine = Arc::new(SledEngine::open(&path, &["a", "b"], 1 << 20).unwrap());
     all_of_it(&*engine);
     assert_eq!(engine.first_blob(), None);
     drop(engine);
-    super::disk::inspect(&path).unwrap();
-    is_left(&Disk::open(&path, &["a", "b"], 1 << 20).unwrap());
+    super::sled::inspect(&path).unwrap();
+    is_left(&SledEngine::open(&path, &["a", "b"], 1 << 20).unwrap());
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn segments() {
         while engine.reclaim_some().unwrap() {}
         is_left(&engine);
         drop(engine);
-        is_left(&Segments::open(&path, 2, segment_bytes, Trust::Disk).unwrap());
+        is_left(&Segments::open(&path, 2, segment_bytes, RecoveryMode::Disk).unwrap());
     }
 }
 
@@ -108,9 +108,9 @@ fn segments() {
 fn disk_survives_a_leftover_of_an_interrupted_start() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("db");
-    drop(Disk::open(&path, &["a"], 1 << 20).unwrap());
+    drop(SledEngine::open(&path, &["a"], 1 << 20).unwrap());
     std::fs::write(path.join("snap.0000000000001234.generating"), b"half").unwrap();
-    Disk::open(&path, &["a"], 1 << 20).unwrap();
+    SledEngine::open(&path, &["a"], 1 << 20).unwrap();
 }
 
 type Model = BTreeMap<Bytes, Bytes>;
@@ -163,7 +163,7 @@ fn segments_are_a_map_whatever_comes_and_after_each_opening() {
     let mut random = 88_172_645_463_325_252_u64;
     drop(Segments::create(&path, 1, 1 << 14).unwrap());
     for round in 0..40_u64 {
-        let engine = Segments::open(&path, 1, 1 << 14, Trust::Disk).unwrap();
+        let engine = Segments::open(&path, 1, 1 << 14, RecoveryMode::Disk).unwrap();
         let there = || -> Vec<_> { engine.ascend(A, &[]).map(Result::unwrap).collect() };
         assert_eq!(there(), pairs_of(&model), "at the beginning of round {round}");
         work(&engine, &mut model, round, &mut random);
@@ -173,7 +173,7 @@ fn segments_are_a_map_whatever_comes_and_after_each_opening() {
         assert_eq!(down, pairs_of(&model));
         engine.flush().unwrap();
     }
-    let engine = Segments::open(&path, 1, 1 << 14, Trust::Disk).unwrap();
+    let engine = Segments::open(&path, 1, 1 << 14, RecoveryMode::Disk).unwrap();
     let files = |prefix: &str| {
         let names = crate::files::names(&path).unwrap();
         names.iter().filter(|name| name.starts_with(prefix)).count()

@@ -10,7 +10,7 @@ use crate::error::StorageError;
 use crate::files;
 
 /// An operation for the writer thread.
-pub(super) enum Order {
+pub(super) enum WriteOp {
     /// Write the chunk with this first index.
     Write(u64),
     /// Make all written chunks durable, and report the result.
@@ -19,13 +19,13 @@ pub(super) enum Order {
 
 pub(super) struct Writer {
     shared: Arc<Shared>,
-    orders: Receiver<Order>,
+    ops: Receiver<WriteOp>,
 }
 
 impl Writer {
-    pub(super) fn start(shared: Arc<Shared>) -> Result<(SyncSender<Order>, JoinHandle<()>), StorageError> {
-        let (sender, orders) = sync_channel(WAITING_MAX);
-        let writer = Writer { shared, orders };
+    pub(super) fn start(shared: Arc<Shared>) -> Result<(SyncSender<WriteOp>, JoinHandle<()>), StorageError> {
+        let (sender, ops) = sync_channel(WAITING_MAX);
+        let writer = Writer { shared, ops };
         let thread = std::thread::Builder::new()
             .name("journal".to_owned())
             .spawn(move || writer.run())
@@ -34,10 +34,10 @@ impl Writer {
     }
 
     fn run(self) {
-        for order in self.orders {
-            match order {
-                Order::Write(first) => write(&self.shared, first),
-                Order::Sync(done) => {
+        for op in self.ops {
+            match op {
+                WriteOp::Write(first) => write(&self.shared, first),
+                WriteOp::Sync(done) => {
                     let named = sync(&self.shared);
                     let mut state = self.shared.state.lock();
                     let lost = state.lost > state.lost_before;

@@ -6,14 +6,14 @@ use bytes::{Bytes, BytesMut};
 
 use crate::Record;
 use crate::chunk::{Chunk, ChunkKey};
-use crate::engine::{Engine, Walk};
+use crate::engine::{Engine, SpaceIter};
 use crate::error::StorageError;
 use crate::meta::LOG;
 
 /// Iterates over the entries on disk from one index upwards. The first gap, damaged chunk or incomplete entry ends the
 /// iteration with an error.
 pub(crate) struct Entries<'a> {
-    walk: Walk<'a>,
+    walk: SpaceIter<'a>,
     run: VecDeque<Bytes>,
     next: u64,
     /// The first chunk may start before `next`.

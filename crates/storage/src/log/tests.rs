@@ -58,7 +58,7 @@ fn a_long_entry_at_index_zero_is_purged() {
 }
 
 #[derive(Clone, Debug)]
-enum Order {
+enum WriteOp {
     Append(Vec<usize>),
     Truncate(u64),
     Purge(u64),
@@ -71,17 +71,17 @@ enum Order {
     Crash(usize),
 }
 
-fn order() -> impl Strategy<Value = Order> {
+fn op() -> impl Strategy<Value = WriteOp> {
     let len = prop_oneof![5 => 0_usize..300, 2 => 1000_usize..9000, 1 => 16_000_usize..70_000];
     prop_oneof![
-        8 => prop::collection::vec(len, 1..8).prop_map(Order::Append),
-        3 => (0_u64..60).prop_map(Order::Truncate),
-        2 => (0_u64..30).prop_map(Order::Purge),
-        1 => any::<u8>().prop_map(Order::Vote),
-        2 => Just(Order::Committed),
-        1 => Just(Order::Wait),
-        2 => (0_u64..40).prop_map(Order::Fuse),
-        2 => (0_usize..=1000).prop_map(Order::Crash),
+        8 => prop::collection::vec(len, 1..8).prop_map(WriteOp::Append),
+        3 => (0_u64..60).prop_map(WriteOp::Truncate),
+        2 => (0_u64..30).prop_map(WriteOp::Purge),
+        1 => any::<u8>().prop_map(WriteOp::Vote),
+        2 => Just(WriteOp::Committed),
+        1 => Just(WriteOp::Wait),
+        2 => (0_u64..40).prop_map(WriteOp::Fuse),
+        2 => (0_usize..=1000).prop_map(WriteOp::Crash),
     ]
 }
 
@@ -109,11 +109,11 @@ impl Model {
         }
     }
 
-    /// The states between this one and the one after `order`, if its writes are cut short.
-    fn steps(&self, order: &Step) -> Vec<Model> {
+    /// The states between this one and the one after `op`, if its writes are cut short.
+    fn steps(&self, op: &Step) -> Vec<Model> {
         let mut now = self.clone();
         let mut steps = Vec::new();
-        match order {
+        match op {
             Step::Append(records) => {
                 for record in records {
                     now.entries.push(record.clone());
@@ -143,8 +143,8 @@ impl Model {
         steps
     }
 
-    fn apply(&mut self, order: &Step) {
-        if let Some(last) = self.steps(order).pop() {
+    fn apply(&mut self, op: &Step) {
+        if let Some(last) = self.steps(op).pop() {
             *self = last;
         }
     }
@@ -164,7 +164,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_log_is_what_was_ordered_and_after_a_crash_a_prefix_of_it(orders in prop::collection::vec(order(), 1..80)) {
+    fn the_log_is_what_was_ordered_and_after_a_crash_a_prefix_of_it(ops in prop::collection::vec(op(), 1..80)) {
         let (mut log, mut engine) = start(Memory::default());
         let mut confirmed = Model::default();
         // Orders since `confirmed`, and how many of those that want an answer have one.
@@ -172,15 +172,15 @@ proptest! {
         let answered = Arc::new(AtomicUsize::new(0));
         let mut now = Model::default();
         let mut burning = false;
-        for (number, order) in orders.into_iter().enumerate() {
+        for (number, op) in ops.into_iter().enumerate() {
             let seen = Arc::clone(&answered);
             let done: super::Done = Box::new(move |result| {
                 assert!(result.is_ok() || burning, "an order failed on a good disk");
                 seen.fetch_add(usize::from(result.is_ok()), Ordering::SeqCst);
             });
             let marker = Bytes::from(format!("order {number}"));
-            let step = match order {
-                Order::Append(lens) => {
+            let step = match op {
+                WriteOp::Append(lens) => {
                     let records: Vec<_> = (now.next()..)
                         .zip(lens)
                         .map(|(index, len)| Record { index, bytes: vec![number as u8; len].into() })
@@ -188,36 +188,36 @@ proptest! {
                     log.append(records.clone(), done);
                     Step::Append(records)
                 }
-                Order::Truncate(back) => {
+                WriteOp::Truncate(back) => {
                     let index = now.next().saturating_sub(back);
                     log.truncate_from(index, done);
                     Step::Truncate(index)
                 }
-                Order::Purge(keep) => {
+                WriteOp::Purge(keep) => {
                     let index = (now.next() + 3).saturating_sub(keep).max(now.purged.as_ref().map_or(0, |p| p.0));
                     log.purge_to(index, marker.clone(), done);
                     Step::Purge(index, marker)
                 }
-                Order::Vote(vote) => {
+                WriteOp::Vote(vote) => {
                     log.put_vote(vec![vote].into(), done);
                     Step::Vote(vec![vote].into())
                 }
-                Order::Committed => {
+                WriteOp::Committed => {
                     log.put_committed(marker.clone());
                     Step::Committed(marker)
                 }
-                Order::Wait => {
+                WriteOp::Wait => {
                     assert!(log.flush().is_ok() || burning);
                     continue;
                 }
-                Order::Fuse(writes) => {
+                WriteOp::Fuse(writes) => {
                     if !burning {
                         engine.die_after(writes);
                         burning = true;
                     }
                     continue;
                 }
-                Order::Crash(kept) => {
+                WriteOp::Crash(kept) => {
                     // The disk stops first: what is answered by now was there before it did.
                     let (at_least, crashed) = {
                         let at_least = answered.load(Ordering::SeqCst);

@@ -20,8 +20,8 @@ use crate::Record;
 use crate::chunk::{Chunk, ChunkKey, Packer};
 use crate::engine::Engine;
 use crate::error::StorageError;
+use crate::flush_marker::FlushMarker;
 use crate::meta::{self, LOG, MetaKey};
-use crate::progress::Witness;
 
 /// Chunks removed between two groups by a purge: well under a millisecond.
 const PURGE_SLICE: usize = 32;
@@ -30,7 +30,7 @@ const TRUNCATE_SLICE: usize = 256;
 
 pub(super) struct Writer {
     pub(super) engine: Arc<dyn Engine>,
-    pub(super) progress: Option<Box<dyn Witness>>,
+    pub(super) flush_marker: Option<Box<dyn FlushMarker>>,
     /// The number of the last group commit.
     pub(super) sequence: u64,
     /// Chunks up to this index are still to be removed.
@@ -244,10 +244,10 @@ impl Writer {
             flushed => flushed?,
         }
         let took = start.elapsed();
-        if let Some(progress) = &self.progress
+        if let Some(flush_marker) = &self.flush_marker
             && !mutant!("flush-without-fsync")
         {
-            progress.note(self.sequence)?;
+            flush_marker.note(self.sequence)?;
         }
         Ok(took)
     }

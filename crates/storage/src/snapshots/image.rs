@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::backend::Backend;
 use crate::engine::{Engine, Pair, Space, VALUE_LEN_MAX};
 use crate::error::{OpenError, StorageError};
-use crate::medium::Medium;
 use crate::meta;
 
 const SPACES: [&str; 2] = ["h", "s"];
@@ -35,14 +35,18 @@ pub(super) struct Image {
     /// `None` only while being dropped.
     engine: Option<Arc<dyn Engine>>,
     path: PathBuf,
-    medium: Arc<dyn Medium>,
+    backend: Arc<dyn Backend>,
     remove: AtomicBool,
 }
 
 impl Image {
     /// Opens an image, or creates an empty one.
-    pub(super) fn open(medium: Arc<dyn Medium>, path: &Path, cache_bytes: u64) -> Result<Self, StorageError> {
-        let engine = medium
+    pub(super) fn open(
+        backend: Arc<dyn Backend>,
+        path: &Path,
+        cache_bytes: u64,
+    ) -> Result<Self, StorageError> {
+        let engine = backend
             .open(path, &SPACES, cache_bytes)
             .map_err(|error| match error {
                 OpenError::Storage(error) => error,
@@ -53,7 +57,7 @@ impl Image {
         Ok(Image {
             engine: Some(engine),
             path: path.to_owned(),
-            medium,
+            backend,
             remove: AtomicBool::new(false),
         })
     }
@@ -119,7 +123,7 @@ impl Drop for Image {
         // Closed first.
         drop(self.engine.take());
         if self.remove.load(Ordering::SeqCst)
-            && let Err(error) = self.medium.remove(&self.path)
+            && let Err(error) = self.backend.remove(&self.path)
         {
             // The next open removes it; until then it only takes space.
             tracing::warn!(%error, "could not remove an old snapshot image; the next start tries again");

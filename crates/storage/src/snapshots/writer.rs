@@ -33,11 +33,11 @@ pub struct SnapshotWriter {
 impl SnapshotWriter {
     pub(super) fn create(snapshots: Snapshots, number: u64) -> Result<Self, StorageError> {
         let path = snapshots.path_of(number);
-        let medium = &snapshots.inner.medium;
+        let backend = &snapshots.inner.backend;
         let image =
-            Image::open(Arc::clone(medium), &path, snapshots.inner.cache_bytes).inspect_err(|_| {
+            Image::open(Arc::clone(backend), &path, snapshots.inner.cache_bytes).inspect_err(|_| {
                 // The disk may be full, so leave nothing behind. What cannot be removed now goes at the next open.
-                let _ = medium.remove(&path);
+                let _ = backend.remove(&path);
             })?;
         Ok(SnapshotWriter {
             throttle: Throttle::new(snapshots.inner.bytes_per_second),
@@ -126,9 +126,9 @@ impl SnapshotWriter {
         let image = self.image();
         image.put_header(&header)?;
         image.flush()?;
-        let medium = &self.snapshots.inner.medium;
-        medium.sync(&self.snapshots.path_of(self.number))?;
-        medium.sync(&self.snapshots.inner.dir)?;
+        let backend = &self.snapshots.inner.backend;
+        backend.sync(&self.snapshots.path_of(self.number))?;
+        backend.sync(&self.snapshots.inner.dir)?;
         // From here on the pointer may be durable even if `install` fails, so the image must stay. If the pointer is
         // not durable, the next open removes the image.
         self.image = None;

@@ -20,20 +20,20 @@ use std::path::Path;
 
 /// The part of the store that a fact is about. Each has its own numbers and its own thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Book {
+pub(crate) enum Component {
     Log,
     Contents,
     Snapshots,
     Journal,
 }
 
-impl Book {
+impl Component {
     fn name(self) -> &'static str {
         match self {
-            Book::Log => "log",
-            Book::Contents => "contents",
-            Book::Snapshots => "snapshots",
-            Book::Journal => "journal",
+            Component::Log => "log",
+            Component::Contents => "contents",
+            Component::Snapshots => "snapshots",
+            Component::Journal => "journal",
         }
     }
 }
@@ -52,20 +52,20 @@ impl Ledger {
         Ledger { file }
     }
 
-    pub(crate) fn order(&self, book: Book, number: u64, words: &str) {
-        self.line(&format!("order {} {number} {words}", book.name()));
+    pub(crate) fn op(&self, component: Component, number: u64, words: &str) {
+        self.line(&format!("order {} {number} {words}", component.name()));
     }
 
-    pub(crate) fn done(&self, book: Book, number: u64) {
-        self.line(&format!("done {} {number}", book.name()));
+    pub(crate) fn done(&self, component: Component, number: u64) {
+        self.line(&format!("done {} {number}", component.name()));
     }
 
-    pub(crate) fn failed(&self, book: Book, number: u64, what: &str) {
-        self.line(&format!("failed {} {number} {what}", book.name()));
+    pub(crate) fn failed(&self, component: Component, number: u64, what: &str) {
+        self.line(&format!("failed {} {number} {what}", component.name()));
     }
 
-    pub(crate) fn adopt(&self, book: Book, words: &str) {
-        self.line(&format!("adopt {} {words}", book.name()));
+    pub(crate) fn adopt(&self, component: Component, words: &str) {
+        self.line(&format!("adopt {} {words}", component.name()));
     }
 
     pub(crate) fn identity(&self, node: u64, incarnation: u64) {
@@ -106,12 +106,12 @@ fn the_fact_after_a_line_that_a_kill_cut_short_is_read() {
     let path = folder.path().join("ledger");
     std::fs::write(&path, "order log 0 vote\ndone lo").expect("write the ledger");
     drop_torn_line(&path);
-    Ledger::open(&path).adopt(Book::Log, "found");
+    Ledger::open(&path).adopt(Component::Log, "found");
     let facts = Facts::read(
         &std::fs::read_to_string(&path).expect("read the ledger"),
-        Book::Log,
+        Component::Log,
     );
-    assert_eq!((facts.adopted.as_deref(), facts.orders.len()), (Some("found"), 0));
+    assert_eq!((facts.adopted.as_deref(), facts.ops.len()), (Some("found"), 0));
 }
 
 /// The facts of one workload since its state was last verified.
@@ -120,8 +120,8 @@ pub(crate) struct Facts {
     /// The words of the last `adopt`.
     pub(crate) adopted: Option<String>,
     /// The orders since then, with their numbers.
-    pub(crate) orders: Vec<(u64, String)>,
-    /// How many of `orders` have finished. All of these are durable, except those in `failed`.
+    pub(crate) ops: Vec<(u64, String)>,
+    /// How many of `ops` have finished. All of these are durable, except those in `failed`.
     pub(crate) done: usize,
     /// Operations that returned an error. They may still have taken effect.
     pub(crate) failed: BTreeSet<u64>,
@@ -130,7 +130,7 @@ pub(crate) struct Facts {
 }
 
 impl Facts {
-    pub(crate) fn read(ledger: &str, book: Book) -> Facts {
+    pub(crate) fn read(ledger: &str, component: Component) -> Facts {
         let mut facts = Facts::default();
         // A kill can cut the last line short.
         let whole = ledger.rsplit_once('\n').map_or("", |(whole, _)| whole);
@@ -139,7 +139,7 @@ impl Facts {
             let (Some(kind), Some(name), rest) = (words.next(), words.next(), words.next()) else {
                 continue;
             };
-            if name != book.name() {
+            if name != component.name() {
                 continue;
             }
             let rest = rest.unwrap_or("");
@@ -147,12 +147,12 @@ impl Facts {
             match kind {
                 "order" => {
                     let number = number.parse().expect("a number");
-                    facts.orders.push((number, words.to_owned()));
+                    facts.ops.push((number, words.to_owned()));
                     facts.next = number + 1;
                 }
                 "done" => {
                     let number: u64 = number.parse().expect("a number");
-                    let place = facts.orders.partition_point(|(order, _)| *order <= number);
+                    let place = facts.ops.partition_point(|(op, _)| *op <= number);
                     facts.done = facts.done.max(place);
                 }
                 "failed" => {
@@ -161,7 +161,7 @@ impl Facts {
                 "adopt" => {
                     facts.failed.clear();
                     facts.adopted = Some(rest.to_owned());
-                    facts.orders.clear();
+                    facts.ops.clear();
                     facts.done = 0;
                 }
                 _ => {}

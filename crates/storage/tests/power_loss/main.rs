@@ -20,12 +20,12 @@
 #![cfg(target_os = "linux")]
 #![allow(clippy::print_stdout)] // it tells its seed
 
-mod contents_book;
-mod journal_book;
-mod kept_book;
+mod contents_workload;
+mod journal_workload;
 mod ledger;
-mod log_book;
-mod snapshots_book;
+mod linked_workload;
+mod log_workload;
+mod snapshots_workload;
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 use quorate_disk_shim::{Control, Fault, FaultyDisk, Names, Report, Variant};
 use quorate_storage::{LogEngine, Options, Record, Store, hook};
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 
 /// Marks a process as the program under test, and gives the path of its ledger.
 const LEDGER: &str = "QUORATE_POWER_LOSS_LEDGER";
@@ -102,13 +102,13 @@ impl Rng {
 }
 
 /// Bytes that say which order wrote them and where, and that could be nothing else.
-pub(crate) fn filled(order: u64, place: u64, len: usize) -> Vec<u8> {
+pub(crate) fn filled(op: u64, place: u64, len: usize) -> Vec<u8> {
     assert!(len >= 24, "no room for the stamp");
     let mut bytes = Vec::with_capacity(len + 8);
-    for number in [order, place, len as u64] {
+    for number in [op, place, len as u64] {
         bytes.extend_from_slice(&number.to_le_bytes());
     }
-    let mut rng = Rng::new(order.rotate_left(32) ^ place);
+    let mut rng = Rng::new(op.rotate_left(32) ^ place);
     while bytes.len() < len {
         bytes.extend_from_slice(&rng.next().to_le_bytes());
     }
@@ -119,8 +119,8 @@ pub(crate) fn filled(order: u64, place: u64, len: usize) -> Vec<u8> {
 /// The order and the place, if these are bytes that `filled` made.
 pub(crate) fn stamp_of(bytes: &[u8]) -> Option<(u64, u64)> {
     let number = |at: usize| Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?));
-    let (order, place) = (number(0)?, number(8)?);
-    (bytes.len() >= 24 && bytes == filled(order, place, bytes.len())).then_some((order, place))
+    let (op, place) = (number(0)?, number(8)?);
+    (bytes.len() >= 24 && bytes == filled(op, place, bytes.len())).then_some((op, place))
 }
 
 // ------------------------------------------------------------------------------------------------
@@ -267,23 +267,23 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     };
     if std::env::var_os(KEEPING).is_some() {
         let options = Options {
-            split: Some(kept_book::split),
+            split: Some(linked_workload::split),
             ..options
         };
         let store = Store::open(&data, options).map_err(|error| format!("open: {error}"))?;
-        let facts = Facts::read(ledger_text, Book::Contents);
-        kept_book::check(&store, &facts, ledger)?;
+        let facts = Facts::read(ledger_text, Component::Contents);
+        linked_workload::check(&store, &facts, ledger)?;
         ledger.ready();
         let text = fs::read_to_string(std::env::var_os(LEDGER).expect("a ledger")).expect("read the ledger");
-        let facts = Facts::read(&text, Book::Contents);
-        kept_book::work(&store, &facts, ledger, &mut Rng::new(seed));
+        let facts = Facts::read(&text, Component::Contents);
+        linked_workload::work(&store, &facts, ledger, &mut Rng::new(seed));
         return Ok(());
     }
     let store = Store::open(&data, options).map_err(|error| format!("open: {error}"))?;
-    log_book::check(&store, &Facts::read(ledger_text, Book::Log), ledger)?;
-    contents_book::check(&store, &Facts::read(ledger_text, Book::Contents), ledger)?;
-    snapshots_book::check(&store, &Facts::read(ledger_text, Book::Snapshots), ledger)?;
-    journal_book::check(&store, &Facts::read(ledger_text, Book::Journal), ledger)?;
+    log_workload::check(&store, &Facts::read(ledger_text, Component::Log), ledger)?;
+    contents_workload::check(&store, &Facts::read(ledger_text, Component::Contents), ledger)?;
+    snapshots_workload::check(&store, &Facts::read(ledger_text, Component::Snapshots), ledger)?;
+    journal_workload::check(&store, &Facts::read(ledger_text, Component::Journal), ledger)?;
     check_identity(&store, ledger_text, ledger)?;
     ledger.ready();
 
@@ -291,20 +291,20 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
     std::thread::scope(|scope| {
         let (store, text) = (&store, &text);
         scope.spawn(move || {
-            let next = Facts::read(text, Book::Log).next;
-            log_book::work(store, next, ledger, &mut Rng::new(seed));
+            let next = Facts::read(text, Component::Log).next;
+            log_workload::work(store, next, ledger, &mut Rng::new(seed));
         });
         scope.spawn(move || {
-            let facts = Facts::read(text, Book::Contents);
-            contents_book::work(store, &facts, ledger, &mut Rng::new(seed ^ 1));
+            let facts = Facts::read(text, Component::Contents);
+            contents_workload::work(store, &facts, ledger, &mut Rng::new(seed ^ 1));
         });
         scope.spawn(move || {
-            let next = Facts::read(text, Book::Snapshots).next;
-            snapshots_book::work(store, next, ledger, &mut Rng::new(seed ^ 2));
+            let next = Facts::read(text, Component::Snapshots).next;
+            snapshots_workload::work(store, next, ledger, &mut Rng::new(seed ^ 2));
         });
         scope.spawn(move || {
-            let next = Facts::read(text, Book::Journal).next;
-            journal_book::work(store, next, ledger, &mut Rng::new(seed ^ 3));
+            let next = Facts::read(text, Component::Journal).next;
+            journal_workload::work(store, next, ledger, &mut Rng::new(seed ^ 3));
         });
     });
     Ok(())

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::frame::{self, HEAD, Record};
-use super::{Place, SPARE, Segment, State, Trust, open_file, path_of};
+use super::{Place, RecoveryMode, SPARE, Segment, State, open_file, path_of};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 
 /// Reads all segments of a directory.
-pub(super) fn read(dir: &Path, spaces: usize, trust: Trust) -> Result<State, OpenError> {
-    if trust == Trust::Disk {
+pub(super) fn read(dir: &Path, spaces: usize, recovery_mode: RecoveryMode) -> Result<State, OpenError> {
+    if recovery_mode == RecoveryMode::Disk {
         // An earlier process may have ended between beginning a segment and making its name durable.
         files::sync(dir)?;
     }
@@ -36,7 +36,7 @@ pub(super) fn read(dir: &Path, spaces: usize, trust: Trust) -> Result<State, Ope
         if numbers.binary_search(&number).is_err() {
             return Err(OpenError::damaged(path_of(dir, number), "it is missing"));
         }
-        state.read_segment(dir, number, number == *last, trust)?;
+        state.read_segment(dir, number, number == *last, recovery_mode)?;
     }
     Ok(state)
 }
@@ -47,11 +47,11 @@ impl State {
         dir: &Path,
         number: u64,
         is_last: bool,
-        trust: Trust,
+        recovery_mode: RecoveryMode,
     ) -> Result<(), OpenError> {
         let path = path_of(dir, number);
         let damaged = |what: &str| OpenError::damaged(&path, what);
-        if trust == Trust::Disk {
+        if recovery_mode == RecoveryMode::Disk {
             // After a crash of the process alone, part of it may be in the page cache only.
             files::sync(&path)?;
             files::drop_cache(&path)?;
@@ -138,7 +138,7 @@ mod tests {
 
     use tempfile::TempDir;
 
-    use super::super::{Segments, Trust};
+    use super::super::{RecoveryMode, Segments};
     use super::*;
     use crate::engine::{Engine as _, Space};
 
@@ -173,11 +173,13 @@ mod tests {
     fn damage_in_what_was_confirmed_is_no_torn_end() {
         let (dir, path, places) = log(4);
         harm(&path, places[1]);
-        let refused = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).err().unwrap();
+        let refused = Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk)
+            .err()
+            .unwrap();
         assert!(refused.to_string().contains("was confirmed"), "{refused}");
         harm(&path, places[1]);
         assert_eq!(
-            keys(&Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap()),
+            keys(&Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap()),
             [0, 1, 2, 3]
         );
     }
@@ -186,7 +188,7 @@ mod tests {
     fn what_a_crash_left_behind_a_torn_end_never_comes_back() {
         let (dir, path, places) = log(2);
         // Two frames that were written and never flushed, as large ones are.
-        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        let log = Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap();
         for value in [2, 3] {
             log.put(A, &[value], &[b'a' + value; 40]).unwrap();
             log.state.lock().write_frame().unwrap();
@@ -194,14 +196,14 @@ mod tests {
         drop(log);
         let frame = places[1] - places[0];
         harm(&path, places[1] + frame);
-        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        let log = Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap();
         assert_eq!(keys(&log), [0, 1]);
         // As long as the torn one was.
         log.put(A, &[4], &[b'x'; 40]).unwrap();
         log.flush().unwrap();
         drop(log);
         assert_eq!(
-            keys(&Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap()),
+            keys(&Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap()),
             [0, 1, 4]
         );
     }
@@ -210,7 +212,7 @@ mod tests {
     fn small_frames_find_room_made_for_them_and_the_zeros_are_no_torn_end() {
         let (dir, path, _) = log(1);
         let len = || fs::metadata(&path).unwrap().len();
-        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        let log = Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap();
         let commit = |key: u8, chunks: u8| {
             let before = len();
             (0..chunks).for_each(|chunk| log.put(A, &[key, chunk], &[key; 5_000]).unwrap());
@@ -230,7 +232,7 @@ mod tests {
         );
         commit(101, 1);
         drop(log);
-        let log = Segments::open(dir.path(), 1, 1 << 20, Trust::Disk).unwrap();
+        let log = Segments::open(dir.path(), 1, 1 << 20, RecoveryMode::Disk).unwrap();
         assert_eq!(keys(&log).len(), 151);
         assert!(!log.state.lock().torn);
     }
@@ -245,20 +247,24 @@ mod tests {
         }
         drop(log);
         assert_eq!(
-            keys(&Segments::open(dir.path(), 1, 1, Trust::Disk).unwrap()),
+            keys(&Segments::open(dir.path(), 1, 1, RecoveryMode::Disk).unwrap()),
             [0, 1, 2, 3]
         );
         let second = path_of(dir.path(), 2);
         let whole = fs::read(&second).unwrap();
         let used = whole.iter().rposition(|byte| *byte != 0).unwrap();
         fs::write(&second, &whole[..used - HEAD]).unwrap();
-        let refused = Segments::open(dir.path(), 1, 1, Trust::Disk).err().unwrap();
+        let refused = Segments::open(dir.path(), 1, 1, RecoveryMode::Disk)
+            .err()
+            .unwrap();
         assert!(
             refused.to_string().contains("this is not the last segment"),
             "{refused}"
         );
         fs::remove_file(&second).unwrap();
-        let refused = Segments::open(dir.path(), 1, 1, Trust::Disk).err().unwrap();
+        let refused = Segments::open(dir.path(), 1, 1, RecoveryMode::Disk)
+            .err()
+            .unwrap();
         assert!(
             refused.to_string().contains("0002 is damaged: it is missing"),
             "{refused}"

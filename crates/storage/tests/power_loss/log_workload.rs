@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use bytes::Bytes;
 use quorate_storage::{Log, Record, Store};
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 use crate::{Rng, filled, stamp_of};
 
 /// Orders that may wait for their answers at any time.
@@ -18,7 +18,7 @@ const WAITING_MAX: usize = 12;
 const ENTRIES_MAX: usize = 6000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Order {
+enum WriteOp {
     Append { first: u64, count: u64, bytes: usize },
     Truncate { from: u64 },
     Purge { upto: u64 },
@@ -26,31 +26,31 @@ enum Order {
     Committed,
 }
 
-impl Order {
+impl WriteOp {
     fn words(&self) -> String {
         match self {
-            Order::Append { first, count, bytes } => format!("append {first} {count} {bytes}"),
-            Order::Truncate { from } => format!("truncate {from}"),
-            Order::Purge { upto } => format!("purge {upto}"),
-            Order::Vote => "vote".into(),
-            Order::Committed => "committed".into(),
+            WriteOp::Append { first, count, bytes } => format!("append {first} {count} {bytes}"),
+            WriteOp::Truncate { from } => format!("truncate {from}"),
+            WriteOp::Purge { upto } => format!("purge {upto}"),
+            WriteOp::Vote => "vote".into(),
+            WriteOp::Committed => "committed".into(),
         }
     }
 
-    fn parse(words: &str) -> Order {
+    fn parse(words: &str) -> WriteOp {
         let mut words = words.split(' ');
         let kind = words.next().expect("a kind of order");
         let mut number = || words.next().expect("a number").parse().expect("a number");
         match kind {
-            "append" => Order::Append {
+            "append" => WriteOp::Append {
                 first: number(),
                 count: number(),
                 bytes: number() as usize,
             },
-            "truncate" => Order::Truncate { from: number() },
-            "purge" => Order::Purge { upto: number() },
-            "vote" => Order::Vote,
-            "committed" => Order::Committed,
+            "truncate" => WriteOp::Truncate { from: number() },
+            "purge" => WriteOp::Purge { upto: number() },
+            "vote" => WriteOp::Vote,
+            "committed" => WriteOp::Committed,
             _ => panic!("no order {kind}"),
         }
     }
@@ -78,33 +78,33 @@ impl State {
         }
     }
 
-    fn apply(&mut self, number: u64, order: &Order) {
-        match *order {
-            Order::Append { first, count, .. } => {
+    fn apply(&mut self, number: u64, op: &WriteOp) {
+        match *op {
+            WriteOp::Append { first, count, .. } => {
                 if self.entries.is_empty() {
                     self.first = first;
                 }
                 self.entries.extend((0..count).map(|_| number));
             }
-            Order::Truncate { from } => {
+            WriteOp::Truncate { from } => {
                 self.entries
                     .truncate(usize::try_from(from.saturating_sub(self.first)).expect("a count"));
             }
-            Order::Purge { upto } => {
+            WriteOp::Purge { upto } => {
                 while !self.entries.is_empty() && self.first <= upto {
                     self.entries.pop_front();
                     self.first += 1;
                 }
                 self.purged = Some((upto, number));
             }
-            Order::Vote => self.vote = Some(number),
-            Order::Committed => self.committed = Some(number),
+            WriteOp::Vote => self.vote = Some(number),
+            WriteOp::Committed => self.committed = Some(number),
         }
     }
 
-    /// Whether this is `before`, or what a crash can leave of `order` carried out on it: entries are added
+    /// Whether this is `before`, or what a crash can leave of `op` carried out on it: entries are added
     /// from the front and removed from the back, everything else is done whole or not at all.
-    fn is_within(&self, before: &State, number: u64, order: Option<&Order>) -> bool {
+    fn is_within(&self, before: &State, number: u64, op: Option<&WriteOp>) -> bool {
         if (self.purged, self.vote) != (before.purged, before.vote) {
             return false;
         }
@@ -112,37 +112,37 @@ impl State {
         let common = self.entries.len().min(before.entries.len());
         let same = same_first && self.entries.range(..common).eq(before.entries.range(..common));
         let (more, fewer) = (self.entries.len() - common, before.entries.len() - common);
-        same && match order {
+        same && match op {
             _ if more == 0 && fewer == 0 => true,
-            Some(Order::Append { first, count, .. }) => {
+            Some(WriteOp::Append { first, count, .. }) => {
                 fewer == 0
                     && more as u64 <= *count
                     && self.first + common as u64 == *first
                     && self.entries.range(common..).all(|entry| *entry == number)
             }
-            Some(Order::Truncate { from }) => more == 0 && before.first + common as u64 >= *from,
+            Some(WriteOp::Truncate { from }) => more == 0 && before.first + common as u64 >= *from,
             _ => false,
         }
     }
 
     fn words(&self) -> String {
         let number = |number: Option<u64>| number.map_or("-".into(), |number| number.to_string());
-        let (index, order) = self.purged.unzip();
+        let (index, op) = self.purged.unzip();
         let mut words = format!(
             "{} {} {} {} {}",
             self.first,
             number(index),
-            number(order),
+            number(op),
             number(self.vote),
             number(self.committed)
         );
         let mut entries = self.entries.iter().peekable();
-        while let Some(order) = entries.next() {
+        while let Some(op) = entries.next() {
             let mut count = 1;
-            while entries.next_if_eq(&order).is_some() {
+            while entries.next_if_eq(&op).is_some() {
                 count += 1;
             }
-            write!(words, " {order}*{count}").expect("a string takes everything");
+            write!(words, " {op}*{count}").expect("a string takes everything");
         }
         words
     }
@@ -151,18 +151,17 @@ impl State {
         let mut words = words.split(' ');
         let first = words.next().expect("a number").parse().expect("a number");
         let mut optional = || words.next().and_then(|number| number.parse().ok());
-        let (index, order, vote, committed) = (optional(), optional(), optional(), optional());
+        let (index, op, vote, committed) = (optional(), optional(), optional(), optional());
         let mut entries = VecDeque::new();
         for run in words {
-            let (order, count) = run.split_once('*').expect("an order and a count");
-            let (order, count): (u64, usize) =
-                (order.parse().expect("a number"), count.parse().expect("a number"));
-            entries.extend(std::iter::repeat_n(order, count));
+            let (op, count) = run.split_once('*').expect("an order and a count");
+            let (op, count): (u64, usize) = (op.parse().expect("a number"), count.parse().expect("a number"));
+            entries.extend(std::iter::repeat_n(op, count));
         }
         State {
             first,
             entries,
-            purged: index.zip(order),
+            purged: index.zip(op),
             vote,
             committed,
         }
@@ -183,12 +182,12 @@ impl State {
                 .map(|bytes| stamp_of(&bytes).ok_or(format!("the {what} is not one that was written")))
                 .transpose()
         };
-        let vote = number("vote", log.vote())?.map(|(order, _)| order);
-        let committed = number("committed point", log.committed())?.map(|(order, _)| order);
+        let vote = number("vote", log.vote())?.map(|(op, _)| op);
+        let committed = number("committed point", log.committed())?.map(|(op, _)| op);
         let purged = match log.purged() {
             None => None,
             Some((index, marker)) => match stamp_of(&marker) {
-                Some((order, place)) if place == index => Some((index, order)),
+                Some((op, place)) if place == index => Some((index, op)),
                 _ => return Err(format!("the purge marker at {index} is not one that was written")),
             },
         };
@@ -221,7 +220,7 @@ impl State {
             for Record { index, bytes } in records {
                 let next = state.first + state.entries.len() as u64;
                 match stamp_of(&bytes) {
-                    Some((order, place)) if place == index && index == next => state.entries.push_back(order),
+                    Some((op, place)) if place == index && index == next => state.entries.push_back(op),
                     _ => return Err(format!("entry {next} is not one that was written")),
                 }
             }
@@ -234,14 +233,14 @@ impl State {
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
     let found = State::found(&store.log)?;
     let mut state = facts.adopted.as_deref().map(State::parse).unwrap_or_default();
-    let orders: Vec<(u64, Order)> = facts
-        .orders
+    let ops: Vec<(u64, WriteOp)> = facts
+        .ops
         .iter()
-        .map(|(number, words)| (*number, Order::parse(words)))
+        .map(|(number, words)| (*number, WriteOp::parse(words)))
         .collect();
-    let (done, open) = orders.split_at(facts.done);
-    for (number, order) in done {
-        state.apply(*number, order);
+    let (done, open) = ops.split_at(facts.done);
+    for (number, op) in done {
+        state.apply(*number, op);
     }
     let acknowledged = state.clone();
     let mut fits = false;
@@ -250,14 +249,12 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
         let number = next.map_or(0, |(number, _)| *number);
         // Of several committed points in one group only the last is written.
         let committed = acknowledged.committed..=state.committed.max(acknowledged.committed);
-        if found.is_within(&state, number, next.map(|(_, order)| order))
-            && committed.contains(&found.committed)
-        {
+        if found.is_within(&state, number, next.map(|(_, op)| op)) && committed.contains(&found.committed) {
             fits = true;
             break;
         }
-        if let Some((number, order)) = next {
-            state.apply(*number, order);
+        if let Some((number, op)) = next {
+            state.apply(*number, op);
         }
     }
     if !fits {
@@ -270,7 +267,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
             state.summary(),
         ));
     }
-    ledger.adopt(Book::Log, &found.words());
+    ledger.adopt(Component::Log, &found.words());
     Ok(())
 }
 
@@ -280,41 +277,41 @@ pub(crate) fn work(store: &Store, mut number: u64, ledger: &Arc<Ledger>, rng: &m
     let mut state = State::found(log).expect("the log was just checked");
     let waiting = Arc::new((Mutex::new(0), Condvar::new()));
     loop {
-        let order = draw(&state, rng);
-        state.apply(number, &order);
-        ledger.order(Book::Log, number, &order.words());
+        let op = draw(&state, rng);
+        state.apply(number, &op);
+        ledger.op(Component::Log, number, &op.words());
         {
             let (count, changed) = &*waiting;
             let count = count.lock().expect("no holder panics");
             let mut count = changed
                 .wait_while(count, |count| *count >= WAITING_MAX)
                 .expect("no holder panics");
-            *count += usize::from(order != Order::Committed);
+            *count += usize::from(op != WriteOp::Committed);
         }
         let done = {
             let (ledger, waiting) = (Arc::clone(ledger), Arc::clone(&waiting));
             Box::new(move |result: Result<(), quorate_storage::StorageError>| {
                 match result {
-                    Ok(()) => ledger.done(Book::Log, number),
-                    Err(error) => ledger.failed(Book::Log, number, &error.to_string()),
+                    Ok(()) => ledger.done(Component::Log, number),
+                    Err(error) => ledger.failed(Component::Log, number, &error.to_string()),
                 }
                 *waiting.0.lock().expect("no holder panics") -= 1;
                 waiting.1.notify_one();
             })
         };
         let stamp = |place| Bytes::from(filled(number, place, 64));
-        match order {
-            Order::Append { first, count, bytes } => {
+        match op {
+            WriteOp::Append { first, count, bytes } => {
                 let record = |index| Record {
                     index,
                     bytes: filled(number, index, bytes).into(),
                 };
                 log.append((first..first + count).map(record).collect(), done);
             }
-            Order::Truncate { from } => log.truncate_from(from, done),
-            Order::Purge { upto } => log.purge_to(upto, stamp(upto), done),
-            Order::Vote => log.put_vote(stamp(0), done),
-            Order::Committed => log.put_committed(stamp(0)),
+            WriteOp::Truncate { from } => log.truncate_from(from, done),
+            WriteOp::Purge { upto } => log.purge_to(upto, stamp(upto), done),
+            WriteOp::Vote => log.put_vote(stamp(0), done),
+            WriteOp::Committed => log.put_committed(stamp(0)),
         }
         number += 1;
         if rng.chance(10) {
@@ -323,17 +320,17 @@ pub(crate) fn work(store: &Store, mut number: u64, ledger: &Arc<Ledger>, rng: &m
     }
 }
 
-fn draw(state: &State, rng: &mut Rng) -> Order {
+fn draw(state: &State, rng: &mut Rng) -> WriteOp {
     let end = state.end().unwrap_or(1);
     let count = state.entries.len() as u64;
     let back = |rng: &mut Rng, most: u64| end - rng.within(1..=most.min(count));
-    let append = |rng: &mut Rng, count: RangeInclusive<u64>, bytes: RangeInclusive<u64>| Order::Append {
+    let append = |rng: &mut Rng, count: RangeInclusive<u64>, bytes: RangeInclusive<u64>| WriteOp::Append {
         first: end,
         count: rng.within(count),
         bytes: rng.within(bytes) as usize,
     };
     if state.entries.len() > ENTRIES_MAX {
-        return Order::Purge {
+        return WriteOp::Purge {
             upto: end - rng.within(1..=1000),
         };
     }
@@ -341,20 +338,20 @@ fn draw(state: &State, rng: &mut Rng) -> Order {
         0..=4 => append(rng, 500..=2000, 24..=600),
         5..=8 => append(rng, 1..=3, 16_000..=120_000),
         9..=11 => append(rng, 20..=60, 3_000..=12_000),
-        12..=15 if count > 0 => Order::Truncate { from: back(rng, 10) },
-        16..=17 if count > 0 => Order::Truncate {
+        12..=15 if count > 0 => WriteOp::Truncate { from: back(rng, 10) },
+        16..=17 if count > 0 => WriteOp::Truncate {
             from: back(rng, 3000),
         },
-        18..=21 if count > 0 => Order::Purge {
+        18..=21 if count > 0 => WriteOp::Purge {
             upto: state.first + rng.within(0..=count.min(300) - 1),
         },
-        22 if count > 0 => Order::Purge { upto: back(rng, 20) },
+        22 if count > 0 => WriteOp::Purge { upto: back(rng, 20) },
         // As after the install of a snapshot that is ahead of the log.
-        23 => Order::Purge {
+        23 => WriteOp::Purge {
             upto: end + rng.within(0..=50),
         },
-        24..=34 => Order::Vote,
-        35..=49 => Order::Committed,
+        24..=34 => WriteOp::Vote,
+        35..=49 => WriteOp::Committed,
         _ => append(rng, 1..=20, 24..=2000),
     }
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Engine, Pair, Space, VALUE_LEN_MAX, Walk};
+use super::{Engine, Pair, Space, SpaceIter, VALUE_LEN_MAX};
 use crate::error::{OpenError, StorageError};
 use crate::panics::caught;
 use crate::{files, hook};
@@ -32,7 +32,7 @@ const SEGMENT_BYTES: usize = 2 << 20;
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// One sled database.
-pub(crate) struct Disk {
+pub(crate) struct SledEngine {
     /// `None` only while being dropped.
     sled: Option<Sled>,
     path: PathBuf,
@@ -45,7 +45,7 @@ struct Sled {
     db: sled::Db,
 }
 
-impl Disk {
+impl SledEngine {
     /// Opens the database in `path`, or creates it there, with a space for each name.
     ///
     /// When this returns the directory and its files are themselves durable, so that a later flush need
@@ -68,26 +68,26 @@ impl Disk {
         let sled = Self::open_patiently(path, spaces, &config)?;
         let file = path.join("db");
         let watch = hook::watch(&file).map_err(StorageError::io(format!("watch {}", file.display())))?;
-        let disk = Disk {
+        let engine = SledEngine {
             sled: Some(sled),
             path: path.to_owned(),
             _watch: watch,
         };
-        if let Some(blob) = disk.first_blob() {
+        if let Some(blob) = engine.first_blob() {
             return Err(OpenError::damaged(
                 blob,
                 "a blob file exists, which this program never writes",
             ));
         }
         if created {
-            disk.flush()?;
+            engine.flush()?;
             for file in ["conf", "db", "blobs"] {
                 files::sync(&path.join(file))?;
             }
             files::sync(path)?;
             files::sync_parent(path)?;
         }
-        Ok(disk)
+        Ok(engine)
     }
 
     /// Opens the database, waiting for sled's lock and turning panics into errors.
@@ -157,7 +157,7 @@ impl Disk {
         &self.sled().spaces[space.0]
     }
 
-    fn walk<'a>(&'a self, mut next: impl FnMut() -> Option<sled::Result<Pair>> + 'a) -> Walk<'a> {
+    fn walk<'a>(&'a self, mut next: impl FnMut() -> Option<sled::Result<Pair>> + 'a) -> SpaceIter<'a> {
         let mut ended = false;
         Box::new(std::iter::from_fn(move || {
             if ended {
@@ -170,7 +170,7 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for SledEngine {
     /// sled syncs once more, and panics if that fails. That is harmless: all acknowledged data was already flushed.
     fn drop(&mut self) {
         let sled = self.sled.take();
@@ -180,7 +180,7 @@ impl Drop for Disk {
     }
 }
 
-impl Engine for Disk {
+impl Engine for SledEngine {
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         assert!(
             value.len() <= VALUE_LEN_MAX,
@@ -216,12 +216,12 @@ impl Engine for Disk {
         Ok(value.map(|value| to_bytes(&value)))
     }
 
-    fn ascend(&self, space: Space, from: &[u8]) -> Walk<'_> {
+    fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_> {
         let mut range = self.space(space).range(from..);
         self.walk(move || range.next().map(as_bytes))
     }
 
-    fn descend(&self, space: Space, to: &[u8]) -> Walk<'_> {
+    fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_> {
         let mut range = self.space(space).range(..=to);
         self.walk(move || range.next_back().map(as_bytes))
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_storage::{Record, StorageError, Store};
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 use crate::{Rng, filled};
 
 /// Entries whose contents are kept.
@@ -41,7 +41,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
     let covered = store.log.purged().map_or(0, |(index, _)| index);
     let number = |words: &str| words.parse::<u64>().expect("a number");
     let forgotten = facts
-        .orders
+        .ops
         .iter()
         .map(|(_, words)| number(words))
         .chain(facts.adopted.as_deref().map(number))
@@ -66,7 +66,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
             return Err(format!("content {} is not what was written", found.index));
         }
     }
-    ledger.adopt(Book::Contents, &forgotten.to_string());
+    ledger.adopt(Component::Contents, &forgotten.to_string());
     Ok(())
 }
 
@@ -83,10 +83,10 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
         if covered > forgotten + LIVE_MAX {
             forgotten += rng.within(1..=LIVE_MAX);
         }
-        ledger.order(Book::Contents, number, &forgotten.to_string());
+        ledger.op(Component::Contents, number, &forgotten.to_string());
         match round(store, forgotten, covered, end, rng) {
-            Ok(()) => ledger.done(Book::Contents, number),
-            Err(error) => ledger.failed(Book::Contents, number, &error.to_string()),
+            Ok(()) => ledger.done(Component::Contents, number),
+            Err(error) => ledger.failed(Component::Contents, number, &error.to_string()),
         }
     }
 }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_storage::Store;
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 use crate::{Rng, filled, stamp_of};
 
 /// Orders whose contents are kept.
 const LIVE_MAX: usize = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum WriteOp {
     /// Contents of the order's own number.
     Put { count: u32 },
     /// The contents of an earlier order once more.
@@ -23,27 +23,27 @@ enum Order {
     Forget { number: u64, count: u32 },
 }
 
-impl Order {
+impl WriteOp {
     fn words(self) -> String {
         match self {
-            Order::Put { count } => format!("put {count}"),
-            Order::Again { number, count } => format!("again {number} {count}"),
-            Order::Forget { number, count } => format!("forget {number} {count}"),
+            WriteOp::Put { count } => format!("put {count}"),
+            WriteOp::Again { number, count } => format!("again {number} {count}"),
+            WriteOp::Forget { number, count } => format!("forget {number} {count}"),
         }
     }
 
-    fn parse(words: &str) -> Order {
+    fn parse(words: &str) -> WriteOp {
         let words: Vec<&str> = words.split(' ').collect();
         let number = |place: usize| words[place].parse::<u64>().expect("a number");
         match words[0] {
-            "put" => Order::Put {
+            "put" => WriteOp::Put {
                 count: number(1) as u32,
             },
-            "again" => Order::Again {
+            "again" => WriteOp::Again {
                 number: number(1),
                 count: number(2) as u32,
             },
-            "forget" => Order::Forget {
+            "forget" => WriteOp::Forget {
                 number: number(1),
                 count: number(2) as u32,
             },
@@ -53,19 +53,15 @@ impl Order {
 }
 
 /// The contents of one order. Most are short, some are cut into parts.
-fn contents(order: u64, count: u32) -> impl Iterator<Item = (u64, u32, Bytes)> {
+fn contents(op: u64, count: u32) -> impl Iterator<Item = (u64, u32, Bytes)> {
     (0..count).map(move |number| {
-        let mut rng = Rng::new(order << 16 | u64::from(number));
+        let mut rng = Rng::new(op << 16 | u64::from(number));
         let len = if rng.chance(10) {
             rng.within(16_000..=90_000)
         } else {
             rng.within(24..=5000)
         };
-        (
-            order,
-            number,
-            Bytes::from(filled(order, number.into(), len as usize)),
-        )
+        (op, number, Bytes::from(filled(op, number.into(), len as usize)))
     })
 }
 
@@ -74,16 +70,16 @@ type Live = BTreeSet<(u64, u32)>;
 /// Checks the contents against the facts.
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
     let mut certain = facts.adopted.as_deref().map(parse).unwrap_or_default();
-    for (place, (number, words)) in facts.orders.iter().enumerate() {
-        match Order::parse(words) {
-            Order::Put { count } if place < facts.done => drop(certain.insert((*number, count))),
-            Order::Put { .. } | Order::Again { .. } => {}
-            Order::Forget { number, count } => drop(certain.remove(&(number, count))),
+    for (place, (number, words)) in facts.ops.iter().enumerate() {
+        match WriteOp::parse(words) {
+            WriteOp::Put { count } if place < facts.done => drop(certain.insert((*number, count))),
+            WriteOp::Put { .. } | WriteOp::Again { .. } => {}
+            WriteOp::Forget { number, count } => drop(certain.remove(&(number, count))),
         }
     }
     let store = &store.contents;
-    for (order, count) in &certain {
-        for (index, number, bytes) in contents(*order, *count) {
+    for (op, count) in &certain {
+        for (index, number, bytes) in contents(*op, *count) {
             match store.get(index, number, bytes.len()) {
                 Ok(Some(found)) if found == bytes => {}
                 Ok(Some(_)) => return Err(format!("content {index}/{number} is not what was written")),
@@ -110,24 +106,24 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
         }
         walked.insert(id);
     }
-    if let Some((order, _)) = certain
+    if let Some((op, _)) = certain
         .iter()
-        .find(|(order, count)| (0..*count).any(|number| !walked.contains(&(*order, number))))
+        .find(|(op, count)| (0..*count).any(|number| !walked.contains(&(*op, number))))
     {
-        return Err(format!("a walk leaves out contents of order {order}"));
+        return Err(format!("a walk leaves out contents of order {op}"));
     }
     let words: Vec<String> = certain
         .iter()
-        .map(|(order, count)| format!("{order}*{count}"))
+        .map(|(op, count)| format!("{op}*{count}"))
         .collect();
-    ledger.adopt(Book::Contents, &words.join(" "));
+    ledger.adopt(Component::Contents, &words.join(" "));
     Ok(())
 }
 
 fn parse(words: &str) -> Live {
     let run = |run: &str| {
-        let (order, count) = run.split_once('*').expect("an order and a count");
-        (order.parse().expect("a number"), count.parse().expect("a number"))
+        let (op, count) = run.split_once('*').expect("an order and a count");
+        (op.parse().expect("a number"), count.parse().expect("a number"))
     };
     words.split_whitespace().map(run).collect()
 }
@@ -142,27 +138,27 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
             count if rng.chance(50) => live.iter().nth(rng.within(0..=count - 1) as usize).copied(),
             _ => live.first().copied(),
         };
-        let order = match any {
+        let op = match any {
             Some((number, count)) if live.len() > LIVE_MAX || rng.chance(25) => {
-                Order::Forget { number, count }
+                WriteOp::Forget { number, count }
             }
-            Some((number, count)) if rng.chance(10) => Order::Again { number, count },
-            _ => Order::Put {
+            Some((number, count)) if rng.chance(10) => WriteOp::Again { number, count },
+            _ => WriteOp::Put {
                 count: rng.within(1..=40) as u32,
             },
         };
-        ledger.order(Book::Contents, next, &order.words());
-        let outcome = match order {
-            Order::Put { count } => {
+        ledger.op(Component::Contents, next, &op.words());
+        let outcome = match op {
+            WriteOp::Put { count } => {
                 live.insert((next, count));
                 contents_of.put_all(&mut contents(next, count)).map(drop)
             }
-            Order::Again { number, count } => contents_of.put_all(&mut contents(number, count)).map(drop),
-            Order::Forget { number, count } => {
+            WriteOp::Again { number, count } => contents_of.put_all(&mut contents(number, count)).map(drop),
+            WriteOp::Forget { number, count } => {
                 live.remove(&(number, count));
                 let ids: Vec<_> = live
                     .iter()
-                    .flat_map(|(order, count)| (0..*count).map(|number| (*order, number)))
+                    .flat_map(|(op, count)| (0..*count).map(|number| (*op, number)))
                     .collect();
                 contents_of.retain(&ids, next).map(drop)
             }
@@ -170,8 +166,8 @@ pub(crate) fn work(store: &Store, facts: &Facts, ledger: &Arc<Ledger>, rng: &mut
         // Some orders share a flush: none of them is done before it.
         if rng.chance(60) {
             match outcome.and_then(|()| contents_of.flush()) {
-                Ok(()) => ledger.done(Book::Contents, next),
-                Err(error) => ledger.failed(Book::Contents, next, &error.to_string()),
+                Ok(()) => ledger.done(Component::Contents, next),
+                Err(error) => ledger.failed(Component::Contents, next, &error.to_string()),
             }
         }
         std::thread::sleep(std::time::Duration::from_micros(rng.within(0..=8000)));

@@ -13,9 +13,9 @@ use super::Id;
 use super::run::Run;
 use super::volume;
 use crate::Options;
+use crate::backend::Backend;
 use crate::engine::Engine;
 use crate::error::{OpenError, StorageError};
-use crate::medium::Medium;
 use crate::options::Split;
 
 /// Volumes that stay open regardless of the memory limit: a sequential reader needs the end of one and the start of the
@@ -28,8 +28,8 @@ const RUNS_MIN: usize = 2;
 const INDEX_SHARE: u64 = 128;
 
 /// The cache of a node's open volumes.
-pub(super) struct Shelf {
-    pub(super) medium: Arc<dyn Medium>,
+pub(super) struct VolumeCache {
+    pub(super) backend: Arc<dyn Backend>,
     pub(super) node: u64,
     pub(super) split: Option<Split>,
     /// The open volumes that may be closed, each with its memory in bytes; the most recently used is at the back.
@@ -74,14 +74,14 @@ impl Slot {
     }
 
     /// The volume's engine, reopened if it was closed.
-    pub(super) fn engine(&self, shelf: &Shelf) -> Result<Arc<dyn Engine>, StorageError> {
+    pub(super) fn engine(&self, volume_cache: &VolumeCache) -> Result<Arc<dyn Engine>, StorageError> {
         let mut open = self.engine.lock();
         if let Some(engine) = &open.kept {
             return Ok(Arc::clone(engine));
         }
         let engine = match open.used.as_ref().and_then(Weak::upgrade) {
             Some(engine) => engine,
-            None => volume::reopen(shelf, &self.path).map_err(|error| match error {
+            None => volume::reopen(volume_cache, &self.path).map_err(|error| match error {
                 OpenError::Storage(error) => error,
                 other => StorageError::corrupt(other.to_string()),
             })?,
@@ -118,10 +118,10 @@ impl Slot {
     }
 }
 
-impl Shelf {
-    pub(super) fn new(medium: &Arc<dyn Medium>, node: u64, options: &Options) -> Self {
-        Shelf {
-            medium: Arc::clone(medium),
+impl VolumeCache {
+    pub(super) fn new(backend: &Arc<dyn Backend>, node: u64, options: &Options) -> Self {
+        VolumeCache {
+            backend: Arc::clone(backend),
             node,
             split: options.split,
             open: Mutex::default(),

@@ -42,14 +42,14 @@ pub(crate) struct Paths {
     pub(crate) lock: PathBuf,
     pub(crate) identity: PathBuf,
     pub(crate) creating: PathBuf,
-    pub(crate) progress: PathBuf,
+    pub(crate) flush_marker: PathBuf,
     pub(crate) data: PathBuf,
     pub(crate) log: PathBuf,
     /// The two names that a rewrite of the log uses: see `sled_log`.
     pub(crate) log_new: PathBuf,
     pub(crate) log_old: PathBuf,
     pub(crate) contents: PathBuf,
-    pub(crate) contents_progress: PathBuf,
+    pub(crate) contents_flush_marker: PathBuf,
     pub(crate) images: PathBuf,
     pub(crate) journal: PathBuf,
 }
@@ -62,12 +62,12 @@ impl Paths {
             lock: dir.join("LOCK"),
             identity: dir.join("IDENTITY"),
             creating: dir.join("CREATING"),
-            progress: dir.join("progress"),
+            flush_marker: dir.join("progress"),
             log: data.join("log"),
             log_new: data.join("log.new"),
             log_old: data.join("log.old"),
             contents: data.join("contents"),
-            contents_progress: dir.join("progress-contents"),
+            contents_flush_marker: dir.join("progress-contents"),
             images: data.join("snap"),
             journal: dir.join("journal"),
             data,
@@ -85,26 +85,26 @@ pub(crate) enum Found {
 }
 
 /// An exclusive lock on the data directory, held until it is dropped. The kernel releases it when the process dies.
-pub(crate) struct Door {
+pub(crate) struct DirLock {
     _lock: Flock<fs::File>,
 }
 
-impl Door {
+impl DirLock {
     /// Refuses a foreign directory, takes the lock, and then reads the identity.
-    pub(crate) fn open(paths: &Paths) -> Result<(Door, Found), OpenError> {
+    pub(crate) fn open(paths: &Paths) -> Result<(DirLock, Found), OpenError> {
         if !paths.dir.exists() {
             files::create_dir(&paths.dir)?;
         }
         refuse_foreign(paths)?;
-        let door = Door { _lock: lock(paths)? };
+        let dir_lock = DirLock { _lock: lock(paths)? };
         if paths.identity.exists() {
             let (node, engine) = read_identity(&paths.identity)?;
-            return Ok((door, Found::Node(node, engine)));
+            return Ok((dir_lock, Found::Node(node, engine)));
         }
         if paths.data.exists() && !paths.creating.exists() {
             return Err(OpenError::damaged(&paths.identity, "it is missing"));
         }
-        Ok((door, Found::Nothing))
+        Ok((dir_lock, Found::Nothing))
     }
 }
 

@@ -5,17 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_storage::{SnapshotInfo, StorageError, Store};
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 use crate::{Rng, filled, stamp_of};
 
 /// Bytes of an image that are given to its writer at a time.
 const PIECE: u64 = 50_000;
 
 /// The image of an order: its pieces, the last one shorter.
-fn pieces(order: u64, bytes: u64) -> impl Iterator<Item = Vec<u8>> {
+fn pieces(op: u64, bytes: u64) -> impl Iterator<Item = Vec<u8>> {
     (0..bytes.div_ceil(PIECE)).map(move |piece| {
         let len = PIECE.min(bytes - piece * PIECE).max(24);
-        filled(order, piece, len as usize)
+        filled(op, piece, len as usize)
     })
 }
 
@@ -23,13 +23,9 @@ fn pieces(order: u64, bytes: u64) -> impl Iterator<Item = Vec<u8>> {
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
     let adopted = facts.adopted.as_deref().and_then(|words| words.parse().ok());
     let image_of = |(number, words): &(u64, String)| words.strip_prefix("image ").map(|_| *number);
-    let images = facts.orders.iter().filter_map(image_of);
+    let images = facts.ops.iter().filter_map(image_of);
     // An image that could not be begun does not end the workload: orders after a failed one can be done.
-    let over = |number: &u64| {
-        facts.orders[..facts.done]
-            .iter()
-            .any(|(order, _)| order == number)
-    };
+    let over = |number: &u64| facts.ops[..facts.done].iter().any(|(op, _)| op == number);
     let acknowledged = images
         .clone()
         .rfind(|number| over(number) && !facts.failed.contains(number))
@@ -47,7 +43,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
     };
     match found {
         None if acknowledged.is_none() => {}
-        Some(order) if candidates.contains(&order) => {}
+        Some(op) if candidates.contains(&op) => {}
         _ => {
             return Err(format!(
                 "the current image is that of order {found:?}; acknowledged was {acknowledged:?}, possible are {candidates:?}"
@@ -55,34 +51,34 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
         }
     }
     ledger.adopt(
-        Book::Snapshots,
-        &found.map_or("-".into(), |order| order.to_string()),
+        Component::Snapshots,
+        &found.map_or("-".into(), |op| op.to_string()),
     );
     Ok(())
 }
 
 /// Reads an image to its end, and returns the order that wrote it.
 fn read(store: &Store, info: &SnapshotInfo) -> Result<u64, String> {
-    let (order, bytes) = stamp_of(&info.meta).ok_or("the meta of the image is not one that was written")?;
+    let (op, bytes) = stamp_of(&info.meta).ok_or("the meta of the image is not one that was written")?;
     let reader = store
         .snapshots
         .read(info)
-        .map_err(|error| format!("open image {order}: {error}"))?;
+        .map_err(|error| format!("open image {op}: {error}"))?;
     let mut found = Vec::new();
     for piece in reader {
-        found.extend_from_slice(&piece.map_err(|error| format!("read image {order}: {error}"))?);
+        found.extend_from_slice(&piece.map_err(|error| format!("read image {op}: {error}"))?);
     }
-    let whole = found == pieces(order, bytes).flatten().collect::<Vec<u8>>();
+    let whole = found == pieces(op, bytes).flatten().collect::<Vec<u8>>();
     if whole {
-        Ok(order)
+        Ok(op)
     } else {
-        Err(format!("image {order} is not what was written"))
+        Err(format!("image {op} is not what was written"))
     }
 }
 
 /// Submits operations until it is killed, one at a time.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
-    for order in next.. {
+    for op in next.. {
         let bytes = if rng.chance(20) {
             rng.within(0..=100)
         } else {
@@ -92,30 +88,34 @@ pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng
         // A reader keeps the replaced image alive for a while.
         let current = store.snapshots.current().filter(|_| rng.chance(30));
         let reader = current.map(|info| store.snapshots.read(&info));
-        ledger.order(
-            Book::Snapshots,
-            order,
+        ledger.op(
+            Component::Snapshots,
+            op,
             &format!("{} {bytes}", if gives_up { "half" } else { "image" }),
         );
-        match write(store, order, bytes, gives_up) {
-            Ok(()) => ledger.done(Book::Snapshots, order),
-            Err(error) => ledger.failed(Book::Snapshots, order, &error.to_string()),
+        match write(store, op, bytes, gives_up) {
+            Ok(()) => ledger.done(Component::Snapshots, op),
+            Err(error) => ledger.failed(Component::Snapshots, op, &error.to_string()),
         }
         if let Some(Err(error)) = reader {
-            ledger.failed(Book::Snapshots, order, &format!("read the image before: {error}"));
+            ledger.failed(
+                Component::Snapshots,
+                op,
+                &format!("read the image before: {error}"),
+            );
         }
         std::thread::sleep(std::time::Duration::from_micros(rng.within(0..=20_000)));
     }
 }
 
-fn write(store: &Store, order: u64, bytes: u64, gives_up: bool) -> Result<(), StorageError> {
+fn write(store: &Store, op: u64, bytes: u64, gives_up: bool) -> Result<(), StorageError> {
     let mut writer = store.snapshots.create()?;
-    let count = pieces(order, bytes).count();
-    for piece in pieces(order, bytes).take(if gives_up { count / 2 } else { count }) {
+    let count = pieces(op, bytes).count();
+    for piece in pieces(op, bytes).take(if gives_up { count / 2 } else { count }) {
         writer.write(&piece)?;
     }
     if !gives_up {
-        writer.finish(Bytes::from(filled(order, bytes, 64)))?;
+        writer.finish(Bytes::from(filled(op, bytes, 64)))?;
     }
     Ok(())
 }

@@ -10,21 +10,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::engine::disk::Disk;
-use crate::engine::segments::{Segments, Trust};
+use crate::engine::segments::{RecoveryMode, Segments};
+use crate::engine::sled::SledEngine;
 use crate::engine::{Engine, Space, ValuePlace};
 use crate::error::{OpenError, StorageError};
 use crate::files;
 
 /// Stores databases and small files by path. A database exists durably once it is opened or created; its data is
 /// durable from the first flush on.
-pub(crate) trait Medium: Send + Sync + 'static {
+pub(crate) trait Backend: Send + Sync + 'static {
     /// Opens a database, or creates it, with a space for each name.
     fn open(&self, path: &Path, spaces: &[&str], cache_bytes: u64) -> Result<Arc<dyn Engine>, OpenError>;
     /// Creates an append-only database with `spaces` spaces.
     fn begin_volume(&self, path: &Path, spaces: usize) -> Result<Arc<dyn Engine>, StorageError>;
     /// Opens an existing append-only database.
-    fn open_volume(&self, path: &Path, spaces: usize, form: Form) -> Result<Arc<dyn Engine>, OpenError>;
+    fn open_volume(
+        &self,
+        path: &Path,
+        spaces: usize,
+        volume_state: VolumeState,
+    ) -> Result<Arc<dyn Engine>, OpenError>;
     /// The names in a directory, sorted.
     fn names(&self, dir: &Path) -> Result<Vec<String>, StorageError>;
     /// Removes a database that is not open; a missing one is not an error.
@@ -40,33 +45,38 @@ pub(crate) trait Medium: Send + Sync + 'static {
 }
 
 /// The state of a volume that is being opened.
-pub(crate) enum Form {
+pub(crate) enum VolumeState {
     /// More may be written to it.
     Open,
     /// Sealed: fully durable and read-only.
     Ended,
-    /// A read-only [hard link](Engine::lend) to a log segment, with the locations of its values.
-    Lent { space: Space, values: Vec<ValuePlace> },
+    /// A read-only [hard link](Engine::link_source) to a log segment, with the locations of its values.
+    LinkedSegment { space: Space, values: Vec<ValuePlace> },
 }
 
 /// Directories of the file system.
 pub(crate) struct Files;
 
-impl Medium for Files {
+impl Backend for Files {
     fn open(&self, path: &Path, spaces: &[&str], cache_bytes: u64) -> Result<Arc<dyn Engine>, OpenError> {
-        Ok(Arc::new(Disk::open(path, spaces, cache_bytes)?))
+        Ok(Arc::new(SledEngine::open(path, spaces, cache_bytes)?))
     }
 
     fn begin_volume(&self, path: &Path, spaces: usize) -> Result<Arc<dyn Engine>, StorageError> {
         Ok(Arc::new(Segments::create(path, spaces, u64::MAX)?))
     }
 
-    fn open_volume(&self, path: &Path, spaces: usize, form: Form) -> Result<Arc<dyn Engine>, OpenError> {
-        let open = |trust| Segments::open(path, spaces, u64::MAX, trust);
-        Ok(Arc::new(match form {
-            Form::Open => open(Trust::Disk)?,
-            Form::Ended => open(Trust::Cache)?,
-            Form::Lent { space, values } => Segments::open_lent(path, space, values)?,
+    fn open_volume(
+        &self,
+        path: &Path,
+        spaces: usize,
+        volume_state: VolumeState,
+    ) -> Result<Arc<dyn Engine>, OpenError> {
+        let open = |recovery_mode| Segments::open(path, spaces, u64::MAX, recovery_mode);
+        Ok(Arc::new(match volume_state {
+            VolumeState::Open => open(RecoveryMode::Disk)?,
+            VolumeState::Ended => open(RecoveryMode::Cache)?,
+            VolumeState::LinkedSegment { space, values } => Segments::open_linked(path, space, values)?,
         }))
     }
 

@@ -28,18 +28,18 @@ const SLOT_BYTES: usize = 24;
 const SLOT_STRIDE: u64 = 512;
 
 /// A flush marker: records how far a database is durable, so that a later open can detect lost data.
-pub(crate) trait Witness: Send + 'static {
+pub(crate) trait FlushMarker: Send + 'static {
     /// Notes that the database is durable up to `sequence`. Does not wait for the disk.
     fn note(&self, sequence: u64) -> Result<(), StorageError>;
 }
 
 /// The open file.
-pub(crate) struct Progress {
+pub(crate) struct MarkerFile {
     file: File,
     path: PathBuf,
 }
 
-impl Progress {
+impl MarkerFile {
     /// Writes the file of a new directory.
     pub(crate) fn create(path: &Path) -> Result<(), OpenError> {
         let mut bytes = vec![0; SLOT_STRIDE as usize + SLOT_BYTES];
@@ -68,20 +68,20 @@ impl Progress {
             .write(true)
             .open(path)
             .map_err(StorageError::io(format!("open {}", path.display())))?;
-        let progress = Progress {
+        let flush_marker = MarkerFile {
             file,
             path: path.to_owned(),
         };
-        progress.note(sequence)?;
-        progress
+        flush_marker.note(sequence)?;
+        flush_marker
             .file
             .sync_data()
             .map_err(StorageError::io(format!("sync {}", path.display())))?;
-        Ok(progress)
+        Ok(flush_marker)
     }
 }
 
-impl Witness for Progress {
+impl FlushMarker for MarkerFile {
     fn note(&self, sequence: u64) -> Result<(), StorageError> {
         let at = (sequence % 2) * SLOT_STRIDE;
         self.file
@@ -112,15 +112,15 @@ mod tests {
     fn the_newest_intact_slot_counts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("progress");
-        Progress::create(&path).unwrap();
-        assert_eq!(Progress::read(&path).unwrap(), 0);
-        let progress = Progress::open(&path, 7).unwrap();
-        progress.note(8).unwrap();
-        assert_eq!(Progress::read(&path).unwrap(), 8);
-        progress.file.write_all_at(b"torn", 10).unwrap();
-        assert_eq!(Progress::read(&path).unwrap(), 7);
-        progress.file.write_all_at(b"torn", SLOT_STRIDE + 10).unwrap();
-        assert!(matches!(Progress::read(&path), Err(OpenError::Damaged { .. })));
+        MarkerFile::create(&path).unwrap();
+        assert_eq!(MarkerFile::read(&path).unwrap(), 0);
+        let flush_marker = MarkerFile::open(&path, 7).unwrap();
+        flush_marker.note(8).unwrap();
+        assert_eq!(MarkerFile::read(&path).unwrap(), 8);
+        flush_marker.file.write_all_at(b"torn", 10).unwrap();
+        assert_eq!(MarkerFile::read(&path).unwrap(), 7);
+        flush_marker.file.write_all_at(b"torn", SLOT_STRIDE + 10).unwrap();
+        assert!(matches!(MarkerFile::read(&path), Err(OpenError::Damaged { .. })));
     }
 
     #[test]

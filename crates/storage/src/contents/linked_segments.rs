@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::Id;
-use super::volume::Held;
+use super::volume::VolumeSummary;
 use crate::chunk::ChunkKey;
 use crate::engine::{Engine, ValueFile, ValuePlace};
 use crate::error::StorageError;
@@ -19,13 +19,13 @@ const ALIVE: u64 = 2;
 
 /// A segment of the log that is to become a volume.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Lent {
+pub(super) struct LinkedSegment {
     /// Its number in the log.
     pub(super) file: u64,
     /// The chunks of its entries.
     pub(super) chunks: Vec<ValuePlace>,
     /// Summary of its live contents.
-    pub(super) held: Held,
+    pub(super) summary: VolumeSummary,
 }
 
 /// Splits live contents, given in ascending order, into segments worth linking and the remaining ids. `bytes` has the
@@ -34,8 +34,8 @@ pub(super) fn divide(
     log: &dyn Engine,
     live: &[Id],
     bytes: &BTreeMap<u64, u64>,
-) -> Result<(Vec<Lent>, Vec<Id>), StorageError> {
-    let (mut lent, mut others) = (Vec::new(), Vec::new());
+) -> Result<(Vec<LinkedSegment>, Vec<Id>), StorageError> {
+    let (mut linked, mut others) = (Vec::new(), Vec::new());
     let mut rest = live;
     if let Some((first, _)) = live.first() {
         let mut files = log
@@ -56,10 +56,10 @@ pub(super) fn divide(
                 continue;
             }
             others.extend_from_slice(&rest[..from]);
-            lent.push(Lent {
+            linked.push(LinkedSegment {
                 file: file.number,
                 chunks,
-                held: Held {
+                summary: VolumeSummary {
                     count: (to - from) as u64,
                     bytes: alive,
                     ids: Some((*lowest, *highest)),
@@ -70,7 +70,7 @@ pub(super) fn divide(
         }
     }
     others.extend_from_slice(rest);
-    Ok((lent, others))
+    Ok((linked, others))
 }
 
 /// The first and last index of the entries that lie entirely in a file, and their chunks. `None` without a next file.

@@ -5,45 +5,45 @@ use std::sync::Arc;
 
 use quorate_storage::{Coverage, Store};
 
-use crate::ledger::{Book, Facts, Ledger};
+use crate::ledger::{Component, Facts, Ledger};
 use crate::{Rng, filled, stamp_of};
 
 /// Log entries that an order covers.
 const SPAN: u64 = 10;
 
-fn coverage(order: u64) -> Coverage {
+fn coverage(op: u64) -> Coverage {
     Coverage {
-        first: order * SPAN + 1,
-        last: order * SPAN + SPAN,
-        from_ms: order,
-        until_ms: order,
-        lowest: order,
+        first: op * SPAN + 1,
+        last: op * SPAN + SPAN,
+        from_ms: op,
+        until_ms: op,
+        lowest: op,
     }
 }
 
 /// Checks that every chunk that was acknowledged is there, and that each chunk is whole.
 pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(), String> {
     let adopted = facts.adopted.as_deref().unwrap_or_default();
-    let acknowledged = facts.orders[..facts.done]
+    let acknowledged = facts.ops[..facts.done]
         .iter()
-        .map(|(order, _)| *order)
-        .filter(|order| !facts.failed.contains(order));
+        .map(|(op, _)| *op)
+        .filter(|op| !facts.failed.contains(op));
     let expected: BTreeSet<u64> = adopted
         .split(',')
-        .filter_map(|order| order.parse().ok())
+        .filter_map(|op| op.parse().ok())
         .chain(acknowledged)
         .collect();
     let mut found = BTreeSet::new();
     for chunk in store.journal.chunks() {
-        let order = chunk.lowest;
+        let op = chunk.lowest;
         let body = store.journal.read(chunk.first);
         let stamp = body.as_deref().and_then(stamp_of);
-        if chunk != coverage(order) || stamp != Some((order, 0)) {
+        if chunk != coverage(op) || stamp != Some((op, 0)) {
             return Err(format!(
                 "the journal's chunk {chunk:?} is not what was written, but {stamp:?}"
             ));
         }
-        found.insert(order);
+        found.insert(op);
     }
     if let Some(missing) = expected.difference(&found).next() {
         return Err(format!(
@@ -57,30 +57,30 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
         ));
     }
     let found: Vec<_> = found.iter().map(ToString::to_string).collect();
-    ledger.adopt(Book::Journal, &found.join(","));
+    ledger.adopt(Component::Journal, &found.join(","));
     Ok(())
 }
 
 /// Submits operations until it is killed.
 pub(crate) fn work(store: &Store, next: u64, ledger: &Arc<Ledger>, rng: &mut Rng) {
     let mut waiting = Vec::new();
-    for order in next.. {
+    for op in next.. {
         let bytes = rng.within(24..=60_000);
-        ledger.order(Book::Journal, order, &bytes.to_string());
-        let body = filled(order, 0, bytes as usize);
-        if store.journal.append(coverage(order), body.into()) {
-            waiting.push(order);
+        ledger.op(Component::Journal, op, &bytes.to_string());
+        let body = filled(op, 0, bytes as usize);
+        if store.journal.append(coverage(op), body.into()) {
+            waiting.push(op);
         } else {
-            ledger.failed(Book::Journal, order, "the disk does not keep up");
+            ledger.failed(Component::Journal, op, "the disk does not keep up");
         }
         if rng.chance(30) {
             if !store.journal.sync() {
-                for order in &waiting {
-                    ledger.failed(Book::Journal, *order, "not all is durable");
+                for op in &waiting {
+                    ledger.failed(Component::Journal, *op, "not all is durable");
                 }
             }
             waiting.clear();
-            ledger.done(Book::Journal, order);
+            ledger.done(Component::Journal, op);
         }
         std::thread::sleep(std::time::Duration::from_micros(rng.within(0..=20_000)));
     }
