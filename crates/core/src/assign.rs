@@ -19,7 +19,7 @@ use crate::ids::{
 };
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
-use crate::queue::{Holder, Lease, Queue, Record, State, Taker, Turn, check_lease, invalid};
+use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 use crate::version::MachineVersion;
 
 /// Waiting lease requests.
@@ -150,8 +150,8 @@ impl Broker {
         let until = self.now.after(pull.wait);
         let held = self.held_mut(queue);
         let turn = held.next_turn();
-        held.takers
-            .insert(Turn::unranked(turn), Taker::Waiter(client, sequence));
+        held.recipients
+            .insert(Turn::unranked(turn), Recipient::Waiter(client, sequence));
         self.deadlines.insert(until, Due::Waiter { client, sequence });
         let (node, count_max, lease) = (pull.node, pull.count_max, pull.lease);
         self.waiters.insert(Waiter {
@@ -195,17 +195,17 @@ impl Broker {
         self.elect(id);
         let mut served = Vec::new();
         let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();
-        while let Some(taker) = self.next_taker(id) {
+        while let Some(recipient) = self.next_recipient(id) {
             let Some(position) = self.first_ready(id) else {
                 break;
             };
             // Messages that expired just now may have left an isolated one first.
-            if !self.held(id).isolated.is_empty() && self.next_taker(id) != Some(taker) {
+            if !self.held(id).isolated.is_empty() && self.next_recipient(id) != Some(recipient) {
                 continue;
             }
-            match taker {
-                Taker::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
-                Taker::Waiter(client, sequence) => {
+            match recipient {
+                Recipient::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
+                Recipient::Waiter(client, sequence) => {
                     let share = shares.entry((client, sequence)).or_default();
                     if share.leased.is_empty() {
                         served.push((client, sequence));
@@ -222,18 +222,21 @@ impl Broker {
     }
 
     /// The next recipient, if any can take a message.
-    pub(crate) fn next_taker(&self, id: QueueId) -> Option<Taker> {
+    pub(crate) fn next_recipient(&self, id: QueueId) -> Option<Recipient> {
         let queue = self.queues.get(&id)?;
         if queue.head.paused {
             return None;
         }
         if queue.head.settings.single_active_consumer {
-            return self.first_allowed(queue, self.active_taker(id).into_iter());
+            return self.first_allowed(queue, self.active_recipient(id).into_iter());
         }
         if queue.isolated.is_empty() {
-            return queue.takers.first_key_value().map(|(_, taker)| *taker);
+            return queue
+                .recipients
+                .first_key_value()
+                .map(|(_, recipient)| *recipient);
         }
-        self.first_allowed(queue, queue.takers.values().copied())
+        self.first_allowed(queue, queue.recipients.values().copied())
     }
 
     /// The first message that can be leased. Expired messages ahead of it are removed here if their deadline has not
@@ -268,7 +271,7 @@ impl Broker {
         let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
             && consumer.quantum.take(from.burst.add(self.index), has_credit);
         if !goes_on {
-            from.takers.remove(&consumer.turn());
+            from.recipients.remove(&consumer.turn());
             consumer.turn = from.next_turn();
         }
         // Holding the lease puts the consumer back in line if it can take more.
@@ -292,7 +295,7 @@ impl Broker {
     fn serve(&mut self, queue: QueueId, position: u64, request: (ClientId, u64), share: &mut Answer) {
         if !self.fits(share, queue, position) {
             let turn = Turn::unranked(self.waiters.by_request[&request].turn);
-            self.held_mut(queue).takers.remove(&turn);
+            self.held_mut(queue).recipients.remove(&turn);
             return;
         }
         let turn = self.held_mut(queue).next_turn();
@@ -303,10 +306,10 @@ impl Broker {
             .expect("takers are live waiters");
         let (lease, count_max) = (waiter.lease, waiter.count_max as usize);
         let before = std::mem::replace(&mut waiter.turn, turn);
-        let takers = &mut self.held_mut(queue).takers;
-        takers.remove(&Turn::unranked(before));
+        let recipients = &mut self.held_mut(queue).recipients;
+        recipients.remove(&Turn::unranked(before));
         if share.leased.len() + 1 < count_max {
-            takers.insert(Turn::unranked(turn), Taker::Waiter(request.0, request.1));
+            recipients.insert(Turn::unranked(turn), Recipient::Waiter(request.0, request.1));
         }
         let holder = LeasedBy::Puller(Some(request.0));
         share.push(self.grant(queue, position, holder, lease));
@@ -373,7 +376,7 @@ impl Broker {
         self.deadlines
             .remove(waiter.until, Due::Waiter { client, sequence });
         if let Some(queue) = self.queues.get_mut(&waiter.queue) {
-            queue.takers.remove(&Turn::unranked(waiter.turn));
+            queue.recipients.remove(&Turn::unranked(waiter.turn));
         }
         Some(waiter)
     }

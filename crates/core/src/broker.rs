@@ -7,24 +7,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::assign::{Pull, Waiters};
+use crate::cached_map::CachedMap;
 use crate::command::{Command, Request};
 use crate::contents::SharedContents;
 use crate::deadlines::{Deadlines, Due};
+use crate::dirty_queues::DirtyQueues;
 use crate::effect::Effect;
 use crate::event::{Change, Event, Returned};
 use crate::exchange::Exchanges;
-use crate::graves::Graves;
 use crate::hash::RollingHash;
 use crate::ids::{Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::pending_deletes::PendingDeletes;
 use crate::queue::{Queue, State, check_lease};
 use crate::quota::QuotaOwner;
 use crate::requests::{Admission, Executed, Requests};
-use crate::session::{Asked, Sessions, check_credit};
-use crate::table::Table;
-use crate::touched::Touched;
+use crate::session::{ConsumerOptions, Sessions, check_credit};
 use crate::version::MachineVersion;
 
 /// The metadata of a log entry.
@@ -77,7 +77,7 @@ pub struct Broker {
     pub(crate) grants: u64,
     /// Attaches so far.
     pub(crate) epochs: u64,
-    pub(crate) queues: Table<QueueId, Queue>,
+    pub(crate) queues: CachedMap<QueueId, Queue>,
     /// Index.
     pub(crate) names: BTreeMap<QueueName, QueueId>,
     pub(crate) exchanges: Exchanges,
@@ -87,7 +87,7 @@ pub struct Broker {
     pub(crate) nodes: BTreeMap<NodeId, Incarnation>,
     pub(crate) waiters: Waiters,
     pub(crate) requests: Requests,
-    pub(crate) graves: Graves,
+    pub(crate) pending_deletes: PendingDeletes,
     pub(crate) access: Access,
     /// The latest ones, oldest first.
     pub(crate) leaderships: VecDeque<LeadershipStart>,
@@ -111,7 +111,7 @@ pub struct Broker {
     /// Expired messages that assignment removed in the current entry before their deadline was processed.
     pub(crate) ended_early: usize,
     /// Dirty queues, on which assignment must run; empty between commands.
-    pub(crate) touched: Touched,
+    pub(crate) dirty_queues: DirtyQueues,
     /// The dirty queues that are assigned first, in this order.
     pub(crate) served_first: VecDeque<QueueId>,
 }
@@ -164,9 +164,9 @@ impl Broker {
             };
             next_content += request.command.contents();
             outcomes.push(self.request(request, ordinal, content));
-            self.assign_touched();
+            self.assign_dirty_queues();
         }
-        self.drop_buried();
+        self.drop_pending_deletes();
         self.events_before = self.events.len();
 
         let applied = Applied {
@@ -186,8 +186,8 @@ impl Broker {
     /// Any entry with a later timestamp processes it, even an empty one.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let buried = (!self.graves.queue.is_empty()).then_some(self.now);
-        [self.deadlines.next(), self.requests.next_deadline(), buried]
+        let deleted = (!self.pending_deletes.queue.is_empty()).then_some(self.now);
+        [self.deadlines.next(), self.requests.next_deadline(), deleted]
             .into_iter()
             .flatten()
             .min()
@@ -309,7 +309,7 @@ impl Broker {
                 name,
                 priority,
             } => {
-                let asked = Asked {
+                let asked = ConsumerOptions {
                     credit: *credit,
                     lease: *lease,
                     name,
@@ -331,7 +331,7 @@ impl Broker {
                 exclusive,
             } => {
                 let lease = lease.unwrap_or(SESSION_LEASE).clamp(LEASE_MIN, SESSION_LEASE);
-                let asked = Asked {
+                let asked = ConsumerOptions {
                     credit: *credit,
                     lease: Some(lease),
                     name,
@@ -404,14 +404,18 @@ impl Broker {
     }
 
     /// Runs after each command and after the deadlines, so that their consequences are applied before the next command.
-    fn assign_touched(&mut self) {
+    fn assign_dirty_queues(&mut self) {
         self.delete_unused_exchanges();
         if mutant!("map-order") {
-            let mut queues: Vec<QueueId> = std::iter::from_fn(|| self.touched.pop_first()).collect();
+            let mut queues: Vec<QueueId> = std::iter::from_fn(|| self.dirty_queues.pop_first()).collect();
             shuffle(&mut queues);
             queues.into_iter().for_each(|queue| self.assign(queue));
         }
-        while let Some(queue) = self.served_first.pop_front().or_else(|| self.touched.pop_first()) {
+        while let Some(queue) = self
+            .served_first
+            .pop_front()
+            .or_else(|| self.dirty_queues.pop_first())
+        {
             self.assign(queue);
         }
     }
@@ -441,7 +445,7 @@ impl Broker {
                 None => break,
             }
         }
-        self.assign_touched();
+        self.assign_dirty_queues();
     }
 
     fn message_due(&mut self, queue: QueueId, position: u64) {

@@ -354,20 +354,22 @@ pub struct NewMessage {
     /// Higher ones are leased first, up to the queue's `priority_max`.
     pub priority: u8,
     /// Boxed, because few messages have these fields.
-    pub labels: Option<Box<Labels>>,
+    pub routing_fields: Option<Box<RoutingFields>>,
 }
 
 impl NewMessage {
     /// Its group; empty if it has none.
     #[must_use]
     pub fn group(&self) -> &str {
-        self.labels.as_ref().map_or("", |labels| &labels.group)
+        self.routing_fields
+            .as_ref()
+            .map_or("", |routing_fields| &routing_fields.group)
     }
 }
 
 /// The fields used for routing, ordering and deduplication. Empty = none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Labels {
+pub struct RoutingFields {
     /// For the exchange; up to 255 bytes.
     pub routing_key: String,
     /// Messages of one group are in order, one at a time; up to 255 bytes.

@@ -20,6 +20,7 @@ use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::capacity::Evictions;
 use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
@@ -27,9 +28,8 @@ use crate::event::Change;
 use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
-use crate::outcome::Exit;
+use crate::outcome::RemovalReason;
 use crate::queue::{Queue, Record, State, Tally};
-use crate::room::Displacing;
 use crate::version::MachineVersion;
 use crate::work::STEPS_PER_COPY;
 
@@ -44,7 +44,7 @@ pub(crate) struct Retry {
 }
 
 /// The route of a dead letter.
-struct Way {
+struct DeadLetterRoute {
     /// To these queues, in the order of their ids.
     targets: Vec<QueueId>,
     /// Through these exchanges.
@@ -52,9 +52,9 @@ struct Way {
 }
 
 /// Why a dead letter is blocked.
-enum Stays {
+enum Blocked {
     /// A target is full, which also blocks the dead letters behind it.
-    ForRoom,
+    TargetFull,
     /// Its target does not exist, or nothing routes it. `for_all`: the same holds for those after it.
     NoTarget {
         for_all: bool,
@@ -65,33 +65,39 @@ enum Stays {
 }
 
 impl Broker {
-    /// Sends a message to its queue's dead-letter target, or leaves it in the dead set. `displacing` has the evictions
+    /// Sends a message to its queue's dead-letter target, or leaves it in the dead set. `evictions` has the evictions
     /// in progress, if any.
     pub(crate) fn dead_letter(
         &mut self,
         queue: QueueId,
         position: u64,
         reason: DeadReason,
-        displacing: &mut Displacing,
+        evictions: &mut Evictions,
     ) {
         let discards =
             self.held(queue).head.settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
-        match self.way_of_letter(queue, position, reason, displacing) {
-            Ok(way) => self.send_letter(queue, position, reason, &way, displacing),
+        match self.dead_letter_route(queue, position, reason, evictions) {
+            Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
-            Err(Stays::ForRoom | Stays::NoTarget { for_all: true })
+            Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true })
                 if mutant!("dead-letter-in-two-steps") =>
             {
                 let (targets, flows) = (Vec::new(), BTreeMap::new());
-                self.send_letter(queue, position, reason, &Way { targets, flows }, displacing);
+                self.send_letter(
+                    queue,
+                    position,
+                    reason,
+                    &DeadLetterRoute { targets, flows },
+                    evictions,
+                );
             }
-            Err(Stays::NoTarget { .. } | Stays::ForGood) if discards => {
-                self.remove(queue, position, Exit::Dropped);
+            Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
+                self.remove(queue, position, RemovalReason::Dropped);
             }
-            Err(Stays::ForRoom | Stays::Alone | Stays::NoTarget { .. }) => {
+            Err(Blocked::TargetFull | Blocked::Alone | Blocked::NoTarget { .. }) => {
                 self.die(queue, position, reason, true);
             }
-            Err(Stays::ForGood) => self.die(queue, position, reason, false),
+            Err(Blocked::ForGood) => self.die(queue, position, reason, false),
         }
     }
 
@@ -107,13 +113,13 @@ impl Broker {
         self.tell(queue, record.id, Change::Died { reason, error });
     }
 
-    fn way_of_letter(
+    fn dead_letter_route(
         &mut self,
         queue: QueueId,
         position: u64,
         reason: DeadReason,
-        displacing: &Displacing,
-    ) -> Result<Way, Stays> {
+        evictions: &Evictions,
+    ) -> Result<DeadLetterRoute, Blocked> {
         let mut routed = Routed::default();
         let found = self.route_letter(queue, self.record(queue, position), &mut routed);
         if self.version > MachineVersion::V1 {
@@ -126,56 +132,58 @@ impl Broker {
         let letter = self.record(queue, position);
         let may_cycle = self.held(queue).head.settings.allows_cycle(reason);
         let circular = |target| {
-            !may_cycle && (target == queue || letter.died_in(target)) || displacing.queues.contains(&target)
+            !may_cycle && (target == queue || letter.died_in(target)) || evictions.queues.contains(&target)
         };
         queues.retain(|target| !circular(*target));
         let weary =
-            !may_cycle && letter.deaths() >= DEATHS_MAX || displacing.queues.len() >= DISPLACEMENTS_MAX;
+            !may_cycle && letter.deaths() >= DEATHS_MAX || evictions.queues.len() >= DISPLACEMENTS_MAX;
         if queues.is_empty() || weary {
-            return Err(Stays::ForGood);
+            return Err(Blocked::ForGood);
         }
         if queues
             .iter()
             .any(|target| self.held(*target).is_too_small_for(letter))
         {
-            return Err(Stays::Alone);
+            return Err(Blocked::Alone);
         }
         let full = |target: &QueueId| {
-            let promised = displacing.promised.get(target).copied().unwrap_or_default();
-            let more = Tally::of(letter).plus(promised);
+            let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
+            let more = Tally::of(letter).plus(reserved);
             self.held(*target).limit_against(more, Tally::default()).is_some()
         };
         if queues.iter().any(full) {
-            return Err(Stays::ForRoom);
+            return Err(Blocked::TargetFull);
         }
         let targets = queues.into_iter().collect();
-        Ok(Way { targets, flows })
+        Ok(DeadLetterRoute { targets, flows })
     }
 
     /// The queues to which dead letters of a queue go, whether or not they can take
     /// this one; none if no target is set.
-    fn route_letter(&self, queue: QueueId, letter: &Record, routed: &mut Routed) -> Result<(), Stays> {
+    fn route_letter(&self, queue: QueueId, letter: &Record, routed: &mut Routed) -> Result<(), Blocked> {
         let queue = self.held(queue);
         if let Some(name) = &queue.head.settings.dead_letter_queue {
-            let target = self.names.get(name).ok_or(Stays::NoTarget { for_all: true })?;
+            let target = self.names.get(name).ok_or(Blocked::NoTarget { for_all: true })?;
             routed.queues.insert(*target);
         } else if let Some(name) = &queue.head.settings.dead_letter_exchange {
             if self.copies >= COPIES_PER_ENTRY {
-                return Err(Stays::ForRoom);
+                return Err(Blocked::TargetFull);
             }
             let exchange = self
                 .exchanges
                 .names
                 .get(name)
-                .ok_or(Stays::NoTarget { for_all: true })?;
+                .ok_or(Blocked::NoTarget { for_all: true })?;
 
             let headers = Headers {
-                values: letter.address().map_or(&NO_HEADERS, |address| &address.headers),
+                values: letter
+                    .routing_info()
+                    .map_or(&NO_HEADERS, |routing_info| &routing_info.headers),
                 shortened: self.version > MachineVersion::V1,
             };
             self.route(*exchange, queue.letter_keys(letter), headers, routed);
             if routed.queues.is_empty() {
-                return Err(Stays::NoTarget { for_all: false });
+                return Err(Blocked::NoTarget { for_all: false });
             }
         }
         Ok(())
@@ -186,20 +194,20 @@ impl Broker {
         queue: QueueId,
         position: u64,
         reason: DeadReason,
-        Way { targets, flows }: &Way,
-        displacing: &mut Displacing,
+        DeadLetterRoute { targets, flows }: &DeadLetterRoute,
+        evictions: &mut Evictions,
     ) {
         self.count_flows(flows);
         let names = targets.iter().map(|target| self.held(*target).head.name.clone());
         let left = Change::Left {
-            exit: Exit::DeadLettered,
+            removal: RemovalReason::DeadLettered,
             reason: Some(reason),
             error: self.record(queue, position).last_error().to_owned(),
             to: names.collect(),
             held: None,
         };
         let group = self.group_name(queue, position);
-        let mut letter = self.leave(queue, position, Exit::DeadLettered, left);
+        let mut letter = self.leave(queue, position, RemovalReason::DeadLettered, left);
         let from = self.held(queue).head.name.clone();
         letter.seal(queue, from.clone(), reason, self.index, self.now);
         let settings = &self.held(queue).head.settings;
@@ -212,15 +220,15 @@ impl Broker {
         self.share(&mut letter, targets.len());
         let tally = Tally::of(&letter);
         for target in targets {
-            displacing.promise(*target, tally);
+            evictions.reserve(*target, tally);
         }
         for target in targets {
-            self.make_room(*target, tally, displacing);
-            displacing.redeem(*target, tally);
+            self.evict_to_fit(*target, tally, evictions);
+            evictions.release(*target, tally);
             let mut letter = letter.clone();
             letter.expires_at = self.life_end(*target, self.now, Millis(0));
-            let (from, exit) = (from.clone(), Exit::DeadLettered);
-            self.tell(*target, letter.id, Change::Arrived { from, exit });
+            let (from, removal) = (from.clone(), RemovalReason::DeadLettered);
+            self.tell(*target, letter.id, Change::Arrived { from, removal });
             self.insert(*target, letter, &group);
         }
     }
@@ -251,25 +259,25 @@ impl Broker {
         let State::Dead { reason, at, .. } = self.record(queue, position).state else {
             unreachable!("a backlog is of dead messages");
         };
-        let mut displacing = Displacing::default();
+        let mut evictions = Evictions::default();
         let Retry { passed_over, .. } = retry;
-        match self.way_of_letter(queue, position, reason, &displacing) {
-            Ok(way) => {
-                self.send_letter(queue, position, reason, &way, &mut displacing);
+        match self.dead_letter_route(queue, position, reason, &evictions) {
+            Ok(route) => {
+                self.send_letter(queue, position, reason, &route, &mut evictions);
                 self.retry_now(queue, position + 1, passed_over);
             }
-            Err(Stays::ForGood) => {
+            Err(Blocked::ForGood) => {
                 self.change(queue, position, |record| {
                     let backlog = false;
                     record.state = State::Dead { reason, at, backlog };
                 });
                 self.retry_now(queue, position + 1, passed_over);
             }
-            Err(Stays::ForRoom | Stays::NoTarget { for_all: true }) => self.retry_later(queue, 0),
-            Err(Stays::Alone | Stays::NoTarget { .. }) if passed_over < PASSED_OVER_MAX => {
+            Err(Blocked::TargetFull | Blocked::NoTarget { for_all: true }) => self.retry_later(queue, 0),
+            Err(Blocked::Alone | Blocked::NoTarget { .. }) if passed_over < PASSED_OVER_MAX => {
                 self.retry_now(queue, position + 1, passed_over + 1);
             }
-            Err(Stays::Alone | Stays::NoTarget { .. }) => self.retry_later(queue, position),
+            Err(Blocked::Alone | Blocked::NoTarget { .. }) => self.retry_later(queue, position),
         }
     }
 
@@ -325,7 +333,7 @@ impl Broker {
 
 /// A message's routing key and headers. Kept only for messages that a dead-letter exchange may route.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Address {
+pub(crate) struct RoutingInfo {
     /// None = the name of its queue.
     pub(crate) routing_key: Option<String>,
     pub(crate) headers: BTreeMap<String, String>,
@@ -340,8 +348,8 @@ impl Queue {
             return Keys { own, extra: &[] };
         }
         let published = letter
-            .address()
-            .and_then(|address| address.routing_key.as_deref());
+            .routing_info()
+            .and_then(|routing_info| routing_info.routing_key.as_deref());
         Keys {
             own: published.unwrap_or(self.head.name.as_str()),
             extra: history.map_or(&[], |history| &history.extra_keys),

@@ -8,7 +8,7 @@ use crate::effect::DeadReason;
 use crate::ids::{
     ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp,
 };
-use crate::outcome::{Exit, MessageState};
+use crate::outcome::{MessageState, RemovalReason};
 
 /// Something happened to a message, at the index and time of its entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Change {
         /// The queue it came from.
         from: QueueName,
         /// How it left that one.
-        exit: Exit,
+        removal: RemovalReason,
     },
     /// A later publish with its dedup id was dropped as a duplicate.
     Duplicate {
@@ -97,7 +97,7 @@ pub enum Change {
     /// when their contents are dropped, which may be some entries later.
     Left {
         /// How.
-        exit: Exit,
+        removal: RemovalReason,
         /// As a dead letter: why.
         reason: Option<DeadReason>,
         /// For a dead letter: the error that the last holder gave, or empty.
@@ -160,14 +160,14 @@ impl Change {
             Self::Died { .. } => "died",
             Self::Redriven => "redriven",
             Self::RedriveUndone => "redrive-undone",
-            Self::Left { exit, .. } => MessageState::Gone(*exit).as_str(),
+            Self::Left { removal, .. } => MessageState::Gone(*removal).as_str(),
         }
     }
 
     /// A `Left` event without details.
-    pub(crate) fn left(exit: Exit) -> Self {
+    pub(crate) fn left(removal: RemovalReason) -> Self {
         Self::Left {
-            exit,
+            removal,
             reason: None,
             error: String::new(),
             to: Vec::new(),

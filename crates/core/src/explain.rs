@@ -42,7 +42,7 @@ impl Broker {
             (count + 1, sum + u64::from(leases))
         });
         match (
-            self.first_allowed(queue, queue.takers.values().copied())
+            self.first_allowed(queue, queue.recipients.values().copied())
                 .is_none(),
             consumers,
         ) {
@@ -67,7 +67,7 @@ impl Broker {
                 until,
             });
         }
-        self.first_allowed(self.held(id), self.active_taker(id).into_iter())
+        self.first_allowed(self.held(id), self.active_recipient(id).into_iter())
             .is_none()
             .then(|| Obstacle::NoCredit {
                 consumers: 1,

@@ -11,7 +11,7 @@ use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::positions::Positions;
-use crate::queue::{Head, Holder, Lease, Lookup, Queue, Record, State, Taker, Tallies, Tally, Turn};
+use crate::queue::{Head, Holder, Lease, Lookup, Queue, Recipient, Record, State, Tallies, Tally, Turn};
 
 /// A human-readable description of one broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,11 +30,11 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
         broker,
         violations: Vec::new(),
         deadlines: Vec::new(),
-        wanting: BTreeMap::new(),
+        expected_consumers: BTreeMap::new(),
         held: BTreeMap::new(),
     };
     checker.check_names();
-    checker.collect_wanting();
+    checker.collect_expected_consumers();
     for (id, queue) in broker.queues.iter() {
         checker.check_queue(*id, queue);
     }
@@ -48,10 +48,10 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     });
     checker.ensure(
         broker
-            .graves
+            .pending_deletes
             .queue
             .iter()
-            .all(|grave| grave.records.first_position().is_some()),
+            .all(|pending_delete| pending_delete.records.first_position().is_some()),
         || "a grave is empty".into(),
     );
     checker.ensure(broker.effects.is_empty(), || {
@@ -60,7 +60,7 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     checker.ensure(broker.events.is_empty(), || {
         "events are left from an entry".into()
     });
-    checker.ensure(broker.touched.is_empty(), || {
+    checker.ensure(broker.dirty_queues.is_empty(), || {
         "queues are left to be assigned".into()
     });
     checker.violations
@@ -72,16 +72,16 @@ struct Checker<'a> {
     /// The expected deadlines.
     deadlines: Vec<(Timestamp, Due)>,
     /// Expected consumers and recipients, by queue.
-    wanting: BTreeMap<QueueId, Wanting>,
+    expected_consumers: BTreeMap<QueueId, ExpectedConsumers>,
     /// Leases by session.
     held: BTreeMap<SessionId, Positions<(ConsumerId, QueueId)>>,
 }
 
 /// A queue's expected consumers and recipients, recomputed from sessions and waiting requests.
 #[derive(Default)]
-struct Wanting {
+struct ExpectedConsumers {
     consumers: BTreeSet<(SessionId, ConsumerId)>,
-    takers: BTreeMap<Turn, Taker>,
+    recipients: BTreeMap<Turn, Recipient>,
     attached: BTreeSet<(Turn, (SessionId, ConsumerId))>,
 }
 
@@ -163,7 +163,7 @@ impl Checker<'_> {
             format!("queue {name}: an isolated message is dead or gone")
         });
         self.check_backlog(id, queue);
-        self.check_takers(id, queue);
+        self.check_recipients(id, queue);
         self.check_assigned(id, queue);
     }
 
@@ -245,7 +245,7 @@ impl Checker<'_> {
             .next_ready()
             .and_then(|position| queue.records.get(position));
         let waits = next.is_some_and(|record| !record.is_expired(self.broker.now));
-        let assigned = !waits || self.broker.next_taker(id).is_none();
+        let assigned = !waits || self.broker.next_recipient(id).is_none();
         self.ensure(assigned, || {
             let name = &queue.head.name;
             format!("queue {name}: a ready message and a taker were not brought together")
@@ -253,25 +253,25 @@ impl Checker<'_> {
     }
 
     /// Invariant 8: a queue's consumers and recipients agree with the sessions and waiting requests.
-    fn check_takers(&mut self, id: QueueId, queue: &Queue) {
+    fn check_recipients(&mut self, id: QueueId, queue: &Queue) {
         let name = &queue.head.name;
-        let Wanting {
+        let ExpectedConsumers {
             consumers,
-            takers,
+            recipients,
             attached,
-        } = self.wanting.remove(&id).unwrap_or_default();
+        } = self.expected_consumers.remove(&id).unwrap_or_default();
         self.ensure(consumers == queue.consumers, || {
             format!("queue {name}: its consumers are not those of the sessions")
         });
-        self.ensure(takers == queue.takers, || {
+        self.ensure(recipients == queue.recipients, || {
             format!(
-                "queue {name}: takers are {:?}, recounted {takers:?}",
-                queue.takers
+                "queue {name}: takers are {:?}, recounted {recipients:?}",
+                queue.recipients
             )
         });
         self.ensure(
             queue
-                .takers
+                .recipients
                 .keys()
                 .all(|turn| turn.number <= queue.head.next_turn),
             || format!("queue {name}: a turn was never given out"),
@@ -350,8 +350,13 @@ impl Checker<'_> {
     fn check_shared(&mut self) {
         let mut recounted = SharedContents::default();
         let queues = self.broker.queues.values().map(|queue| &queue.records);
-        let graves = self.broker.graves.queue.iter().map(|grave| &grave.records);
-        for records in queues.chain(graves) {
+        let pending_deletes = self
+            .broker
+            .pending_deletes
+            .queue
+            .iter()
+            .map(|pending_delete| &pending_delete.records);
+        for records in queues.chain(pending_deletes) {
             records.iter().for_each(|(_, record)| recounted.count(record));
         }
         self.ensure(recounted == self.broker.shared, || {
@@ -362,29 +367,29 @@ impl Checker<'_> {
         });
     }
 
-    fn collect_wanting(&mut self) {
+    fn collect_expected_consumers(&mut self) {
         for (session_id, session) in self.broker.sessions.by_id.iter() {
             for (consumer_id, consumer) in &session.consumers {
-                let wanting = self.wanting.entry(consumer.queue).or_default();
-                wanting.consumers.insert((*session_id, *consumer_id));
+                let expected_consumers = self.expected_consumers.entry(consumer.queue).or_default();
+                expected_consumers.consumers.insert((*session_id, *consumer_id));
                 if !session.is_attached() {
                     continue;
                 }
-                wanting
+                expected_consumers
                     .attached
                     .insert((consumer.turn(), (*session_id, *consumer_id)));
                 if session.has_free_credit(*consumer_id, consumer) {
-                    wanting
-                        .takers
-                        .insert(consumer.turn(), Taker::Consumer(*session_id, *consumer_id));
+                    expected_consumers
+                        .recipients
+                        .insert(consumer.turn(), Recipient::Consumer(*session_id, *consumer_id));
                 }
             }
         }
         for ((client, sequence), waiter) in &self.broker.waiters.by_request {
-            let wanting = self.wanting.entry(waiter.queue).or_default();
-            wanting
-                .takers
-                .insert(Turn::unranked(waiter.turn), Taker::Waiter(*client, *sequence));
+            let expected_consumers = self.expected_consumers.entry(waiter.queue).or_default();
+            expected_consumers
+                .recipients
+                .insert(Turn::unranked(waiter.turn), Recipient::Waiter(*client, *sequence));
         }
     }
 

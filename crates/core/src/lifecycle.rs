@@ -9,14 +9,14 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 
 use crate::broker::Broker;
+use crate::capacity::Evictions;
 use crate::deadlines::Due;
 use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp};
-use crate::outcome::Exit;
+use crate::outcome::RemovalReason;
 use crate::quantum::Quantum;
 use crate::queue::{Holder, Lease, Queue, Record, State, backoff};
-use crate::room::Displacing;
 
 impl Broker {
     /// A lease ended in failure: the message waits for its next attempt, or its
@@ -44,7 +44,7 @@ impl Broker {
                 queue,
                 position,
                 DeadReason::DeliveriesMax,
-                &mut Displacing::default(),
+                &mut Evictions::default(),
             );
         } else {
             let delay = delay.unwrap_or_else(|| backoff(&settings, record.id, u32::from(record.failures)));
@@ -87,11 +87,11 @@ impl Broker {
     /// Dead-letters or removes a message whose TTL has passed.
     pub(crate) fn expire(&mut self, queue: QueueId, position: u64) {
         // A recipient may be waiting for the next message.
-        self.touched.insert(queue);
+        self.dirty_queues.insert(queue);
         if self.held(queue).head.settings.sends_dead_letters() {
-            self.dead_letter(queue, position, DeadReason::Expired, &mut Displacing::default());
+            self.dead_letter(queue, position, DeadReason::Expired, &mut Evictions::default());
         } else {
-            self.remove(queue, position, Exit::Expired);
+            self.remove(queue, position, RemovalReason::Expired);
         }
     }
 
@@ -103,19 +103,19 @@ impl Broker {
     }
 
     /// A message leaves the broker.
-    pub(crate) fn remove(&mut self, queue: QueueId, position: u64, exit: Exit) {
+    pub(crate) fn remove(&mut self, queue: QueueId, position: u64, removal: RemovalReason) {
         let held = match self.record(queue, position).state {
-            State::Leased(lease) if exit == Exit::Acked => Some(self.now.since(lease.since)),
+            State::Leased(lease) if removal == RemovalReason::Acked => Some(self.now.since(lease.since)),
             _ => None,
         };
         let left = Change::Left {
-            exit,
+            removal,
             reason: None,
             error: String::new(),
             to: Vec::new(),
             held,
         };
-        let record = self.leave(queue, position, exit, left);
+        let record = self.leave(queue, position, removal, left);
         self.drop_content(&record);
         if let Some(held) = held
             && let Some(consumer) = self.sessions.holder(queue, &record)
@@ -125,12 +125,18 @@ impl Broker {
     }
 
     /// Removes a message from a queue, counts the removal and emits its event.
-    pub(crate) fn leave(&mut self, queue: QueueId, position: u64, exit: Exit, left: Change) -> Record {
+    pub(crate) fn leave(
+        &mut self,
+        queue: QueueId,
+        position: u64,
+        removal: RemovalReason,
+        left: Change,
+    ) -> Record {
         let record = self.take(queue, position);
         let from = self.held_mut(queue);
-        *from.head.totals.of_mut(exit) += 1;
-        from.dedup.left(queue, &record, exit);
-        self.exchanges.message_left(queue, &record, exit);
+        *from.head.totals.of_mut(removal) += 1;
+        from.dedup.left(queue, &record, removal);
+        self.exchanges.message_left(queue, &record, removal);
         self.tell(queue, record.id, left);
         record
     }
@@ -178,7 +184,7 @@ impl Broker {
         }
         match record.state {
             State::Ready => {
-                self.touched.insert(id);
+                self.dirty_queues.insert(id);
             }
             State::Leased(Lease {
                 holder: Holder::Consumer { session, consumer },
@@ -203,7 +209,7 @@ impl Broker {
         let record = queue.strike(position);
         // This message may have blocked its group, the next single active consumer, or those behind an isolated one.
         if record.group != 0 || may_block {
-            self.touched.insert(id);
+            self.dirty_queues.insert(id);
         }
         if let Some(at) = record.due() {
             self.deadlines.remove(at, Due::Message { queue: id, position });

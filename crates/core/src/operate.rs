@@ -2,7 +2,7 @@
 //! independently, and leased messages are refused.
 //!
 //! A message that is moved to another queue starts there like a new one, and keeps its content, group and dedup id. It
-//! needs capacity in the target like any other message, and leaves its source queue as [moved](Exit::Moved).
+//! needs capacity in the target like any other message, and leaves its source queue as [moved](RemovalReason::Moved).
 //!
 //! A redrive applies to dead letters. A message in the dead set becomes ready at its position; one that was
 //! dead-lettered into this queue returns to its source queue. The message keeps its state from before the redrive until
@@ -15,14 +15,14 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::capacity::{Evictions, Reservations};
 use crate::command::{Operation, Selector};
 use crate::effect::DeadLetter;
 use crate::event::Change;
 use crate::ids::{MessageId, Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{OPERATE_MESSAGES_MAX, SPAN_MAX};
-use crate::outcome::{Exit, MessageState, Outcome, Rejection, Reply};
+use crate::outcome::{MessageState, Outcome, Rejection, RemovalReason, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
-use crate::room::{Account, Displacing};
 
 /// A message's state before a redrive, kept for undo. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,7 +117,7 @@ impl Broker {
             return Err(record.refused("wait until its holder settles it, or its lease ends"));
         }
         match operation {
-            Operation::Delete => self.remove(queue, position, Exit::Deleted),
+            Operation::Delete => self.remove(queue, position, RemovalReason::Deleted),
             Operation::Move { to } => {
                 let target = self.queue_id(to)?;
                 self.transfer(queue, position, Arrival::ready(target), |extra| {
@@ -217,8 +217,8 @@ impl Broker {
     fn redrive_in_place(&mut self, queue: QueueId, position: u64, found: Redrive) -> Result<(), Rejection> {
         let record = self.record(queue, position);
         let (id, tally) = (record.id, Tally::of(record));
-        self.check_room(queue, tally, &Account::default())?;
-        self.make_room(queue, tally, &mut Displacing::default());
+        self.check_capacity(queue, tally, &Reservations::default())?;
+        self.evict_to_fit(queue, tally, &mut Evictions::default());
         let expires_at = self.life_end(queue, self.now, Millis(0));
         self.change(queue, position, |record| {
             record.state = State::Ready;
@@ -284,7 +284,7 @@ impl Broker {
         let record = self.record(queue, position);
         let (id, tally) = (record.id, Tally::of(record));
         if live {
-            self.check_room(target, tally, &Account::default())?;
+            self.check_capacity(target, tally, &Reservations::default())?;
         }
         let group = self.group_name(queue, position);
         let (from, to) = (
@@ -292,22 +292,22 @@ impl Broker {
             self.held(target).head.name.clone(),
         );
         let left = Change::Left {
-            exit: Exit::Moved,
+            removal: RemovalReason::Moved,
             reason: None,
             error: String::new(),
             to: vec![to],
             held: None,
         };
-        let mut record = self.leave(queue, position, Exit::Moved, left);
+        let mut record = self.leave(queue, position, RemovalReason::Moved, left);
         if live {
-            self.make_room(target, tally, &mut Displacing::default());
+            self.evict_to_fit(target, tally, &mut Evictions::default());
         }
         record.expires_at = self.life_end(target, self.now, Millis(0));
         change(&mut record);
         record.state = state;
         record.extra_mut().arrived = Some(self.index);
-        let exit = Exit::Moved;
-        self.tell(target, id, Change::Arrived { from, exit });
+        let removal = RemovalReason::Moved;
+        self.tell(target, id, Change::Arrived { from, removal });
         Ok(self.insert(target, record, &group))
     }
 }

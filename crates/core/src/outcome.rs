@@ -104,12 +104,12 @@ pub enum MessageState {
     /// In the dead set.
     Dead,
     /// It left.
-    Gone(Exit),
+    Gone(RemovalReason),
 }
 
 /// Why a message was removed from a queue. The list is exhaustive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Exit {
+pub enum RemovalReason {
     /// Its holder was done with it.
     Acked,
     /// Its TTL passed.
@@ -274,12 +274,12 @@ impl MessageState {
             Self::Delayed => "delayed",
             Self::Leased => "leased",
             Self::Dead => "dead",
-            Self::Gone(Exit::Acked) => "acked",
-            Self::Gone(Exit::Expired) => "expired",
-            Self::Gone(Exit::DeadLettered) => "dead-lettered",
-            Self::Gone(Exit::Dropped) => "dropped",
-            Self::Gone(Exit::Deleted) => "deleted",
-            Self::Gone(Exit::Moved) => "moved",
+            Self::Gone(RemovalReason::Acked) => "acked",
+            Self::Gone(RemovalReason::Expired) => "expired",
+            Self::Gone(RemovalReason::DeadLettered) => "dead-lettered",
+            Self::Gone(RemovalReason::Dropped) => "dropped",
+            Self::Gone(RemovalReason::Deleted) => "deleted",
+            Self::Gone(RemovalReason::Moved) => "moved",
         }
     }
 }

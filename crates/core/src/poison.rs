@@ -10,7 +10,7 @@ use crate::broker::Broker;
 use crate::event::Returned;
 use crate::ids::{Millis, QueueId};
 use crate::limits::FAILURES_BEFORE_ISOLATION;
-use crate::queue::{Queue, State, Taker};
+use crate::queue::{Queue, Recipient, State};
 
 /// The last error of a message whose consumer's connection broke.
 const CONNECTION_BROKE: &str = "the consumer's connection broke";
@@ -39,13 +39,13 @@ impl Broker {
     pub(crate) fn first_allowed(
         &self,
         queue: &Queue,
-        mut takers: impl Iterator<Item = Taker>,
-    ) -> Option<Taker> {
+        mut recipients: impl Iterator<Item = Recipient>,
+    ) -> Option<Recipient> {
         let is_isolated = |position| queue.isolated.contains(&position);
         let next_is_isolated = queue.next_ready().is_some_and(is_isolated);
-        takers.find(|taker| {
+        recipients.find(|recipient| {
             // A pulled lease is tied to no connection.
-            let Taker::Consumer(session, consumer) = *taker else {
+            let Recipient::Consumer(session, consumer) = *recipient else {
                 return true;
             };
             let first_held = self.sessions.by_id[&session]

@@ -2,23 +2,23 @@
 //!
 //! The *plan* validates everything and changes nothing. It either maps each message to queues that have capacity for
 //! it, or rejects the publish. Executing a plan cannot fail, provided that nothing happens in between except other
-//! plans that share its reservations ([`Account`]). Several publishes can therefore be planned together before any of
+//! plans that share its reservations ([`Reservations`]). Several publishes can therefore be planned together before any of
 //! them is executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::Broker;
-use crate::command::{Labels, NewMessage, Publish, Target};
-use crate::dead_letter::Address;
-use crate::dedup::Sightings;
+use crate::capacity::{Evictions, Reservations};
+use crate::command::{NewMessage, Publish, RoutingFields, Target};
+use crate::dead_letter::RoutingInfo;
+use crate::dedup::DedupHits;
 use crate::event::Change;
 use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed, check_header_bytes, check_routing_key};
 use crate::ids::{ExchangeName, MessageId, QueueId, Timestamp};
 use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
-use crate::room::{Account, Displacing};
 use crate::version::MachineVersion;
 
 /// A validated publish, with the destination of every message.
@@ -41,7 +41,7 @@ pub(crate) struct Plan<'a> {
     /// In order; these go nowhere.
     pub(crate) duplicates: Vec<Duplicate>,
     /// The deduplication results.
-    pub(crate) sightings: Sightings,
+    pub(crate) dedup_hits: DedupHits,
 }
 
 /// Where the messages of a plan go.
@@ -59,29 +59,29 @@ struct Copies {
     /// How many there are of each message; empty if there is one of each.
     counts: Vec<u32>,
     /// Of those that are kept.
-    addresses: BTreeMap<u32, Arc<Address>>,
+    routing_infos: BTreeMap<u32, Arc<RoutingInfo>>,
 }
 
 impl Broker {
     /// `first` is the number of the first message's content in the entry.
     pub(crate) fn publish(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
         self.measure_quotas();
-        let plan = self.plan_publish(publish, first, contents, &mut Account::default())?;
-        let mut displacing = Displacing::default();
+        let plan = self.plan_publish(publish, first, contents, &mut Reservations::default())?;
+        let mut evictions = Evictions::default();
         if let Routes::Many(_) = plan.routes {
-            displacing.promised = plan.needs().collect();
+            evictions.reserved = plan.needs().collect();
         }
-        let published = self.carry_out(&plan, &mut displacing);
+        let published = self.carry_out(&plan, &mut evictions);
         Ok(Reply::Published(published))
     }
 
-    /// Plans a publish on top of the reservations in `account`.
+    /// Plans a publish on top of the reservations in `reservations`.
     pub(crate) fn plan_publish<'a>(
         &self,
         publish: &'a Publish,
         first: u32,
         contents: &'a [u32],
-        account: &mut Account,
+        reservations: &mut Reservations,
     ) -> Result<Plan<'a>, Rejection> {
         self.check_messages(&publish.messages, contents)?;
         let mut plan = Plan {
@@ -94,7 +94,7 @@ impl Broker {
             unroutable: Vec::new(),
             flows: BTreeMap::new(),
             duplicates: Vec::new(),
-            sightings: Sightings::default(),
+            dedup_hits: DedupHits::default(),
         };
         match &publish.target {
             Target::Queue(name) => plan.routes = Routes::One(self.queue_id(name)?),
@@ -105,10 +105,10 @@ impl Broker {
             }
         }
         // Duplicates need no capacity.
-        self.deduplicate(&mut plan, &mut account.drafts);
+        self.deduplicate(&mut plan, &mut reservations.pending_ids);
         plan.needs()
-            .try_for_each(|(queue, more)| self.check_room(queue, more, account))?;
-        self.check_byte_quotas(plan.needs(), account)?;
+            .try_for_each(|(queue, more)| self.check_capacity(queue, more, reservations))?;
+        self.check_byte_quotas(plan.needs(), reservations)?;
         Ok(plan)
     }
 
@@ -127,7 +127,10 @@ impl Broker {
             self.route_new(exchange, message, plan.extra_keys, &mut routed);
             if routed.queues.is_empty() {
                 if mandatory {
-                    let key = message.labels.as_deref().map_or("", |labels| &labels.routing_key);
+                    let key = message
+                        .routing_fields
+                        .as_deref()
+                        .map_or("", |routing_fields| &routing_fields.routing_key);
                     let (exchange, routing_key) = (name.clone(), key.to_owned());
                     return Err(Rejection::Unroutable {
                         exchange,
@@ -148,22 +151,22 @@ impl Broker {
         Ok(())
     }
 
-    /// Executes a plan. `displacing` has the capacity reserved for this and any other pending plans.
-    pub(crate) fn carry_out(&mut self, plan: &Plan<'_>, displacing: &mut Displacing) -> Published {
+    /// Executes a plan. `evictions` has the capacity reserved for this and any other pending plans.
+    pub(crate) fn carry_out(&mut self, plan: &Plan<'_>, evictions: &mut Evictions) -> Published {
         match &plan.routes {
             Routes::One(queue) => {
-                self.enter(plan, *queue, plan.taken(), &mut Copies::default(), displacing);
+                self.enter(plan, *queue, plan.taken(), &mut Copies::default(), evictions);
             }
             Routes::Many(routes) => {
                 let mut copies = Copies::of(plan, routes);
                 for routes in by_queue(routes) {
                     let places = routes.iter().map(|(_, place)| *place);
-                    self.enter(plan, routes[0].0, places, &mut copies, displacing);
+                    self.enter(plan, routes[0].0, places, &mut copies, evictions);
                 }
             }
         }
         self.count_flows(&plan.flows);
-        self.record_sightings(plan);
+        self.record_dedup_hits(plan);
         plan.published(self.index)
     }
 
@@ -174,20 +177,20 @@ impl Broker {
         queue: QueueId,
         places: impl Iterator<Item = u32> + Clone,
         copies: &mut Copies,
-        displacing: &mut Displacing,
+        evictions: &mut Evictions,
     ) {
         let more: Tally = places.clone().map(|place| plan.tally(place)).sum();
         if more.count == 0 {
             return;
         }
-        self.make_room(queue, more, displacing);
-        displacing.redeem(queue, more);
+        self.evict_to_fit(queue, more, evictions);
+        evictions.release(queue, more);
         self.count_for_quotas(queue, more.bytes);
         let addressed = self.held(queue).head.settings.dead_letter_exchange.is_some();
         for place in places {
             let mut record = self.new_record(queue, plan, place);
-            if addressed && let Some(address) = copies.address(self, plan, place) {
-                record.extra_mut().address = Some(address);
+            if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
+                record.extra_mut().routing_info = Some(routing_info);
             }
             if addressed && !plan.extra_keys.is_empty() {
                 record.history_mut().extra_keys = plan.extra_keys.to_vec();
@@ -253,7 +256,10 @@ impl Broker {
             check_label("group", message.group())?;
             check_span("delay_ms", message.delay)?;
             check_span("ttl_ms", message.ttl)?;
-            message.labels.as_deref().map_or(Ok(()), check_labels)?;
+            message
+                .routing_fields
+                .as_deref()
+                .map_or(Ok(()), check_routing_fields)?;
             self.check_deliver_at(message.deliver_at)?;
         }
         if let Some(bytes) = contents.iter().find(|bytes| **bytes > limits::CONTENT_BYTES_MAX) {
@@ -277,10 +283,10 @@ fn check_extra_keys(keys: &[String]) -> Result<(), Rejection> {
         .try_for_each(|key| check_routing_key("routing_key", key))
 }
 
-fn check_labels(labels: &Labels) -> Result<(), Rejection> {
-    check_label("dedup_id", &labels.dedup_id)?;
-    check_routing_key("routing_key", &labels.routing_key)?;
-    let headers = labels.headers.iter();
+fn check_routing_fields(routing_fields: &RoutingFields) -> Result<(), Rejection> {
+    check_label("dedup_id", &routing_fields.dedup_id)?;
+    check_routing_key("routing_key", &routing_fields.routing_key)?;
+    let headers = routing_fields.headers.iter();
     check_header_bytes(headers.map(|(name, value)| name.len() + value.len()).sum())
 }
 
@@ -339,7 +345,7 @@ impl Plan<'_> {
     /// What is kept of a message's labels.
     fn extra(&self, message: &NewMessage) -> Option<Box<Extra>> {
         let dedup_id = Some(message.dedup_id()?.into());
-        let exchange = self.sightings.exchange.and(self.exchange).cloned();
+        let exchange = self.dedup_hits.exchange.and(self.exchange).cloned();
         Some(Box::new(Extra {
             dedup_id,
             exchange,
@@ -374,8 +380,11 @@ impl Copies {
         for (_, place) in routes {
             counts[*place as usize] += 1;
         }
-        let addresses = BTreeMap::new();
-        Self { counts, addresses }
+        let routing_infos = BTreeMap::new();
+        Self {
+            counts,
+            routing_infos,
+        }
     }
 
     fn is_shared(&self, place: u32) -> bool {
@@ -383,22 +392,27 @@ impl Copies {
     }
 
     /// The routing key and headers to keep for dead-lettering. None if the queue's name is enough.
-    fn address(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Option<Arc<Address>> {
-        let labels = plan.messages[place as usize].labels.as_deref();
-        let (key, headers) =
-            labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
+    fn routing_info(&mut self, broker: &Broker, plan: &Plan<'_>, place: u32) -> Option<Arc<RoutingInfo>> {
+        let routing_fields = plan.messages[place as usize].routing_fields.as_deref();
+        let (key, headers) = routing_fields.map_or(("", &NO_HEADERS), |routing_fields| {
+            (&routing_fields.routing_key, &routing_fields.headers)
+        });
         if plan.exchange.is_none() && key.is_empty() && headers.is_empty() {
             return None;
         }
-        let address_of = || Address {
+        let routing_info_of = || RoutingInfo {
             routing_key: (plan.exchange.is_some() || !key.is_empty()).then(|| key.to_owned()),
             headers: match broker.version {
                 MachineVersion::V1 => headers.clone(),
                 _ => broker.exchanges.kept_headers(headers),
             },
         };
-        let address = self.addresses.entry(place);
-        Some(address.or_insert_with(|| Arc::new(address_of())).clone())
+        let routing_info = self.routing_infos.entry(place);
+        Some(
+            routing_info
+                .or_insert_with(|| Arc::new(routing_info_of()))
+                .clone(),
+        )
     }
 }
 

@@ -9,7 +9,7 @@ use crate::exchange::Node;
 use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
-use crate::queue::{Head, Queue, State, Taker, Totals};
+use crate::queue::{Head, Queue, Recipient, State, Totals};
 
 impl Broker {
     /// `ordinal` is the command's place in its entry.
@@ -85,7 +85,7 @@ impl Broker {
         if single_active_changed {
             self.single_active_changed(id);
         }
-        self.touched.insert(id);
+        self.dirty_queues.insert(id);
         self.hurry_backlog(id);
         self.note_use(id);
         Ok(Reply::Done)
@@ -94,7 +94,7 @@ impl Broker {
     pub(crate) fn pause_queue(&mut self, name: &QueueName, paused: bool) -> Outcome {
         let queue = self.queue_id(name)?;
         self.held_mut(queue).head.paused = paused;
-        self.touched.insert(queue);
+        self.dirty_queues.insert(queue);
         Ok(Reply::Done)
     }
 
@@ -110,7 +110,7 @@ impl Broker {
             .into_iter()
             .map(|(named, tally)| if named { tally.count } else { 0 })
             .sum();
-        self.bury(queue, count, |state| match state {
+        self.defer_delete(queue, count, |state| match state {
             State::Ready => states.ready,
             State::Delayed { .. } => states.delayed,
             State::Dead { .. } => states.dead,
@@ -154,7 +154,7 @@ impl Broker {
             queue.tallies.all().count,
         );
         let consumers: Vec<(SessionId, ConsumerId)> = queue.consumers.iter().copied().collect();
-        let takers: Vec<Taker> = queue.takers.values().copied().collect();
+        let recipients: Vec<Recipient> = queue.recipients.values().copied().collect();
         for (session, consumer) in consumers {
             self.remove_consumer(session, consumer);
             let head = self.sessions.by_id[&session].head;
@@ -167,12 +167,12 @@ impl Broker {
                 queue,
             });
         }
-        for taker in takers {
-            if let Taker::Waiter(client, sequence) = taker {
+        for recipient in recipients {
+            if let Recipient::Waiter(client, sequence) = recipient {
                 self.answer(client, sequence, Vec::new());
             }
         }
-        self.bury(id, count, |_| true);
+        self.defer_delete(id, count, |_| true);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.exchanges.unbind_all_to(Node::Queue(id));
         self.set_expiry(id, None);

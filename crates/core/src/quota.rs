@@ -9,11 +9,11 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::capacity::Reservations;
 use crate::command::Settings;
 use crate::ids::{QueueId, QueueName, UserName, VhostName};
 use crate::outcome::Rejection;
 use crate::queue::Tally;
-use crate::room::Account;
 
 /// None = no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,11 +115,11 @@ impl Broker {
         self.quota_bytes = Some(used);
     }
 
-    /// Checks that the byte quotas allow `needs` in addition to the reservations in `account`.
+    /// Checks that the byte quotas allow `needs` in addition to the reservations in `reservations`.
     pub(crate) fn check_byte_quotas(
         &self,
         needs: impl Iterator<Item = (QueueId, Tally)>,
-        account: &Account,
+        reservations: &Reservations,
     ) -> Result<(), Rejection> {
         let Some(used) = self.quota_bytes.as_ref().filter(|used| !used.is_empty()) else {
             return Ok(());
@@ -135,8 +135,8 @@ impl Broker {
                     continue;
                 };
                 let total = totals.entry(owner.clone()).or_insert_with(|| {
-                    (used + self.bytes_of(&owner, &account.more))
-                        .saturating_sub(self.bytes_of(&owner, &account.freed))
+                    (used + self.bytes_of(&owner, &reservations.more))
+                        .saturating_sub(self.bytes_of(&owner, &reservations.freed))
                 });
                 *total += more.bytes;
                 if *total > max {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
+use crate::cached_map::CachedMap;
 use crate::deadlines::Due;
 use crate::effect::{Effect, Leased};
 use crate::event::Returned;
@@ -14,14 +15,13 @@ use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::positions::Positions;
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Record, State, Taker, Turn, invalid};
+use crate::queue::{Holder, Lease, Recipient, Record, State, Turn, invalid};
 use crate::shared_credit::SharedCredit;
-use crate::table::Table;
 
 /// All sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    pub(crate) by_id: Table<SessionId, Session>,
+    pub(crate) by_id: CachedMap<SessionId, Session>,
     /// Index.
     pub(crate) by_node: BTreeSet<(NodeId, SessionId)>,
 }
@@ -50,7 +50,7 @@ pub(crate) struct SessionHead {
 }
 
 /// The options of a new consumer.
-pub(crate) struct Asked<'a> {
+pub(crate) struct ConsumerOptions<'a> {
     pub(crate) credit: u32,
     pub(crate) lease: Option<Millis>,
     pub(crate) name: &'a str,
@@ -204,7 +204,7 @@ impl Broker {
                 leased,
             });
         }
-        self.refresh_takers(id);
+        self.refresh_recipients(id);
     }
 
     pub(crate) fn close_session(&mut self, id: SessionId, epoch: u64) -> Outcome {
@@ -241,7 +241,7 @@ impl Broker {
         if session.head.orphaned_until.is_none() {
             session.head.orphaned_until = Some(until);
             self.deadlines.insert(until, Due::Orphan { session: id });
-            self.refresh_takers(id);
+            self.refresh_recipients(id);
         }
     }
 
@@ -330,15 +330,15 @@ impl Broker {
         session: SessionId,
         id: ConsumerId,
         queue: &QueueName,
-        asked: &Asked<'_>,
+        options: &ConsumerOptions<'_>,
     ) -> Outcome {
-        let Asked {
+        let ConsumerOptions {
             credit,
             lease,
             name,
             priority,
             exclusive,
-        } = *asked;
+        } = *options;
         if name.len() > limits::CONSUMER_NAME_BYTES_MAX {
             let (max, is) = (limits::CONSUMER_NAME_BYTES_MAX, name.len());
             return Err(invalid("name", format!("at most {max} bytes, not {is}")));
@@ -384,7 +384,7 @@ impl Broker {
         };
         held.consumers.insert(id, consumer);
         self.note_use(queue_id);
-        self.refresh_taker(session, id);
+        self.refresh_recipient(session, id);
         Ok(Reply::Done)
     }
 
@@ -404,7 +404,7 @@ impl Broker {
                 return Err(invalid("consumer", problem));
             }
         }
-        self.refresh_taker(session, consumer);
+        self.refresh_recipient(session, consumer);
         Ok(Reply::Done)
     }
 
@@ -418,7 +418,7 @@ impl Broker {
             .get_mut(&consumer.queue)
             .expect("a queue outlives its consumers");
         queue.consumers.remove(&(session, id));
-        queue.takers.remove(&consumer.turn());
+        queue.recipients.remove(&consumer.turn());
         if queue.consumers.is_empty() {
             self.last_consumer_left(consumer.queue);
         }
@@ -426,7 +426,7 @@ impl Broker {
 
     /// Updates a consumer's place among its queue's recipients. It is one if its session is attached and it has free
     /// credit.
-    pub(crate) fn refresh_taker(&mut self, session: SessionId, id: ConsumerId) {
+    pub(crate) fn refresh_recipient(&mut self, session: SessionId, id: ConsumerId) {
         let Some(held) = self.sessions.by_id.get(&session) else {
             return;
         };
@@ -438,10 +438,12 @@ impl Broker {
             .get_mut(&consumer.queue)
             .expect("a queue outlives its consumers");
         if held.has_free_credit(id, consumer) && held.is_attached() {
-            queue.takers.insert(consumer.turn(), Taker::Consumer(session, id));
-            self.touched.insert(consumer.queue);
+            queue
+                .recipients
+                .insert(consumer.turn(), Recipient::Consumer(session, id));
+            self.dirty_queues.insert(consumer.queue);
         } else {
-            queue.takers.remove(&consumer.turn());
+            queue.recipients.remove(&consumer.turn());
         }
         if queue.head.settings.single_active_consumer {
             if held.is_attached() {
@@ -462,15 +464,15 @@ impl Broker {
             .expect("a queue outlives its consumers");
         let before = consumer.turn();
         consumer.turn = queue.next_turn();
-        if let Some(taker) = queue.takers.remove(&before) {
-            queue.takers.insert(consumer.turn(), taker);
+        if let Some(recipient) = queue.recipients.remove(&before) {
+            queue.recipients.insert(consumer.turn(), recipient);
         }
     }
 
-    fn refresh_takers(&mut self, session: SessionId) {
+    fn refresh_recipients(&mut self, session: SessionId) {
         let consumers: Vec<ConsumerId> = self.sessions.by_id[&session].consumers.keys().copied().collect();
         for consumer in consumers {
-            self.refresh_taker(session, consumer);
+            self.refresh_recipient(session, consumer);
         }
     }
 
@@ -488,7 +490,7 @@ impl Broker {
         if !held.shared_credits.is_empty() {
             self.count_in_group(session, consumer, 1);
         }
-        self.refresh_taker(session, consumer);
+        self.refresh_recipient(session, consumer);
     }
 
     /// Removes a lease from a session.
@@ -505,7 +507,7 @@ impl Broker {
         if !held.shared_credits.is_empty() {
             self.count_in_group(session, consumer, -1);
         }
-        self.refresh_taker(session, consumer);
+        self.refresh_recipient(session, consumer);
     }
 
     /// The current leases of a session and their consumers, in the order in

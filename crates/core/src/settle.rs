@@ -3,14 +3,14 @@
 use quorate_mutants::mutant;
 
 use crate::broker::Broker;
+use crate::capacity::Evictions;
 use crate::command::{Settlement, Verdict};
 use crate::effect::DeadReason;
 use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp, Token};
 use crate::limits::{REASON_BYTES_MAX, SETTLEMENTS_MAX};
-use crate::outcome::{Exit, Outcome, Rejection, Reply, Settled};
+use crate::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use crate::queue::{State, check_lease, check_span, invalid};
-use crate::room::Displacing;
 
 impl Broker {
     /// Each settlement succeeds or is rejected independently.
@@ -37,14 +37,14 @@ impl Broker {
     pub(crate) fn carry_out_verdict(&mut self, queue: QueueId, position: u64, verdict: &Verdict) -> Settled {
         let mut leased_until = None;
         match verdict {
-            Verdict::Ack => self.remove(queue, position, Exit::Acked),
+            Verdict::Ack => self.remove(queue, position, RemovalReason::Acked),
             Verdict::Nack { delay, reason } => {
                 self.fail(queue, position, Returned::Nacked, reason, *delay);
             }
             Verdict::Release => self.put_back(queue, position, Returned::Released, Millis(0)),
             Verdict::DeadLetter { reason } => {
                 self.change(queue, position, |record| record.failed(reason));
-                self.dead_letter(queue, position, DeadReason::Rejected, &mut Displacing::default());
+                self.dead_letter(queue, position, DeadReason::Rejected, &mut Evictions::default());
             }
             Verdict::Extend { lease } => {
                 leased_until = Some(self.extend(queue, position, *lease));

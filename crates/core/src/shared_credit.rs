@@ -72,7 +72,7 @@ impl Broker {
         let up_to_last = consumers.partition_point(|(id, ..)| *id <= last);
         consumers.rotate_left(up_to_last);
         for (consumer, queue, can_take) in consumers {
-            self.refresh_taker(id, consumer);
+            self.refresh_recipient(id, consumer);
             if can_take {
                 self.served_first.push_back(queue);
             }

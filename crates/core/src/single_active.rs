@@ -7,15 +7,15 @@
 
 use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, SessionId};
-use crate::queue::{Holder, Taker};
+use crate::queue::{Holder, Recipient};
 
 impl Broker {
     /// The active consumer, if it can take a message now.
-    pub(crate) fn active_taker(&self, queue: QueueId) -> Option<Taker> {
+    pub(crate) fn active_recipient(&self, queue: QueueId) -> Option<Recipient> {
         let (session, id) = self.held(queue).head.active?;
         let held = &self.sessions.by_id[&session];
         let can = held.has_free_credit(id, &held.consumers[&id]) && self.foreign_leases(queue) == 0;
-        can.then_some(Taker::Consumer(session, id))
+        can.then_some(Recipient::Consumer(session, id))
     }
 
     /// Leases of a queue that are not its active consumer's.
@@ -36,7 +36,7 @@ impl Broker {
             held.standby.insert(turn, (session, id));
         }
         if held.head.active.is_none() {
-            self.touched.insert(queue);
+            self.dirty_queues.insert(queue);
         }
     }
 
@@ -48,7 +48,7 @@ impl Broker {
         held.standby.remove(&turn);
         if held.head.active == Some((session, id)) {
             held.head.active = None;
-            self.touched.insert(queue);
+            self.dirty_queues.insert(queue);
         }
     }
 
@@ -84,12 +84,12 @@ impl Broker {
         let held = self.held_mut(queue);
         held.head.active = None;
         held.standby.clear();
-        self.touched.insert(queue);
+        self.dirty_queues.insert(queue);
         if !self.held(queue).head.settings.single_active_consumer {
             return;
         }
-        for taker in self.held(queue).takers.values().copied().collect::<Vec<_>>() {
-            if let Taker::Waiter(client, sequence) = taker {
+        for recipient in self.held(queue).recipients.values().copied().collect::<Vec<_>>() {
+            if let Recipient::Waiter(client, sequence) = recipient {
                 self.answer(client, sequence, Vec::new());
             }
         }

@@ -21,23 +21,23 @@ use crate::assign::{Waiter, Waiters};
 use crate::broker::Broker;
 use crate::codec::v1;
 use crate::command::Binding;
-use crate::dead_letter::Address;
+use crate::dead_letter::RoutingInfo;
 use crate::deadlines::Due;
-use crate::dedup::{Remembered, Window};
+use crate::dedup::{DedupEntry, Window};
+use crate::dirty_queues::DirtyQueues;
 use crate::exchange::{Exchange, ExchangeId, Head as ExchangeHead};
-use crate::graves::{Grave, GraveHead, Graves};
 use crate::hash::{RollingHash, encode_into};
 use crate::history::History;
 use crate::ids::{ClientId, ConsumerId, Incarnation, MessageId, NodeId, QueueId, SessionId, Timestamp};
 use crate::invariants;
 use crate::leadership::LeadershipStart;
 use crate::outcome::Rejection;
+use crate::pending_deletes::{PendingDelete, PendingDeleteHead, PendingDeletes};
 use crate::quantum::Quantum;
-use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Record, State, Taker, Turn};
+use crate::queue::{GroupHead, Head, Holder, Lease, Page, Pages, Queue, Recipient, Record, State, Turn};
 use crate::requests::{Client, ClientHead, Executed, Requests};
 use crate::session::{Consumer, Session, SessionHead};
 use crate::shared_credit::SharedCredit;
-use crate::touched::Touched;
 use crate::version::{MachineVersion, UnsupportedVersion};
 
 /// Pieces of a snapshot have at most this many bytes.
@@ -53,7 +53,7 @@ pub struct Snapshot {
     root: Root,
     queues: Vec<SavedQueue>,
     exchanges: Vec<SavedExchange>,
-    graves: Graves,
+    pending_deletes: PendingDeletes,
     sessions: Vec<SavedSession>,
     waiters: Vec<Waiter>,
     clients: BTreeMap<ClientId, Arc<Client>>,
@@ -74,7 +74,7 @@ struct SavedQueue {
     head: Head,
     groups: Pages<GroupHead>,
     records: Pages<Record>,
-    dedup: Pages<Remembered>,
+    dedup: Pages<DedupEntry>,
     isolated: BTreeSet<u64>,
 }
 
@@ -83,7 +83,7 @@ struct SavedQueue {
 struct SavedExchange {
     head: ExchangeHead,
     bindings: Arc<BTreeSet<Arc<Binding>>>,
-    dedup: Pages<Remembered>,
+    dedup: Pages<DedupEntry>,
 }
 
 /// A session without its index of leases.
@@ -126,7 +126,7 @@ enum Frame<'a> {
         page: Cow<'a, Page<GroupHead>>,
     },
     /// Records that belong to no queue any more.
-    Grave(Cow<'a, GraveHead>),
+    PendingDelete(Cow<'a, PendingDeleteHead>),
     /// A page of the records of the preceding queue or pending delete.
     Page {
         number: u64,
@@ -135,7 +135,7 @@ enum Frame<'a> {
     /// A page of the dedup ids of the queue or exchange before it.
     Window {
         number: u64,
-        page: Cow<'a, Page<Remembered>>,
+        page: Cow<'a, Page<DedupEntry>>,
     },
     Session {
         id: SessionId,
@@ -238,7 +238,7 @@ impl Broker {
                     dedup: exchange.dedup.remembered().clone(),
                 })
                 .collect(),
-            graves: self.graves.clone(),
+            pending_deletes: self.pending_deletes.clone(),
             sessions: sessions.collect(),
             waiters: self.waiters.by_request.values().cloned().collect(),
             clients: self.requests.clients().clone(),
@@ -353,8 +353,8 @@ impl Snapshot {
                 writer.frame(&Frame::Isolated(*position))?;
             }
         }
-        for Grave { head, records } in &self.graves.queue {
-            writer.frame(&Frame::Grave(Cow::Borrowed(head)))?;
+        for PendingDelete { head, records } in &self.pending_deletes.queue {
+            writer.frame(&Frame::PendingDelete(Cow::Borrowed(head)))?;
             writer.pages(records)?;
         }
         for SavedExchange { head, dedup, .. } in &self.exchanges {
@@ -478,7 +478,7 @@ impl<E> Writer<'_, E> {
         Ok(())
     }
 
-    fn window(&mut self, remembered: &Pages<Remembered>) -> Result<(), E> {
+    fn window(&mut self, remembered: &Pages<DedupEntry>) -> Result<(), E> {
         for (number, page) in remembered.pages() {
             let page = Cow::Borrowed(page);
             self.frame(&Frame::Window { number, page })?;
@@ -573,7 +573,7 @@ enum Owner {
     None,
     Queue(QueueId),
     /// The last one.
-    Grave,
+    PendingDelete,
     Exchange(ExchangeId),
 }
 
@@ -586,7 +586,7 @@ struct Restoring {
     owner: Owner,
     last_client: Option<ClientId>,
     /// The routing information of messages with several copies, so that the copies share it again.
-    addresses: BTreeMap<MessageId, Arc<Address>>,
+    routing_infos: BTreeMap<MessageId, Arc<RoutingInfo>>,
 }
 
 impl Restoring {
@@ -604,9 +604,9 @@ impl Restoring {
                 let named = self.broker.names.insert(head.name.clone(), head.id).is_none();
                 named & self.broker.queues.insert(head.id, Queue::new(head)).is_none()
             }
-            Frame::Grave(head) => {
-                self.owner = Owner::Grave;
-                self.broker.graves.queue.push_back(Grave {
+            Frame::PendingDelete(head) => {
+                self.owner = Owner::PendingDelete;
+                self.broker.pending_deletes.queue.push_back(PendingDelete {
                     head: head.into_owned(),
                     records: Pages::default(),
                 });
@@ -615,20 +615,22 @@ impl Restoring {
             Frame::Groups { number, page } => {
                 let home = match self.owner {
                     Owner::Queue(id) => Some(&mut self.broker.held_mut(id).groups),
-                    Owner::Grave | Owner::Exchange(_) | Owner::None => None,
+                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
                 };
                 home.is_some_and(|groups| groups.heads.restore(number, page.into_owned()))
             }
             Frame::Page { number, page } => {
                 let mut page = page.into_owned();
-                self.share_addresses(&mut page);
+                self.share_routing_info(&mut page);
                 page.items_mut().for_each(forget_part);
-                let graves = &mut self.broker.graves.queue;
+                let pending_deletes = &mut self.broker.pending_deletes.queue;
                 let home = match self.owner {
                     Owner::Queue(id) => {
                         Some(&mut self.broker.queues.get_mut(&id).expect("it came before").records)
                     }
-                    Owner::Grave => graves.back_mut().map(|grave| &mut grave.records),
+                    Owner::PendingDelete => pending_deletes
+                        .back_mut()
+                        .map(|pending_delete| &mut pending_delete.records),
                     Owner::Exchange(_) | Owner::None => None,
                 };
                 home.is_some_and(|records| records.restore(number, page))
@@ -637,7 +639,7 @@ impl Restoring {
                 let home = match self.owner {
                     Owner::Queue(id) => Some(&mut self.broker.held_mut(id).dedup),
                     Owner::Exchange(id) => Some(&mut self.broker.exchanges.held_mut(id).dedup),
-                    Owner::Grave | Owner::None => None,
+                    Owner::PendingDelete | Owner::None => None,
                 };
                 home.is_some_and(|window| window.restore(number, page.into_owned()))
             }
@@ -682,7 +684,7 @@ impl Restoring {
             }
             Frame::Isolated(position) => match self.owner {
                 Owner::Queue(id) => self.broker.held_mut(id).isolated.insert(position),
-                Owner::Grave | Owner::Exchange(_) | Owner::None => false,
+                Owner::PendingDelete | Owner::Exchange(_) | Owner::None => false,
             },
             Frame::Access(access) => {
                 self.broker.access = access.into_owned();
@@ -691,7 +693,7 @@ impl Restoring {
             Frame::History(position, history) => {
                 let record = match self.owner {
                     Owner::Queue(id) => self.broker.held_mut(id).records.get_mut(position),
-                    Owner::Grave | Owner::Exchange(_) | Owner::None => None,
+                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
                 };
                 let history = Box::new(history.into_owned());
                 record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
@@ -716,13 +718,16 @@ impl Restoring {
     }
 
     /// Each copy of a message was written with its own routing information; this shares it again.
-    fn share_addresses(&mut self, page: &mut Page<Record>) {
+    fn share_routing_info(&mut self, page: &mut Page<Record>) {
         for record in page.items_mut().filter(|record| record.shared) {
             let id = record.id;
-            if let Some(address) = record.address_mut() {
-                let first = self.addresses.entry(id).or_insert_with(|| address.clone());
-                if first == address {
-                    address.clone_from(first);
+            if let Some(routing_info) = record.routing_info_mut() {
+                let first = self
+                    .routing_infos
+                    .entry(id)
+                    .or_insert_with(|| routing_info.clone());
+                if first == routing_info {
+                    routing_info.clone_from(first);
                 }
             }
         }
@@ -839,8 +844,8 @@ fn build_indexes(broker: &mut Broker) {
         } = broker.waiters.by_request[&(client, sequence)];
         broker
             .held_mut(queue)
-            .takers
-            .insert(Turn::unranked(turn), Taker::Waiter(client, sequence));
+            .recipients
+            .insert(Turn::unranked(turn), Recipient::Waiter(client, sequence));
         broker.deadlines.insert(until, Due::Waiter { client, sequence });
     }
     for id in broker.sessions.by_id.keys().copied().collect::<Vec<_>>() {
@@ -854,7 +859,7 @@ fn build_indexes(broker: &mut Broker) {
             .map(|(consumer, held)| (*consumer, held.queue));
         for (consumer, queue) in consumers.collect::<Vec<_>>() {
             broker.held_mut(queue).consumers.insert((id, consumer));
-            broker.refresh_taker(id, consumer);
+            broker.refresh_recipient(id, consumer);
         }
     }
     for id in broker.queues.keys().copied().collect::<Vec<_>>() {
@@ -889,14 +894,14 @@ fn build_indexes(broker: &mut Broker) {
             broker.deadlines.insert(at, Due::ExchangeWindow { exchange: *id });
         }
     }
-    for grave in &broker.graves.queue {
-        grave
+    for pending_delete in &broker.pending_deletes.queue {
+        pending_delete
             .records
             .iter()
             .for_each(|(_, record)| broker.shared.count(record));
     }
     // Assignment had finished before the snapshot was taken.
-    broker.touched = Touched::default();
+    broker.dirty_queues = DirtyQueues::default();
     broker.served_first.clear();
 }
 
@@ -906,8 +911,8 @@ mod tests {
 
     use super::*;
     use crate::command::{
-        Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish, Request,
-        SettingsPatch, Target,
+        Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
+        RoutingFields, SettingsPatch, Target,
     };
     use crate::ids::{ExchangeName, QueueName};
     use crate::{Meta, limits};
@@ -950,12 +955,12 @@ mod tests {
             );
         }
         let value = "x".repeat(limits::HEADER_BYTES_MAX - 1);
-        let labels = Labels {
+        let routing_fields = RoutingFields {
             headers: BTreeMap::from([("h".to_owned(), value)]),
-            ..Labels::default()
+            ..RoutingFields::default()
         };
         let messages = vec![NewMessage {
-            labels: Some(labels.into()),
+            routing_fields: Some(routing_fields.into()),
             ..NewMessage::default()
         }];
         let (name, mandatory) = (exchange, true);
@@ -970,12 +975,16 @@ mod tests {
         });
         written.unwrap();
         let restored = Broker::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
-        let addresses = restored.queues.values().map(|queue| {
+        let routing_infos = restored.queues.values().map(|queue| {
             let record = queue.records.get(0).unwrap();
-            record.address().unwrap()
+            record.routing_info().unwrap()
         });
-        let addresses: Vec<_> = addresses.collect();
-        assert_eq!(addresses.len(), 3);
-        assert!(addresses.iter().all(|address| Arc::ptr_eq(address, addresses[0])));
+        let routing_infos: Vec<_> = routing_infos.collect();
+        assert_eq!(routing_infos.len(), 3);
+        assert!(
+            routing_infos
+                .iter()
+                .all(|routing_info| Arc::ptr_eq(routing_info, routing_infos[0]))
+        );
     }
 }

@@ -7,19 +7,19 @@
 use std::collections::BTreeMap;
 
 use crate::broker::{Broker, Contents};
+use crate::capacity::{Evictions, Reservations};
 use crate::command::{Publish, Settlement, Verdict};
 use crate::ids::QueueId;
 use crate::limits::{PUBLISH_MESSAGES_MAX, ROUTES_PER_PUBLISH_MAX, SETTLEMENTS_MAX};
 use crate::outcome::{Outcome, Published, Rejection, Reply, Settled};
 use crate::publish::Plan;
 use crate::queue::{Tally, invalid};
-use crate::room::{Account, Displacing};
 
 /// What a transaction will do.
 struct Planned<'a> {
     settlements: Vec<(QueueId, u64, &'a Verdict)>,
     publishes: Vec<Plan<'a>>,
-    account: Account,
+    reservations: Reservations,
 }
 
 impl Broker {
@@ -34,7 +34,7 @@ impl Broker {
         let mut planned = Planned {
             settlements: Vec::with_capacity(settlements.len()),
             publishes: Vec::with_capacity(publishes.len()),
-            account: Account::default(),
+            reservations: Reservations::default(),
         };
         self.plan_settlements(settlements, &mut planned)?;
         self.plan_publishes(publishes, contents, &mut planned)?;
@@ -57,7 +57,7 @@ impl Broker {
                 return Err(refused(invalid("token", problem)));
             }
             if let Verdict::Ack = verdict {
-                let freed = planned.account.freed.entry(queue).or_default();
+                let freed = planned.reservations.freed.entry(queue).or_default();
                 *freed = freed.plus(Tally::of(self.record(queue, position)));
             }
             planned.settlements.push((queue, position, verdict));
@@ -75,11 +75,11 @@ impl Broker {
         for (number, publish) in publishes.iter().enumerate() {
             let refused = |cause| refused(format!("publish {number}"), cause);
             let (first, bytes) = contents.next(publish.messages.len());
-            let plan = self.plan_publish(publish, first, bytes, &mut planned.account);
+            let plan = self.plan_publish(publish, first, bytes, &mut planned.reservations);
             let plan = plan.map_err(refused)?;
             for (queue, more) in plan.needs() {
                 records += more.count;
-                planned.account.claim(queue, more);
+                planned.reservations.claim(queue, more);
             }
             if records > ROUTES_PER_PUBLISH_MAX as u64 {
                 let problem = format!("{ROUTES_PER_PUBLISH_MAX} messages by one transaction");
@@ -94,7 +94,7 @@ impl Broker {
         let Planned {
             settlements,
             publishes,
-            account,
+            reservations,
         } = planned;
         let mut settled = vec![Settled { leased_until: None }; settlements.len()];
         let is_ack = |verdict: &Verdict| matches!(verdict, Verdict::Ack);
@@ -103,13 +103,13 @@ impl Broker {
                 self.carry_out_verdict(*queue, *position, verdict);
             }
         }
-        let mut displacing = Displacing {
-            promised: account.more,
-            ..Displacing::default()
+        let mut evictions = Evictions {
+            reserved: reservations.more,
+            ..Evictions::default()
         };
         let published = publishes
             .iter()
-            .map(|plan| self.carry_out(plan, &mut displacing))
+            .map(|plan| self.carry_out(plan, &mut evictions))
             .collect();
         for (settled, (queue, position, verdict)) in settled.iter_mut().zip(&settlements) {
             if !is_ack(verdict) {

@@ -12,7 +12,7 @@ use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, QueueName, SessionId, Timestamp,
     VhostName,
 };
-use crate::queue::{Queue, Taker};
+use crate::queue::{Queue, Recipient};
 use crate::session::Consumer;
 
 /// A queue.
@@ -178,13 +178,13 @@ impl Broker {
     /// Counts the recipients of a queue, in linear time.
     #[must_use]
     pub fn demand(&self, name: &QueueName) -> Option<Demand> {
-        let takers = &self.held(*self.names.get(name)?).takers;
-        let leases = takers
+        let recipients = &self.held(*self.names.get(name)?).recipients;
+        let leases = recipients
             .values()
-            .filter(|taker| matches!(taker, Taker::Waiter(..)))
+            .filter(|recipient| matches!(recipient, Recipient::Waiter(..)))
             .count() as u64;
         Some(Demand {
-            consumers: takers.len() as u64 - leases,
+            consumers: recipients.len() as u64 - leases,
             leases,
         })
     }

@@ -5,8 +5,8 @@ mod support;
 use std::collections::BTreeMap;
 
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, HeaderMatch, Labels, NewMessage, Publish, SettingsPatch,
-    Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, HeaderMatch, NewMessage, Publish, RoutingFields,
+    SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{
@@ -119,12 +119,12 @@ fn a_dead_letter_is_routed_by_a_long_header_among_thousands_of_which_few_are_kep
 
     let mut headers: BTreeMap<_, _> = (0..5_000).map(|n| (n.to_string(), "x".to_owned())).collect();
     headers.insert("zone".to_owned(), "b".repeat(10_000));
-    let labels = Some(Box::new(Labels {
+    let routing_fields = Some(Box::new(RoutingFields {
         headers,
-        ..Labels::default()
+        ..RoutingFields::default()
     }));
     log.publish(vec![NewMessage {
-        labels,
+        routing_fields,
         ..NewMessage::default()
     }]);
     assert!(support::image(&log.broker).len() < before + 2_048);

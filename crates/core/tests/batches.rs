@@ -8,8 +8,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::batch::{self, Batch, BatchError};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Labels, NewMessage,
-    Operation, Overflow, Publish, PurgeStates, Request, Selector, SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
+    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
+    Verdict,
 };
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
@@ -53,7 +54,7 @@ fn requests() -> Vec<Request> {
             deliver_at: Timestamp(1_700_000_000_000),
             ttl: Millis(9),
             priority: 9,
-            labels: Some(Box::new(Labels {
+            routing_fields: Some(Box::new(RoutingFields {
                 routing_key: "orders.paid".to_owned(),
                 group: "customer-7".to_owned(),
                 dedup_id: "order-1".to_owned(),
@@ -547,13 +548,13 @@ fn history() -> Vec<Bytes> {
         priority: -1,
     };
     let grouped = |queue: &str, group: &str| {
-        let labels = Labels {
+        let routing_fields = RoutingFields {
             group: group.to_owned(),
-            ..Labels::default()
+            ..RoutingFields::default()
         };
         let message = NewMessage {
             priority: 4,
-            labels: Some(labels.into()),
+            routing_fields: Some(routing_fields.into()),
             ..NewMessage::default()
         };
         Command::Publish(Publish::to_queue(name(queue), vec![message]))
@@ -590,10 +591,10 @@ fn history() -> Vec<Bytes> {
                 mandatory: false,
             },
             messages: vec![NewMessage {
-                labels: Some(Box::new(Labels {
+                routing_fields: Some(Box::new(RoutingFields {
                     routing_key: "orders.paid".to_owned(),
                     headers: [("region".to_owned(), "eu".to_owned())].into(),
-                    ..Labels::default()
+                    ..RoutingFields::default()
                 })),
                 ..NewMessage::default()
             }],
@@ -701,9 +702,9 @@ fn history() -> Vec<Bytes> {
 fn remembered() -> Vec<Request> {
     let queue = QueueName::new("again").unwrap();
     let exchange = ExchangeName::new("once").unwrap();
-    let labels = Labels {
+    let routing_fields = RoutingFields {
         dedup_id: "order-1".to_owned(),
-        ..Labels::default()
+        ..RoutingFields::default()
     };
     let commands = [
         Command::DeclareQueue {
@@ -734,7 +735,7 @@ fn remembered() -> Vec<Request> {
                 mandatory: true,
             },
             messages: vec![NewMessage {
-                labels: Some(labels.into()),
+                routing_fields: Some(routing_fields.into()),
                 ..NewMessage::default()
             }],
         }),

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use quorate_core::command::{
-    Command, Labels, NewMessage, Publish, PurgeStates, Request, SettingsPatch, Settlement, Verdict,
+    Command, NewMessage, Publish, PurgeStates, Request, RoutingFields, SettingsPatch, Settlement, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ClientId, Millis, NodeId, QueueName, RequestId, Timestamp};
@@ -84,13 +84,13 @@ fn work_goes_on_at_the_end_of_time() {
         sequence,
         oldest_unanswered: sequence,
     };
-    let labels = Labels {
+    let routing_fields = RoutingFields {
         dedup_id: "once".to_owned(),
-        ..Labels::default()
+        ..RoutingFields::default()
     };
     let message = NewMessage {
         ttl: limits::SPAN_MAX,
-        labels: Some(labels.into()),
+        routing_fields: Some(routing_fields.into()),
         ..NewMessage::default()
     };
     let published = apply_as(&mut broker, END, Some(id(1)), publish(message.clone(), 2));
@@ -172,9 +172,9 @@ fn any_number_of_dedup_ids_is_forgotten_while_work_goes_on() {
     let ids: Vec<u32> = (0..=u32::try_from(per_entry).unwrap()).collect();
     for ids in ids.chunks(limits::PUBLISH_MESSAGES_MAX) {
         let messages = ids.iter().map(|id| NewMessage {
-            labels: Some(Box::new(Labels {
+            routing_fields: Some(Box::new(RoutingFields {
                 dedup_id: id.to_string(),
-                ..Labels::default()
+                ..RoutingFields::default()
             })),
             ..NewMessage::default()
         });

@@ -43,8 +43,9 @@ use std::path::{Path, PathBuf};
 use goldenscript::{ArgumentConsumer, Context, Runner};
 use quorate_core::browse::{ExchangeView, Filter, MessageView, Obstacle};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Labels, NewMessage,
-    Operation, Overflow, Publish, PurgeStates, Request, Selector, SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
+    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
+    Verdict,
 };
 use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, LeasedBy};
@@ -52,7 +53,7 @@ use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
     RequestId, SessionId, Timestamp, Token,
 };
-use quorate_core::outcome::{Duplicate, Exit, MessageState, Outcome, Published, Reply, Settled};
+use quorate_core::outcome::{Duplicate, MessageState, Outcome, Published, RemovalReason, Reply, Settled};
 use quorate_core::{Broker, Meta, Repeated, invariants};
 
 /// A test for each topic, and one that no topic is left out.
@@ -118,7 +119,7 @@ struct Script {
     broker: Broker,
     index: u64,
     now: Timestamp,
-    labels: BTreeMap<MessageId, String>,
+    routing_fields: BTreeMap<MessageId, String>,
     tokens: BTreeMap<u64, Token>,
     epochs: BTreeMap<SessionId, u64>,
     /// All events, each with the index and time of its entry.
@@ -133,7 +134,7 @@ struct Script {
 struct Entry {
     requests: Vec<Request>,
     contents: Vec<u32>,
-    labels: Vec<String>,
+    routing_fields: Vec<String>,
 }
 
 impl Script {
@@ -142,7 +143,7 @@ impl Script {
             broker: Broker::new(),
             index: 0,
             now: START,
-            labels: BTreeMap::new(),
+            routing_fields: BTreeMap::new(),
             tokens: BTreeMap::new(),
             epochs: BTreeMap::new(),
             events: Vec::new(),
@@ -153,12 +154,12 @@ impl Script {
 
     fn apply(&mut self, entry: Entry) -> String {
         self.index += 1;
-        for (number, label) in entry.labels.into_iter().enumerate() {
+        for (number, label) in entry.routing_fields.into_iter().enumerate() {
             let id = MessageId {
                 index: self.index,
                 number: u32::try_from(number).unwrap(),
             };
-            self.labels.insert(id, label);
+            self.routing_fields.insert(id, label);
         }
         let meta = Meta {
             index: self.index,
@@ -447,7 +448,7 @@ impl Script {
                 }
                 text
             }
-            Change::Arrived { from, exit } => format!("arrived from {from}, {}", exit_name(*exit)),
+            Change::Arrived { from, removal } => format!("arrived from {from}, {}", removal_name(*removal)),
             Change::Duplicate { refused } => format!("duplicate {} was not taken", self.label(*refused)),
             Change::Due => "due".to_owned(),
             Change::Leased {
@@ -478,13 +479,13 @@ impl Script {
             Change::Redriven => "redriven".to_owned(),
             Change::RedriveUndone => "redrive undone".to_owned(),
             Change::Left {
-                exit,
+                removal,
                 reason: why,
                 error,
                 to,
                 held,
             } => {
-                let mut text = format!("left, {}", exit_name(*exit));
+                let mut text = format!("left, {}", removal_name(*removal));
                 if let Some(why) = why {
                     write!(text, " ({})", reason(*why)).unwrap();
                 }
@@ -533,7 +534,11 @@ impl Script {
 
     /// The last message with a label; an unknown label is parsed as an id.
     fn id(&self, label: &str) -> MessageId {
-        let labelled = self.labels.iter().rev().find(|(_, known)| *known == label);
+        let labelled = self
+            .routing_fields
+            .iter()
+            .rev()
+            .find(|(_, known)| *known == label);
         let unknown = MessageId {
             index: u64::MAX,
             number: 0,
@@ -542,7 +547,10 @@ impl Script {
     }
 
     fn label(&self, id: MessageId) -> String {
-        self.labels.get(&id).cloned().unwrap_or_else(|| id.to_string())
+        self.routing_fields
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| id.to_string())
     }
 
     fn token(&self, grant: &str) -> Result<Token> {
@@ -772,15 +780,15 @@ impl Script {
                     deliver_at: moment(&mut args, "at")?.unwrap_or_default(),
                     ttl: span(&mut args, "ttl")?.unwrap_or_default(),
                     priority: u8::try_from(number(&mut args, "priority", 0)?)?,
-                    labels: labels(&mut args),
+                    routing_fields: routing_fields(&mut args),
                 };
                 let bytes = u32::try_from(number(&mut args, "bytes", 1)?)?;
                 let count = number(&mut args, "count", 0)?;
-                let mut labels: Vec<String> = rest(&mut args).map(str::to_owned).collect();
-                labels.extend((0..count).map(|n| format!("m{n}")));
-                entry.contents.extend(labels.iter().map(|_| bytes));
-                entry.labels.extend(labels.iter().cloned());
-                let messages = vec![message; labels.len()];
+                let mut routing_fields: Vec<String> = rest(&mut args).map(str::to_owned).collect();
+                routing_fields.extend((0..count).map(|n| format!("m{n}")));
+                entry.contents.extend(routing_fields.iter().map(|_| bytes));
+                entry.routing_fields.extend(routing_fields.iter().cloned());
+                let messages = vec![message; routing_fields.len()];
                 Command::Publish(Publish { target, messages })
             }
             "declare-exchange" => Command::DeclareExchange {
@@ -1151,14 +1159,14 @@ fn holder_name(holder: &LeasedBy) -> String {
     }
 }
 
-fn exit_name(exit: Exit) -> &'static str {
-    match exit {
-        Exit::Acked => "acked",
-        Exit::Expired => "expired",
-        Exit::DeadLettered => "dead-lettered",
-        Exit::Dropped => "dropped",
-        Exit::Deleted => "deleted",
-        Exit::Moved => "moved",
+fn removal_name(removal: RemovalReason) -> &'static str {
+    match removal {
+        RemovalReason::Acked => "acked",
+        RemovalReason::Expired => "expired",
+        RemovalReason::DeadLettered => "dead-lettered",
+        RemovalReason::Dropped => "dropped",
+        RemovalReason::Deleted => "deleted",
+        RemovalReason::Moved => "moved",
     }
 }
 
@@ -1210,14 +1218,14 @@ fn weights(text: &str) -> Result<BTreeMap<String, u32>> {
 }
 
 /// None if there are none.
-fn labels(args: &mut ArgumentConsumer<'_>) -> Option<Box<Labels>> {
-    let labels = Labels {
+fn routing_fields(args: &mut ArgumentConsumer<'_>) -> Option<Box<RoutingFields>> {
+    let routing_fields = RoutingFields {
         routing_key: args.take_key("key").unwrap_or_default().to_owned(),
         headers: headers(args.take_key("headers")),
         group: args.take_key("group").unwrap_or_default().to_owned(),
         dedup_id: args.take_key("dedup").unwrap_or_default().to_owned(),
     };
-    (labels != Labels::default()).then(|| labels.into())
+    (routing_fields != RoutingFields::default()).then(|| routing_fields.into())
 }
 
 fn obstacle(obstacle: Obstacle) -> String {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::sample::Index;
 use quorate_core::command::{
-    Command, Labels, NewMessage, Publish, Request, SettingsPatch, Settlement, Verdict,
+    Command, NewMessage, Publish, Request, RoutingFields, SettingsPatch, Settlement, Verdict,
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{MessageId, Millis, NodeId, QueueName, Timestamp, Token};
@@ -203,12 +203,12 @@ impl Run {
     }
 
     fn publish(&mut self, group: &str, count: usize) {
-        let labels = Labels {
+        let routing_fields = RoutingFields {
             group: group.to_owned(),
-            ..Labels::default()
+            ..RoutingFields::default()
         };
         let message = NewMessage {
-            labels: Some(labels.into()),
+            routing_fields: Some(routing_fields.into()),
             ..NewMessage::default()
         };
         let mut left = count;

@@ -1,8 +1,8 @@
 //! Routing at its limits: many bindings and many queues in one entry.
 
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish, Request,
-    SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
+    RoutingFields, SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ExchangeName, Millis, NodeId, QueueName, Timestamp};
@@ -41,12 +41,12 @@ fn bind(source: &str, queue: QueueName, routing_key: String) -> Command {
 }
 
 fn publish(target: Target, routing_key: &str, count: usize) -> Command {
-    let labels = Labels {
+    let routing_fields = RoutingFields {
         routing_key: routing_key.to_owned(),
-        ..Labels::default()
+        ..RoutingFields::default()
     };
     let message = NewMessage {
-        labels: Some(labels.into()),
+        routing_fields: Some(routing_fields.into()),
         ..NewMessage::default()
     };
     Command::Publish(Publish {

@@ -113,7 +113,7 @@ pub mod types {
         SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, SPAN_MAX};
-    pub use quorate_core::outcome::{Duplicate, Exit, MessageState, Rejection, Reply, Settled};
+    pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};

@@ -21,8 +21,8 @@ use bytes::Bytes;
 use quorate_core::MachineVersion;
 use quorate_core::batch::{self, Batch};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish,
-    PurgeStates, Request, SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, PurgeStates,
+    Request, RoutingFields, SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::effect::{Effect, Leased};
 use quorate_core::event::{Change, Returned};
@@ -305,12 +305,12 @@ impl Round for Topics {
         }
         self.requests = self.bed.publishes(|number| {
             let tenant = number * 997 % TENANTS;
-            let labels = Labels {
+            let routing_fields = RoutingFields {
                 routing_key: format!("tenant-{tenant}.order.created.eu"),
-                ..Labels::default()
+                ..RoutingFields::default()
             };
             NewMessage {
-                labels: Some(Box::new(labels)),
+                routing_fields: Some(Box::new(routing_fields)),
                 ..plain()
             }
         });

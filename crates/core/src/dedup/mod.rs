@@ -17,48 +17,48 @@ use crate::deadlines::Due;
 use crate::event::Change;
 use crate::exchange::{Exchange, ExchangeId, Exchanges};
 use crate::ids::{Millis, QueueId};
-use crate::outcome::{Duplicate, Exit, MessageState};
+use crate::outcome::{Duplicate, MessageState, RemovalReason};
 use crate::publish::Plan;
 use crate::queue::{Queue, Record};
 
-use window::Draft;
-pub(crate) use window::{Known, Remembered, Span, Window};
+use window::PendingWindow;
+pub(crate) use window::{DedupEntry, Original, Span, Window};
 
 /// The dedup ids that planned publishes will add to windows.
 #[derive(Debug, Default)]
-pub(crate) struct Drafts {
-    queues: BTreeMap<QueueId, Draft>,
-    exchanges: BTreeMap<ExchangeId, Draft>,
+pub(crate) struct PendingIds {
+    queues: BTreeMap<QueueId, PendingWindow>,
+    exchanges: BTreeMap<ExchangeId, PendingWindow>,
 }
 
 /// The deduplication results for the messages of a plan.
 #[derive(Debug, Default)]
-pub(crate) struct Sightings {
+pub(crate) struct DedupHits {
     /// The exchange of the plan, if it remembers ids.
     pub(crate) exchange: Option<ExchangeId>,
     /// Messages that the exchange found to be duplicates, by index in the publish.
-    known_to_exchange: Vec<(u32, Known)>,
+    known_to_exchange: Vec<(u32, Original)>,
     /// Messages that a queue found to be duplicates.
-    known_to_queues: Vec<(u32, QueueId, Known)>,
+    known_to_queues: Vec<(u32, QueueId, Original)>,
     /// Messages that the exchange must remember, each with the first queue that accepts it.
     new: Vec<(u32, QueueId)>,
 }
 
 impl NewMessage {
     pub(crate) fn dedup_id(&self) -> Option<&str> {
-        let labels = self.labels.as_ref()?;
-        (!labels.dedup_id.is_empty()).then_some(&labels.dedup_id)
+        let routing_fields = self.routing_fields.as_ref()?;
+        (!routing_fields.dedup_id.is_empty()).then_some(&routing_fields.dedup_id)
     }
 }
 
 impl Broker {
     /// Removes duplicates from a plan, and adds its other ids to the pending ids.
-    pub(crate) fn deduplicate(&self, plan: &mut Plan<'_>, drafts: &mut Drafts) {
+    pub(crate) fn deduplicate(&self, plan: &mut Plan<'_>, pending_ids: &mut PendingIds) {
         let mut messages = (0..).zip(plan.messages);
         if messages.all(|(_, message)| message.dedup_id().is_none()) {
             return;
         }
-        plan.sightings.exchange = plan.exchange.and_then(|name| {
+        plan.dedup_hits.exchange = plan.exchange.and_then(|name| {
             let id = *self.exchanges.names.get(name)?;
             let remembers = self.exchanges.held(id).head.settings.dedup().time != Millis(0);
             remembers.then_some(id)
@@ -68,19 +68,19 @@ impl Broker {
             let Some(dedup_id) = plan.messages[place as usize].dedup_id() else {
                 continue;
             };
-            let known = self.known_to_exchange(plan.sightings.exchange, dedup_id, drafts);
+            let known = self.known_to_exchange(plan.dedup_hits.exchange, dedup_id, pending_ids);
             if let Some(known) = known {
-                plan.sightings.known_to_exchange.push((place, known));
+                plan.dedup_hits.known_to_exchange.push((place, known));
                 plan.duplicates.push(known.as_duplicate(place));
                 not_taken.extend(queues.iter().map(|queue| (*queue, place)));
                 continue;
             }
             let knowing = queues
                 .iter()
-                .filter_map(|queue| Some((*queue, self.known_to_queue(*queue, dedup_id, drafts)?)));
-            let knowing: BTreeMap<QueueId, Known> = knowing.collect();
+                .filter_map(|queue| Some((*queue, self.known_to_queue(*queue, dedup_id, pending_ids)?)));
+            let knowing: BTreeMap<QueueId, Original> = knowing.collect();
             for (queue, known) in &knowing {
-                plan.sightings.known_to_queues.push((place, *queue, *known));
+                plan.dedup_hits.known_to_queues.push((place, *queue, *known));
                 not_taken.insert((*queue, place));
             }
             let taking: Vec<QueueId> = queues
@@ -88,7 +88,7 @@ impl Broker {
                 .filter(|queue| !knowing.contains_key(queue))
                 .collect();
             match (taking.first(), knowing.first_key_value()) {
-                (Some(first), _) => self.draft(plan, place, *first, &taking, drafts),
+                (Some(first), _) => self.pending(plan, place, *first, &taking, pending_ids),
                 (None, Some((_, known))) => plan.duplicates.push(known.as_duplicate(place)),
                 (None, None) => {}
             }
@@ -97,17 +97,17 @@ impl Broker {
     }
 
     /// Records a message's id as pending for the queues that will accept it.
-    fn draft(
+    fn pending(
         &self,
         plan: &mut Plan<'_>,
         place: u32,
         first: QueueId,
         taking: &[QueueId],
-        drafts: &mut Drafts,
+        pending_ids: &mut PendingIds,
     ) {
         let message = &plan.messages[place as usize];
         let dedup_id = message.dedup_id().expect("it is looked at because it has one");
-        let known = |queue| Known {
+        let known = |queue| Original {
             first: plan.id(self.index, place),
             state: match self.due(message) {
                 None => MessageState::Ready,
@@ -116,65 +116,78 @@ impl Broker {
             queue,
         };
         for queue in taking {
-            drafts
+            pending_ids
                 .queues
                 .entry(*queue)
                 .or_default()
                 .note(dedup_id, known(*queue));
         }
-        if let Some(exchange) = plan.sightings.exchange {
-            drafts
+        if let Some(exchange) = plan.dedup_hits.exchange {
+            pending_ids
                 .exchanges
                 .entry(exchange)
                 .or_default()
                 .note(dedup_id, known(first));
-            plan.sightings.new.push((place, first));
+            plan.dedup_hits.new.push((place, first));
         }
     }
 
-    fn known_to_exchange(&self, id: Option<ExchangeId>, dedup_id: &str, drafts: &Drafts) -> Option<Known> {
+    fn known_to_exchange(
+        &self,
+        id: Option<ExchangeId>,
+        dedup_id: &str,
+        pending_ids: &PendingIds,
+    ) -> Option<Original> {
         let id = id?;
         let exchange = self.exchanges.held(id);
         let span = exchange.head.settings.dedup();
-        self.known(&exchange.dedup, span, dedup_id, drafts.exchanges.get(&id))
+        self.known(&exchange.dedup, span, dedup_id, pending_ids.exchanges.get(&id))
     }
 
-    fn known_to_queue(&self, id: QueueId, dedup_id: &str, drafts: &Drafts) -> Option<Known> {
+    fn known_to_queue(&self, id: QueueId, dedup_id: &str, pending_ids: &PendingIds) -> Option<Original> {
         let queue = self.held(id);
         let span = queue.head.settings.dedup();
-        self.known(&queue.dedup, span, dedup_id, drafts.queues.get(&id))
+        self.known(&queue.dedup, span, dedup_id, pending_ids.queues.get(&id))
     }
 
     /// The original message with this id, if the id is in the window once the pending ids are added.
-    fn known(&self, window: &Window, span: Span, dedup_id: &str, draft: Option<&Draft>) -> Option<Known> {
+    fn known(
+        &self,
+        window: &Window,
+        span: Span,
+        dedup_id: &str,
+        pending: Option<&PendingWindow>,
+    ) -> Option<Original> {
         if span.time == Millis(0) {
             return None;
         }
-        let more = draft.map_or(0, |draft| draft.count);
-        draft.and_then(|draft| draft.get(dedup_id, span)).or_else(|| {
-            let local = Millis(if mutant!("dedup-by-local-clock") {
-                elsewhere_ms()
-            } else {
-                0
-            });
-            let found = window.get(dedup_id, span, self.now.after(local), more)?;
-            Some(Known {
-                first: found.first,
-                state: self.state_of(found),
-                queue: found.queue,
+        let more = pending.map_or(0, |pending| pending.count);
+        pending
+            .and_then(|pending| pending.get(dedup_id, span))
+            .or_else(|| {
+                let local = Millis(if mutant!("dedup-by-local-clock") {
+                    elsewhere_ms()
+                } else {
+                    0
+                });
+                let found = window.get(dedup_id, span, self.now.after(local), more)?;
+                Some(Original {
+                    first: found.first,
+                    state: self.state_of(found),
+                    queue: found.queue,
+                })
             })
-        })
     }
 
     /// The current state of the original message with an id.
-    fn state_of(&self, remembered: &Remembered) -> MessageState {
+    fn state_of(&self, remembered: &DedupEntry) -> MessageState {
         let record = self.queues.get(&remembered.queue).and_then(|queue| {
             let position = queue.with_id(remembered.first).last()?;
             queue.records.get(position)
         });
         match record {
             Some(record) => MessageState::of(&record.state),
-            None => MessageState::Gone(remembered.exit.unwrap_or(Exit::Deleted)),
+            None => MessageState::Gone(remembered.removal.unwrap_or(RemovalReason::Deleted)),
         }
     }
 
@@ -183,7 +196,7 @@ impl Broker {
         let Some(dedup_id) = record.dedup_id() else {
             return;
         };
-        let remembered = Remembered::new(dedup_id.clone(), record.id, id, self.now);
+        let remembered = DedupEntry::new(dedup_id.clone(), record.id, id, self.now);
         self.change_queue_window(id, |queue| {
             let span = queue.head.settings.dedup();
             queue.dedup.remember(remembered, span);
@@ -211,27 +224,27 @@ impl Broker {
     }
 
     /// After a plan is executed: adds the new ids to the exchange's window, and counts and reports the duplicates.
-    pub(crate) fn record_sightings(&mut self, plan: &Plan<'_>) {
-        let sightings = &plan.sightings;
-        for (place, queue, known) in &sightings.known_to_queues {
+    pub(crate) fn record_dedup_hits(&mut self, plan: &Plan<'_>) {
+        let dedup_hits = &plan.dedup_hits;
+        for (place, queue, known) in &dedup_hits.known_to_queues {
             self.held_mut(*queue).head.totals.duplicates += 1;
             let refused = plan.id(self.index, *place);
             self.tell(*queue, known.first, Change::Duplicate { refused });
         }
-        let Some(id) = sightings.exchange else {
+        let Some(id) = dedup_hits.exchange else {
             return;
         };
-        for (place, known) in &sightings.known_to_exchange {
+        for (place, known) in &dedup_hits.known_to_exchange {
             self.exchanges.held_mut(id).head.duplicates += 1;
             if self.queues.contains_key(&known.queue) {
                 let refused = plan.id(self.index, *place);
                 self.tell(known.queue, known.first, Change::Duplicate { refused });
             }
         }
-        for (place, queue) in &sightings.new {
+        for (place, queue) in &dedup_hits.new {
             let dedup_id = plan.messages[*place as usize].dedup_id().unwrap_or_default();
             let message = plan.id(self.index, *place);
-            let remembered = Remembered::new(dedup_id.into(), message, *queue, self.now);
+            let remembered = DedupEntry::new(dedup_id.into(), message, *queue, self.now);
             self.change_exchange_window(id, |exchange| {
                 let span = exchange.head.settings.dedup();
                 exchange.dedup.remember(remembered, span);
@@ -242,15 +255,15 @@ impl Broker {
 
 impl Exchanges {
     /// Records a message's removal in the window of the exchange that remembers it.
-    pub(crate) fn message_left(&mut self, queue: QueueId, record: &Record, exit: Exit) {
+    pub(crate) fn message_left(&mut self, queue: QueueId, record: &Record, removal: RemovalReason) {
         let name = record.extra.as_ref().and_then(|extra| extra.exchange.as_ref());
         if let Some(id) = name.and_then(|name| self.names.get(name).copied()) {
-            self.held_mut(id).dedup.left(queue, record, exit);
+            self.held_mut(id).dedup.left(queue, record, removal);
         }
     }
 }
 
-impl Known {
+impl Original {
     fn as_duplicate(self, place: u32) -> Duplicate {
         let Self { first, state, .. } = self;
         Duplicate { place, first, state }

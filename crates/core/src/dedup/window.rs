@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{MessageId, Millis, QueueId, Timestamp};
 use crate::limits::{DEDUP_COUNT_MAX, DEDUP_FORGOTTEN_AT_ONCE, DEDUP_SWEEP};
-use crate::outcome::{Exit, MessageState, Rejection};
+use crate::outcome::{MessageState, Rejection, RemovalReason};
 use crate::queue::{Page, Pages, Record, check_span, invalid};
 
 /// The most recent dedup ids. `remembered` is the persisted state.
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     /// In arrival order. Entries are removed only from the front.
-    remembered: Pages<Remembered>,
+    remembered: Pages<DedupEntry>,
     /// The number of the next entry. Derived from the last one.
     next: u64,
     /// Index: the last of each id.
@@ -26,14 +26,14 @@ pub(crate) struct Window {
 
 /// One entry of a window: a dedup id and its original message. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Remembered {
+pub(crate) struct DedupEntry {
     dedup_id: Arc<str>,
     at: Timestamp,
     pub(crate) first: MessageId,
     /// The queue that took it; of several the one of the lowest id.
     pub(crate) queue: QueueId,
     /// How it left that queue last, if it did.
-    pub(crate) exit: Option<Exit>,
+    pub(crate) removal: Option<RemovalReason>,
 }
 
 /// The limits of a window.
@@ -46,20 +46,20 @@ pub(crate) struct Span {
 
 /// The dedup ids that planned publishes will add to one window.
 #[derive(Debug, Default)]
-pub(crate) struct Draft {
-    by_id: BTreeMap<Arc<str>, Drafted>,
+pub(crate) struct PendingWindow {
+    by_id: BTreeMap<Arc<str>, PendingId>,
     pub(crate) count: u64,
 }
 
 #[derive(Debug)]
-struct Drafted {
+struct PendingId {
     number: u64,
-    known: Known,
+    known: Original,
 }
 
 /// The original message of a duplicate id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Known {
+pub(crate) struct Original {
     pub(crate) first: MessageId,
     pub(crate) state: MessageState,
     /// The queue that `state` refers to.
@@ -72,7 +72,7 @@ const CLEARED_MAX: usize = 4;
 
 impl Window {
     /// The entry for an id, if it is still in the window after `more` further ids are added.
-    pub(crate) fn get(&self, dedup_id: &str, span: Span, now: Timestamp, more: u64) -> Option<&Remembered> {
+    pub(crate) fn get(&self, dedup_id: &str, span: Span, now: Timestamp, more: u64) -> Option<&DedupEntry> {
         let number = *self.by_id.get(dedup_id)?;
         let last = number + u64::from(span.count_max) >= self.next + more;
         let found = self.remembered.get(number)?;
@@ -80,7 +80,7 @@ impl Window {
     }
 
     /// Adds an id, unless deduplication is off.
-    pub(crate) fn remember(&mut self, remembered: Remembered, span: Span) {
+    pub(crate) fn remember(&mut self, remembered: DedupEntry, span: Span) {
         if span.time == Millis(0) {
             return;
         }
@@ -133,13 +133,13 @@ impl Window {
     }
 
     /// A message left a queue.
-    pub(crate) fn left(&mut self, queue: QueueId, record: &Record, exit: Exit) {
+    pub(crate) fn left(&mut self, queue: QueueId, record: &Record, removal: RemovalReason) {
         let number = record.dedup_id().and_then(|id| self.by_id.get(id));
         let found = number.and_then(|number| self.remembered.get_mut(*number));
         if let Some(found) = found
             && (found.first, found.queue) == (record.id, queue)
         {
-            found.exit = Some(exit);
+            found.removal = Some(removal);
         }
     }
 
@@ -153,12 +153,12 @@ impl Window {
     }
 
     /// Its state, for a snapshot.
-    pub(crate) fn remembered(&self) -> &Pages<Remembered> {
+    pub(crate) fn remembered(&self) -> &Pages<DedupEntry> {
         &self.remembered
     }
 
     /// Adds a page from a snapshot. Returns false if it is malformed or out of order.
-    pub(crate) fn restore(&mut self, number: u64, page: Page<Remembered>) -> bool {
+    pub(crate) fn restore(&mut self, number: u64, page: Page<DedupEntry>) -> bool {
         if !self.remembered.restore(number, page) {
             return false;
         }
@@ -192,7 +192,7 @@ impl Span {
     }
 }
 
-impl Remembered {
+impl DedupEntry {
     /// A message that enters a queue.
     pub(crate) fn new(dedup_id: Arc<str>, first: MessageId, queue: QueueId, at: Timestamp) -> Self {
         Self {
@@ -200,20 +200,20 @@ impl Remembered {
             at,
             first,
             queue,
-            exit: None,
+            removal: None,
         }
     }
 }
 
-impl Draft {
+impl PendingWindow {
     /// Adds a pending id.
-    pub(crate) fn note(&mut self, dedup_id: &str, known: Known) {
+    pub(crate) fn note(&mut self, dedup_id: &str, known: Original) {
         let number = self.count;
-        self.by_id.insert(dedup_id.into(), Drafted { number, known });
+        self.by_id.insert(dedup_id.into(), PendingId { number, known });
         self.count += 1;
     }
 
-    pub(crate) fn get(&self, dedup_id: &str, span: Span) -> Option<Known> {
+    pub(crate) fn get(&self, dedup_id: &str, span: Span) -> Option<Original> {
         let drafted = self.by_id.get(dedup_id)?;
         let last = drafted.number + u64::from(span.count_max) >= self.count;
         last.then_some(drafted.known)
@@ -226,9 +226,9 @@ mod tests {
 
     const QUEUE: QueueId = QueueId(1);
 
-    fn remembered(dedup_id: &str, at: u64) -> Remembered {
+    fn remembered(dedup_id: &str, at: u64) -> DedupEntry {
         let first = MessageId { index: at, number: 0 };
-        Remembered::new(dedup_id.into(), first, QUEUE, Timestamp(at))
+        DedupEntry::new(dedup_id.into(), first, QUEUE, Timestamp(at))
     }
 
     fn known(window: &Window, dedup_id: &str, span: Span, now: u64) -> bool {

@@ -94,8 +94,10 @@ impl Broker {
         extra: &[String],
         routed: &mut Routed,
     ) {
-        let labels = message.labels.as_deref();
-        let (own, values) = labels.map_or(("", &NO_HEADERS), |labels| (&labels.routing_key, &labels.headers));
+        let routing_fields = message.routing_fields.as_deref();
+        let (own, values) = routing_fields.map_or(("", &NO_HEADERS), |routing_fields| {
+            (&routing_fields.routing_key, &routing_fields.headers)
+        });
         let shortened = false;
         self.route(
             exchange,

@@ -16,15 +16,15 @@ pub(crate) enum Node {
 }
 
 /// A binding and its destination.
-pub(crate) type Lead = (Node, Arc<Binding>);
+pub(crate) type BindingTarget = (Node, Arc<Binding>);
 
 /// An index of an exchange's bindings, in the structure that suits its kind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Router {
-    Direct(BTreeMap<String, BTreeSet<Lead>>),
-    Fanout(BTreeSet<Lead>),
-    Topic(Trie<Lead>),
-    Headers(BTreeSet<Lead>),
+    Direct(BTreeMap<String, BTreeSet<BindingTarget>>),
+    Fanout(BTreeSet<BindingTarget>),
+    Topic(Trie<BindingTarget>),
+    Headers(BTreeSet<BindingTarget>),
 }
 
 impl Router {
@@ -37,37 +37,37 @@ impl Router {
         }
     }
 
-    pub(crate) fn insert(&mut self, lead: Lead) {
+    pub(crate) fn insert(&mut self, target: BindingTarget) {
         match self {
             Self::Direct(by_key) => {
-                let key = lead.1.routing_key.clone();
-                by_key.entry(key).or_default().insert(lead);
+                let key = target.1.routing_key.clone();
+                by_key.entry(key).or_default().insert(target);
             }
-            Self::Fanout(leads) | Self::Headers(leads) => {
-                leads.insert(lead);
+            Self::Fanout(targets) | Self::Headers(targets) => {
+                targets.insert(target);
             }
             Self::Topic(patterns) => {
-                let binding = lead.1.clone();
-                patterns.insert(&binding.routing_key, lead);
+                let binding = target.1.clone();
+                patterns.insert(&binding.routing_key, target);
             }
         }
     }
 
-    pub(crate) fn remove(&mut self, lead: &Lead) {
-        let key = &lead.1.routing_key;
+    pub(crate) fn remove(&mut self, target: &BindingTarget) {
+        let key = &target.1.routing_key;
         match self {
             Self::Direct(by_key) => {
-                if let Some(leads) = by_key.get_mut(key) {
-                    leads.remove(lead);
-                    if leads.is_empty() {
+                if let Some(targets) = by_key.get_mut(key) {
+                    targets.remove(target);
+                    if targets.is_empty() {
                         by_key.remove(key);
                     }
                 }
             }
-            Self::Fanout(leads) | Self::Headers(leads) => {
-                leads.remove(lead);
+            Self::Fanout(targets) | Self::Headers(targets) => {
+                targets.remove(target);
             }
-            Self::Topic(patterns) => patterns.remove(key, lead),
+            Self::Topic(patterns) => patterns.remove(key, target),
         }
     }
 
@@ -76,18 +76,18 @@ impl Router {
     pub(crate) fn visit(&self, key: &str, headers: Headers<'_>, mut visit: impl FnMut(Node)) -> usize {
         match self {
             Self::Direct(by_key) => {
-                let leads = by_key.get(key).into_iter().flatten();
-                leads.for_each(|(node, _)| visit(*node));
+                let targets = by_key.get(key).into_iter().flatten();
+                targets.for_each(|(node, _)| visit(*node));
                 0
             }
-            Self::Fanout(leads) => {
-                leads.iter().for_each(|(node, _)| visit(*node));
+            Self::Fanout(targets) => {
+                targets.iter().for_each(|(node, _)| visit(*node));
                 0
             }
-            Self::Topic(patterns) => patterns.visit(key, &mut |(node, _): &Lead| visit(*node)),
-            Self::Headers(leads) => {
+            Self::Topic(patterns) => patterns.visit(key, &mut |(node, _): &BindingTarget| visit(*node)),
+            Self::Headers(targets) => {
                 let mut steps = 0;
-                for (node, binding) in leads {
+                for (node, binding) in targets {
                     let wanted = binding.headers.as_ref();
                     steps += wanted.map_or(0, |wanted| wanted.headers.len());
                     if headers.fit(wanted) {

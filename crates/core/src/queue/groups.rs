@@ -36,7 +36,7 @@ pub(crate) struct Groups {
     numbers: BTreeMap<Arc<str>, u32>,
     /// Numbers below the highest that no group has.
     free: BTreeSet<u32>,
-    books: BTreeMap<u32, Book>,
+    indexes: BTreeMap<u32, GroupIndex>,
     /// Groups that can deliver a message, by turn.
     open: BTreeSet<GroupTurn>,
     /// Those that have a ready message and are busy, by its position.
@@ -64,19 +64,19 @@ pub(crate) struct GroupTurn {
 
 /// The index of one group's messages.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Book {
+struct GroupIndex {
     /// Messages in any state.
     members: u64,
     /// Those that are leased or wait for a retry.
     busy: u32,
     /// Positions of the ready ones, and their levels.
     ready: BTreeMap<u64, u64>,
-    standing: Standing,
+    rank: GroupRank,
 }
 
 /// A group's rank among the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
+enum GroupRank {
     /// It has nothing ready.
     #[default]
     Idle,
@@ -87,11 +87,11 @@ enum Standing {
 
 impl Groups {
     pub(crate) fn is_empty(&self) -> bool {
-        self.books.is_empty()
+        self.indexes.is_empty()
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.books.len() as u64
+        self.indexes.len() as u64
     }
 
     /// Groups that have a ready message and are busy, and their ready messages.
@@ -116,7 +116,7 @@ impl Groups {
         }
         let highest = groups.highest();
         groups.free = (1..highest)
-            .filter(|number| !groups.books.contains_key(number))
+            .filter(|number| !groups.indexes.contains_key(number))
             .collect();
         groups
     }
@@ -124,8 +124,8 @@ impl Groups {
     /// Whether every group has messages and a unique name.
     pub(crate) fn are_sound(&self) -> bool {
         let numbers = self.heads.iter().map(|(number, _)| number);
-        let named = self.numbers.len() == self.books.len();
-        named && numbers.eq(self.books.keys().map(|number| u64::from(*number)))
+        let named = self.numbers.len() == self.indexes.len();
+        named && numbers.eq(self.indexes.keys().map(|number| u64::from(*number)))
     }
 
     /// There is a group of that number, or it is none.
@@ -170,11 +170,11 @@ impl Groups {
     }
 
     fn highest(&self) -> u32 {
-        self.books.last_key_value().map_or(0, |(number, _)| *number)
+        self.indexes.last_key_value().map_or(0, |(number, _)| *number)
     }
 
     fn count_in(&mut self, number: u32) {
-        self.books.entry(number).or_default().members += 1;
+        self.indexes.entry(number).or_default().members += 1;
     }
 
     /// Counts a removed message, which must already be unindexed. The group is deleted with its last message.
@@ -182,12 +182,12 @@ impl Groups {
         if number == 0 {
             return;
         }
-        let book = self.book_mut(number);
-        book.members -= 1;
-        if book.members > 0 {
+        let group_index = self.group_index_mut(number);
+        group_index.members -= 1;
+        if group_index.members > 0 {
             return;
         }
-        self.books.remove(&number);
+        self.indexes.remove(&number);
         let head = self.heads.remove(u64::from(number));
         self.numbers
             .remove(&head.expect("every group in the books is there").name);
@@ -200,70 +200,70 @@ impl Groups {
 
     /// Adds a message to its group's index.
     pub(super) fn enlist(&mut self, position: u64, record: &Record, head: &Head) {
-        self.update(record.group, &head.settings, |book| {
+        self.update(record.group, &head.settings, |group_index| {
             if is_busy_with(record) {
-                book.busy += 1;
+                group_index.busy += 1;
             } else if record.state == State::Ready {
                 let level = Place::of(record, position, &head.settings).level(&head.settings);
-                book.ready.insert(position, level);
+                group_index.ready.insert(position, level);
             }
         });
     }
 
     /// Removes a message from its group's index.
     pub(crate) fn strike(&mut self, position: u64, record: &Record, head: &Head) {
-        self.update(record.group, &head.settings, |book| {
+        self.update(record.group, &head.settings, |group_index| {
             if is_busy_with(record) {
-                book.busy -= 1;
+                group_index.busy -= 1;
             } else if record.state == State::Ready {
-                book.ready.remove(&position);
+                group_index.ready.remove(&position);
             }
         });
     }
 
     /// Changes a group's index and recomputes its rank.
-    fn update(&mut self, number: u32, settings: &Settings, change: impl FnOnce(&mut Book)) {
-        let book = self.book_mut(number);
-        let waited = book.waiting();
-        change(book);
+    fn update(&mut self, number: u32, settings: &Settings, change: impl FnOnce(&mut GroupIndex)) {
+        let group_index = self.group_index_mut(number);
+        let waited = group_index.waiting();
+        change(group_index);
         self.settle(number, settings);
-        self.waiting = self.waiting - waited + self.books[&number].waiting();
+        self.waiting = self.waiting - waited + self.indexes[&number].waiting();
     }
 
     /// Recomputes a group's rank after its index or the settings changed.
     fn settle(&mut self, number: u32, settings: &Settings) {
-        let book = &self.books[&number];
-        let standing = match book.ready.first_key_value() {
-            None => Standing::Idle,
-            Some((_, level)) if book.busy < settings.group_concurrency => Standing::Open(GroupTurn {
+        let group_index = &self.indexes[&number];
+        let rank = match group_index.ready.first_key_value() {
+            None => GroupRank::Idle,
+            Some((_, level)) if group_index.busy < settings.group_concurrency => GroupRank::Open(GroupTurn {
                 level: *level,
                 pass: self.head(number).pass,
                 number,
             }),
-            Some((position, _)) => Standing::Blocked(*position),
+            Some((position, _)) => GroupRank::Blocked(*position),
         };
-        let before = book.standing;
-        if standing == before {
+        let before = group_index.rank;
+        if rank == before {
             return;
         }
         match before {
-            Standing::Idle => {}
-            Standing::Open(turn) => drop(self.open.remove(&turn)),
-            Standing::Blocked(position) => drop(self.blocked.remove(&(position, number))),
+            GroupRank::Idle => {}
+            GroupRank::Open(turn) => drop(self.open.remove(&turn)),
+            GroupRank::Blocked(position) => drop(self.blocked.remove(&(position, number))),
         }
-        match standing {
-            Standing::Idle => {}
-            Standing::Open(turn) => drop(self.open.insert(turn)),
-            Standing::Blocked(position) => drop(self.blocked.insert((position, number))),
+        match rank {
+            GroupRank::Idle => {}
+            GroupRank::Open(turn) => drop(self.open.insert(turn)),
+            GroupRank::Blocked(position) => drop(self.blocked.insert((position, number))),
         }
-        self.book_mut(number).standing = standing;
+        self.group_index_mut(number).rank = rank;
     }
 
     /// Recomputes everything that depends on the settings.
     pub(super) fn reorder(&mut self, records: &Pages<Record>, settings: &Settings) {
-        for number in self.books.keys().copied().collect::<Vec<_>>() {
-            self.update(number, settings, |book| {
-                for (position, level) in &mut book.ready {
+        for number in self.indexes.keys().copied().collect::<Vec<_>>() {
+            self.update(number, settings, |group_index| {
+                for (position, level) in &mut group_index.ready {
                     let record = records.get(*position).expect("ready messages are there");
                     *level = Place::of(record, *position, settings).level(settings);
                 }
@@ -277,8 +277,8 @@ impl Groups {
             .expect("numbers are not kept longer than the groups")
     }
 
-    fn book_mut(&mut self, number: u32) -> &mut Book {
-        self.books
+    fn group_index_mut(&mut self, number: u32) -> &mut GroupIndex {
+        self.indexes
             .get_mut(&number)
             .expect("numbers are not kept longer than the groups")
     }
@@ -293,7 +293,7 @@ impl Queue {
         };
         match ungrouped {
             Some(place) if self.ungrouped_turn(&place) < *turn => Some(place.position),
-            _ => self.groups.books[&turn.number].first_ready(),
+            _ => self.groups.indexes[&turn.number].first_ready(),
         }
     }
 
@@ -333,7 +333,7 @@ impl Queue {
         *virtual_time = (*virtual_time).max(*pass);
         *pass = virtual_time.saturating_add(stride);
         debug_assert!(
-            group == 0 || self.groups.books[&group].busy < self.head.settings.group_concurrency,
+            group == 0 || self.groups.indexes[&group].busy < self.head.settings.group_concurrency,
             "group {group} is busy"
         );
     }
@@ -362,12 +362,12 @@ impl Queue {
     }
 }
 
-impl Book {
+impl GroupIndex {
     /// Ready messages that wait for others of the group.
     fn waiting(&self) -> u64 {
-        match self.standing {
-            Standing::Blocked(_) => self.ready.len() as u64,
-            Standing::Idle | Standing::Open(_) => 0,
+        match self.rank {
+            GroupRank::Blocked(_) => self.ready.len() as u64,
+            GroupRank::Idle | GroupRank::Open(_) => 0,
         }
     }
 

@@ -30,7 +30,7 @@ use crate::command::{Overflow, Settings};
 use crate::dead_letter::Retry;
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
-use crate::outcome::Exit;
+use crate::outcome::RemovalReason;
 use crate::quantum::Burst;
 
 /// A queue. `head`, `records`, `dedup`, `isolated` and the heads of groups are its state; the rest are indexes that are
@@ -50,7 +50,7 @@ pub(crate) struct Queue {
     pub(crate) backlog: BTreeSet<u64>,
     pub(crate) tallies: Tallies,
     /// The recipients that could take a message now, ignoring a pause or a single active consumer, in service order.
-    pub(crate) takers: BTreeMap<Turn, Taker>,
+    pub(crate) recipients: BTreeMap<Turn, Recipient>,
     /// All consumers, also those that have no free credit.
     pub(crate) consumers: BTreeSet<(SessionId, ConsumerId)>,
     /// With a single active consumer: those that could become active.
@@ -124,7 +124,7 @@ pub(crate) struct Tally {
 
 /// A recipient of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Taker {
+pub(crate) enum Recipient {
     /// A waiting lease request: its client and sequence number.
     Waiter(ClientId, u64),
     /// A consumer with free credit, in a session that is attached.
@@ -143,7 +143,7 @@ impl Queue {
             lookup: Lookup::default(),
             backlog: BTreeSet::new(),
             tallies: Tallies::default(),
-            takers: BTreeMap::new(),
+            recipients: BTreeMap::new(),
             consumers: BTreeSet::new(),
             standby: BTreeMap::new(),
             burst: Burst::default(),
@@ -220,7 +220,7 @@ impl Queue {
     }
 
     /// Whether adding `more` would exceed the length or byte limit.
-    pub(crate) fn is_short_of_room(&self, more: Tally) -> bool {
+    pub(crate) fn lacks_capacity(&self, more: Tally) -> bool {
         let Settings {
             length_max,
             bytes_max,
@@ -233,14 +233,14 @@ impl Queue {
 }
 
 impl Totals {
-    pub(crate) fn of_mut(&mut self, exit: Exit) -> &mut u64 {
-        match exit {
-            Exit::Acked => &mut self.acked,
-            Exit::Expired => &mut self.expired,
-            Exit::DeadLettered => &mut self.dead_lettered,
-            Exit::Dropped => &mut self.dropped,
-            Exit::Deleted => &mut self.deleted,
-            Exit::Moved => &mut self.moved,
+    pub(crate) fn of_mut(&mut self, removal: RemovalReason) -> &mut u64 {
+        match removal {
+            RemovalReason::Acked => &mut self.acked,
+            RemovalReason::Expired => &mut self.expired,
+            RemovalReason::DeadLettered => &mut self.dead_lettered,
+            RemovalReason::Dropped => &mut self.dropped,
+            RemovalReason::Deleted => &mut self.deleted,
+            RemovalReason::Moved => &mut self.moved,
         }
     }
 

@@ -1,8 +1,8 @@
 //! A copy-on-write map from position to item, which snapshots can share. It holds a queue's records and anything else
 //! that grows with the queue's length.
 //!
-//! A page holds the items of 64 positions, and a `Shelf` holds 64 pages. A snapshot clones only the `Shelf` handles. A
-//! write to a page that a snapshot still holds first copies that page and the page handles of its `Shelf`. Taking a
+//! A page holds the items of 64 positions, and a `Directory` holds 64 pages. A snapshot clones only the `Directory` handles. A
+//! write to a page that a snapshot still holds first copies that page and the page handles of its `Directory`. Taking a
 //! snapshot therefore costs one handle per 4,096 items, and holding it costs a copy of the pages that change meanwhile.
 
 use std::collections::VecDeque;
@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pages<T> {
     /// In the order of their numbers.
-    shelves: VecDeque<(u64, Arc<Shelf<T>>)>,
+    directories: VecDeque<(u64, Arc<Directory<T>>)>,
 }
 
 /// The items of 64 positions that follow each other. Persisted in snapshots.
 pub(crate) type Page<T> = Sparse<T>;
 
-type Shelf<T> = Sparse<Arc<Page<T>>>;
+type Directory<T> = Sparse<Arc<Page<T>>>;
 
 /// Up to 64 items by number. None of those that are kept is ever empty.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,46 +35,51 @@ const ITEMS: u64 = u64::BITS as u64;
 
 impl<T: Clone> Pages<T> {
     pub(crate) fn get(&self, position: u64) -> Option<&T> {
-        let (shelf, page) = numbers(position);
-        self.shelves[self.find(shelf).ok()?].1.get(page)?.get(position)
+        let (directory, page) = numbers(position);
+        self.directories[self.find(directory).ok()?]
+            .1
+            .get(page)?
+            .get(position)
     }
 
     /// If the item exists, first copies any page that a snapshot shares.
     pub(crate) fn get_mut(&mut self, position: u64) -> Option<&mut T> {
-        let (shelf, page) = numbers(position);
-        let at = self.find(shelf).ok()?;
-        let shelf = &mut self.shelves[at].1;
-        shelf.get(page)?.get(position)?;
-        Arc::make_mut(Arc::make_mut(shelf).get_mut(page)?).get_mut(position)
+        let (directory, page) = numbers(position);
+        let at = self.find(directory).ok()?;
+        let directory = &mut self.directories[at].1;
+        directory.get(page)?.get(position)?;
+        Arc::make_mut(Arc::make_mut(directory).get_mut(page)?).get_mut(position)
     }
 
     /// The position must be free.
     pub(crate) fn insert(&mut self, position: u64, item: T) {
-        let (shelf, page) = numbers(position);
-        let shelf = self.shelf_mut(shelf);
-        if shelf.get(page).is_none() {
+        let (directory, page) = numbers(position);
+        let directory = self.shelf_mut(directory);
+        if directory.get(page).is_none() {
             // A page is likely to fill as far as the previous one.
-            let room = shelf.items.back().map_or(0, |before| before.items.len());
+            let room = directory.items.back().map_or(0, |before| before.items.len());
             let items = VecDeque::with_capacity(room.next_power_of_two());
-            shelf.insert(page, Arc::new(Page { present: 0, items }));
+            directory.insert(page, Arc::new(Page { present: 0, items }));
         }
-        let page = shelf.get_mut(page).expect("it was inserted if it was not there");
+        let page = directory
+            .get_mut(page)
+            .expect("it was inserted if it was not there");
         Arc::make_mut(page).insert(position, item);
     }
 
     pub(crate) fn remove(&mut self, position: u64) -> Option<T> {
         let (shelf_number, page_number) = numbers(position);
         let at = self.find(shelf_number).ok()?;
-        let shelf = &mut self.shelves[at].1;
-        shelf.get(page_number)?.get(position)?;
-        let shelf = Arc::make_mut(shelf);
-        let page = Arc::make_mut(shelf.get_mut(page_number)?);
+        let directory = &mut self.directories[at].1;
+        directory.get(page_number)?.get(position)?;
+        let directory = Arc::make_mut(directory);
+        let page = Arc::make_mut(directory.get_mut(page_number)?);
         let item = page.remove(position);
         if page.is_empty() {
-            shelf.remove(page_number);
+            directory.remove(page_number);
         }
-        if shelf.is_empty() {
-            self.shelves.remove(at);
+        if directory.is_empty() {
+            self.directories.remove(at);
         }
         item
     }
@@ -109,9 +114,9 @@ impl<T: Clone> Pages<T> {
 
     fn pages_from(&self, page: u64) -> impl Iterator<Item = (u64, &Page<T>)> {
         let (Ok(at) | Err(at)) = self.find(page / ITEMS);
-        self.shelves.range(at..).flat_map(move |(number, shelf)| {
+        self.directories.range(at..).flat_map(move |(number, directory)| {
             let first = number * ITEMS;
-            shelf
+            directory
                 .iter_from(page.saturating_sub(first))
                 .map(move |(offset, page)| (first + offset, &**page))
         })
@@ -120,9 +125,9 @@ impl<T: Clone> Pages<T> {
     /// Adds a page from a snapshot. Returns false if it is malformed or out of order.
     pub(crate) fn restore(&mut self, number: u64, page: Page<T>) -> bool {
         let last = self
-            .shelves
+            .directories
             .back()
-            .and_then(|(shelf, pages)| pages.iter().last().map(|(offset, _)| shelf * ITEMS + offset));
+            .and_then(|(directory, pages)| pages.iter().last().map(|(offset, _)| directory * ITEMS + offset));
         let follows = last.is_none_or(|last| last < number);
         let sound = !page.is_empty() && page.is_sound() && number <= u64::MAX / ITEMS;
         if follows && sound {
@@ -131,36 +136,37 @@ impl<T: Clone> Pages<T> {
         follows && sound
     }
 
-    /// The index of a `Shelf`, or its insertion point. Counting from the back finds it in constant time unless there
+    /// The index of a `Directory`, or its insertion point. Counting from the back finds it in constant time unless there
     /// are gaps after it.
     #[inline]
-    fn find(&self, shelf: u64) -> Result<usize, usize> {
-        let counted = self.shelves.back().and_then(|(last, _)| {
-            let behind = usize::try_from(last.checked_sub(shelf)?).ok()?;
-            (self.shelves.len() - 1).checked_sub(behind)
+    fn find(&self, directory: u64) -> Result<usize, usize> {
+        let counted = self.directories.back().and_then(|(last, _)| {
+            let behind = usize::try_from(last.checked_sub(directory)?).ok()?;
+            (self.directories.len() - 1).checked_sub(behind)
         });
         match counted {
-            Some(at) if self.shelves[at].0 == shelf => Ok(at),
-            _ => self.search(shelf),
+            Some(at) if self.directories[at].0 == directory => Ok(at),
+            _ => self.search(directory),
         }
     }
 
     #[cold]
-    fn search(&self, shelf: u64) -> Result<usize, usize> {
-        self.shelves.binary_search_by_key(&shelf, |(number, _)| *number)
+    fn search(&self, directory: u64) -> Result<usize, usize> {
+        self.directories
+            .binary_search_by_key(&directory, |(number, _)| *number)
     }
 
     /// Makes it if it is not there.
-    fn shelf_mut(&mut self, shelf: u64) -> &mut Shelf<T> {
-        let at = self.find(shelf).unwrap_or_else(|at| {
-            self.shelves.insert(at, (shelf, Arc::default()));
+    fn shelf_mut(&mut self, directory: u64) -> &mut Directory<T> {
+        let at = self.find(directory).unwrap_or_else(|at| {
+            self.directories.insert(at, (directory, Arc::default()));
             at
         });
-        Arc::make_mut(&mut self.shelves[at].1)
+        Arc::make_mut(&mut self.directories[at].1)
     }
 }
 
-/// The `Shelf` number and the global page number of a position.
+/// The `Directory` number and the global page number of a position.
 fn numbers(position: u64) -> (u64, u64) {
     (position / ITEMS / ITEMS, position / ITEMS)
 }
@@ -225,7 +231,7 @@ impl<T> Sparse<T> {
 impl<T> Default for Pages<T> {
     fn default() -> Self {
         Self {
-            shelves: VecDeque::new(),
+            directories: VecDeque::new(),
         }
     }
 }
@@ -301,7 +307,7 @@ mod tests {
         #[test]
         fn it_does_what_a_plain_map_does(steps in prop::collection::vec((0..6_u64, 62..66_u64), 0..100)) {
             let (mut pages, mut plain) = (Pages::default(), BTreeMap::new());
-            for position in steps.into_iter().map(|(shelf, offset)| shelf * ITEMS * ITEMS + offset) {
+            for position in steps.into_iter().map(|(directory, offset)| directory * ITEMS * ITEMS + offset) {
                 let removed = plain.remove(&position);
                 prop_assert_eq!(pages.get(position), removed.as_ref());
                 prop_assert_eq!(pages.remove(position), removed);
@@ -321,9 +327,9 @@ mod tests {
         pages.insert(70, record(70));
         pages.insert(4_100, record(1));
         pages.remove(70);
-        assert_eq!(pages.shelves.len(), 1);
+        assert_eq!(pages.directories.len(), 1);
         pages.remove(4_100);
-        assert!(pages.shelves.is_empty());
+        assert!(pages.directories.is_empty());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::dead_letter::Address;
+use crate::dead_letter::RoutingInfo;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
 use crate::history::History;
@@ -93,7 +93,7 @@ pub(crate) struct Extra {
     /// The exchange that remembers this dedup id, if it was published to one.
     pub(crate) exchange: Option<ExchangeName>,
     /// Kept if its queue had a dead-letter exchange when it was published.
-    pub(crate) address: Option<Arc<Address>>,
+    pub(crate) routing_info: Option<Arc<RoutingInfo>>,
     /// Of the first lease in this queue that ended in failure.
     pub(crate) first_error: String,
     pub(crate) last_error: String,
@@ -175,12 +175,12 @@ impl Record {
         self.extra.as_ref()?.dedup_id.as_ref()
     }
 
-    pub(crate) fn address(&self) -> Option<&Arc<Address>> {
-        self.extra.as_ref()?.address.as_ref()
+    pub(crate) fn routing_info(&self) -> Option<&Arc<RoutingInfo>> {
+        self.extra.as_ref()?.routing_info.as_ref()
     }
 
-    pub(crate) fn address_mut(&mut self) -> Option<&mut Arc<Address>> {
-        self.extra.as_mut()?.address.as_mut()
+    pub(crate) fn routing_info_mut(&mut self) -> Option<&mut Arc<RoutingInfo>> {
+        self.extra.as_mut()?.routing_info.as_mut()
     }
 
     pub(crate) fn dead_letter(&self) -> Option<&DeadLetter> {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use quorate_core::browse::Filter;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{MessageId, QueueId};
-use quorate_core::outcome::{Exit, MessageState};
+use quorate_core::outcome::{MessageState, RemovalReason};
 use quorate_core::{Broker, QueueCounts, QueueView};
 
 /// The state that follows from all events.
@@ -15,7 +15,7 @@ pub(crate) struct Journal {
     /// several copies.
     places: BTreeMap<(QueueId, MessageId), Vec<Option<MessageState>>>,
     entered: BTreeMap<QueueId, u64>,
-    left: BTreeMap<(QueueId, Exit), u64>,
+    left: BTreeMap<(QueueId, RemovalReason), u64>,
 }
 
 impl Journal {
@@ -35,13 +35,13 @@ impl Journal {
             Change::Died { .. } => (&[Ready, Delayed, Leased], Dead),
             Change::Redriven => (&[Dead], Ready),
             Change::RedriveUndone => (&[Ready, Delayed], Dead),
-            Change::Left { exit, .. } => {
-                *self.left.entry((event.queue, *exit)).or_default() += 1;
-                let from: &[MessageState] = match exit {
-                    Exit::Acked => &[Leased],
+            Change::Left { removal, .. } => {
+                *self.left.entry((event.queue, *removal)).or_default() += 1;
+                let from: &[MessageState] = match removal {
+                    RemovalReason::Acked => &[Leased],
                     _ => &[Ready, Delayed, Leased, Dead],
                 };
-                (from, Gone(*exit))
+                (from, Gone(*removal))
             }
         };
         let place = (event.queue, event.message);
@@ -85,15 +85,15 @@ impl Journal {
     }
 
     fn agrees_on(&self, queue: &QueueView, broker: &Broker) -> Result<(), String> {
-        let left = |exit| self.left.get(&(queue.id, exit)).copied().unwrap_or(0);
+        let left = |removal| self.left.get(&(queue.id, removal)).copied().unwrap_or(0);
         let expected = QueueCounts {
             published: self.entered.get(&queue.id).copied().unwrap_or(0),
-            acked: left(Exit::Acked),
-            expired: left(Exit::Expired),
-            dead_lettered: left(Exit::DeadLettered),
-            dropped: left(Exit::Dropped),
-            deleted: left(Exit::Deleted),
-            moved: left(Exit::Moved),
+            acked: left(RemovalReason::Acked),
+            expired: left(RemovalReason::Expired),
+            dead_lettered: left(RemovalReason::DeadLettered),
+            dropped: left(RemovalReason::Dropped),
+            deleted: left(RemovalReason::Deleted),
+            moved: left(RemovalReason::Moved),
             ..queue.counts
         };
         if queue.counts != expected {

@@ -16,8 +16,8 @@
 
 mod journal;
 mod model;
+mod observer;
 mod promises;
 mod random_log;
 mod side_by_side;
 mod snapshots;
-mod witness;

@@ -9,12 +9,12 @@ use quorate_core::command::Command;
 use quorate_core::effect::Effect;
 use quorate_core::event::Change;
 use quorate_core::ids::{MessageId, Timestamp};
-use quorate_core::outcome::{Exit, Outcome, Published, Rejection, Reply};
+use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply};
 use quorate_core::{Applied, Broker, invariants};
 
 use crate::journal::Journal;
+use crate::observer::Observer;
 use crate::random_log::{Entry, log_of, one_by_one, plan};
-use crate::witness::Witness;
 
 proptest! {
     /// The invariants hold after every entry and after every command.
@@ -36,10 +36,10 @@ proptest! {
     fn what_is_seen_is_what_was_promised(plan in plan(), restores in any::<bool>()) {
         let log = log_of(&one_by_one(&plan));
         let mut broker = Broker::new();
-        let mut witness = Witness::default();
+        let mut observer = Observer::default();
         for entry in &log {
             let applied = entry.apply(&mut broker);
-            witness.see(entry, &applied, &broker).map_err(|found| told(entry, &found))?;
+            observer.see(entry, &applied, &broker).map_err(|found| told(entry, &found))?;
             if restores {
                 broker = crate::snapshots::restore(&crate::snapshots::bytes_of(&broker));
             }
@@ -240,7 +240,7 @@ const ANOMALIES: &[Anomaly] = &[
                 matches!(
                     change,
                     Change::Left {
-                        exit: Exit::Acked,
+                        removal: RemovalReason::Acked,
                         ..
                     }
                 )
@@ -341,14 +341,14 @@ fn the_witness_refuses_each_anomaly() {
 
 /// Injects an anomaly at the first place in a log where it fits, and returns the checker's finding.
 fn find_injected(log: &[Entry], inject: fn(&mut Applied) -> bool) -> Option<String> {
-    let (mut broker, mut witness) = (Broker::new(), Witness::default());
+    let (mut broker, mut observer) = (Broker::new(), Observer::default());
     let mut injected = false;
     for entry in log {
         let mut applied = entry.apply(&mut broker);
         if !injected {
             injected = inject(&mut applied);
         }
-        if let Err(found) = witness.see(entry, &applied, &broker) {
+        if let Err(found) = observer.see(entry, &applied, &broker) {
             return Some(found);
         }
     }

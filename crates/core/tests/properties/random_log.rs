@@ -10,8 +10,9 @@ use proptest::sample::select;
 use quorate_core::MachineVersion;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Labels, NewMessage,
-    Operation, Overflow, Publish, PurgeStates, Request, Selector, SettingsPatch, Settlement, Target, Verdict,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
+    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
+    Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{
@@ -341,7 +342,7 @@ fn target() -> impl Strategy<Value = Target> {
     ]
 }
 
-fn labels() -> impl Strategy<Value = Option<Box<Labels>>> {
+fn routing_fields() -> impl Strategy<Value = Option<Box<RoutingFields>>> {
     let key = select(vec!["", "a", "a.b", "a.c", "b"]).prop_map(str::to_owned);
     let header = |name: &'static str| {
         prop::option::of(select(vec!["1", "2"])).prop_map(move |value| value.map(|value| (name, value)))
@@ -351,13 +352,13 @@ fn labels() -> impl Strategy<Value = Option<Box<Labels>>> {
     let all = (key, header("h"), header("i"), group, dedup_id);
     all.prop_map(|(routing_key, h, i, group, dedup_id)| {
         let headers = [h, i].into_iter().flatten();
-        let labels = Labels {
+        let routing_fields = RoutingFields {
             routing_key,
             group,
             headers: headers.map(|(n, v)| (n.to_owned(), v.to_owned())).collect(),
             dedup_id,
         };
-        (labels != Labels::default()).then(|| labels.into())
+        (routing_fields != RoutingFields::default()).then(|| routing_fields.into())
     })
 }
 
@@ -381,13 +382,13 @@ fn new_message() -> impl Strategy<Value = NewMessage> {
     let span = || prop_oneof![6 => Just(0), 1 => select(vec![1_u64, 1_000, 5_000])].prop_map(Millis);
     let priority = prop_oneof![3 => Just(0), 1 => 0..10_u8];
     let deliver_at = prop_oneof![6 => Just(0), 1 => 1_000..3_000_u64].prop_map(Timestamp);
-    let all = (span(), deliver_at, span(), priority, labels());
-    all.prop_map(|(delay, deliver_at, ttl, priority, labels)| NewMessage {
+    let all = (span(), deliver_at, span(), priority, routing_fields());
+    all.prop_map(|(delay, deliver_at, ttl, priority, routing_fields)| NewMessage {
         delay,
         deliver_at,
         ttl,
         priority,
-        labels,
+        routing_fields,
     })
 }
 

@@ -1,7 +1,7 @@
 //! A test broker at machine version 2 with one session, and helpers that build commands.
 
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, Labels, NewMessage, Publish,
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, RoutingFields,
     SettingsPatch,
 };
 use quorate_core::effect::Leased;
@@ -78,13 +78,13 @@ pub(crate) fn exchange(name: &str) -> ExchangeName {
 }
 
 pub(crate) fn message(routing_key: &str, priority: u8) -> NewMessage {
-    let labels = Labels {
+    let routing_fields = RoutingFields {
         routing_key: routing_key.to_owned(),
-        ..Labels::default()
+        ..RoutingFields::default()
     };
     NewMessage {
         priority,
-        labels: Some(Box::new(labels)),
+        routing_fields: Some(Box::new(routing_fields)),
         ..NewMessage::default()
     }
 }

@@ -12,8 +12,8 @@ mod trace;
 use quorate_node::BrokerError;
 use quorate_node::broker::Position;
 use quorate_node::types::{
-    ClientId, DeadLetter, DeadReason, ExchangeName, Exit, MessageState, Millis, ParseError, QueueName,
-    RequestId, Timestamp, VhostName,
+    ClientId, DeadLetter, DeadReason, ExchangeName, MessageState, Millis, ParseError, QueueName,
+    RemovalReason, RequestId, Timestamp, VhostName,
 };
 use quorate_proto::v1;
 
@@ -97,12 +97,12 @@ fn state(state: MessageState) -> v1::MessageState {
         MessageState::Delayed => v1::MessageState::Delayed,
         MessageState::Leased => v1::MessageState::Leased,
         MessageState::Dead => v1::MessageState::Dead,
-        MessageState::Gone(Exit::Acked) => v1::MessageState::Acked,
-        MessageState::Gone(Exit::Expired) => v1::MessageState::Expired,
-        MessageState::Gone(Exit::DeadLettered) => v1::MessageState::DeadLettered,
-        MessageState::Gone(Exit::Dropped) => v1::MessageState::Dropped,
-        MessageState::Gone(Exit::Deleted) => v1::MessageState::Deleted,
-        MessageState::Gone(Exit::Moved) => v1::MessageState::Moved,
+        MessageState::Gone(RemovalReason::Acked) => v1::MessageState::Acked,
+        MessageState::Gone(RemovalReason::Expired) => v1::MessageState::Expired,
+        MessageState::Gone(RemovalReason::DeadLettered) => v1::MessageState::DeadLettered,
+        MessageState::Gone(RemovalReason::Dropped) => v1::MessageState::Dropped,
+        MessageState::Gone(RemovalReason::Deleted) => v1::MessageState::Deleted,
+        MessageState::Gone(RemovalReason::Moved) => v1::MessageState::Moved,
     }
 }
 

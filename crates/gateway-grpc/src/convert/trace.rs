@@ -61,8 +61,8 @@ fn described(change: Change) -> v1::TraceEvent {
             dedup_id,
             ..named
         },
-        Change::Arrived { from, exit } => v1::TraceEvent {
-            reason: MessageState::Gone(exit).as_str().to_owned(),
+        Change::Arrived { from, removal } => v1::TraceEvent {
+            reason: MessageState::Gone(removal).as_str().to_owned(),
             queues: vec![from.to_string()],
             ..named
         },
@@ -146,7 +146,7 @@ fn until(at: Option<Timestamp>) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::types::{ConsumerId, DeadReason, Exit, MessageId, Millis, NodeId, SessionId};
+    use quorate_node::types::{ConsumerId, DeadReason, MessageId, Millis, NodeId, RemovalReason, SessionId};
 
     use super::*;
 
@@ -175,7 +175,7 @@ mod tests {
     fn a_dead_letter_says_why_it_left_and_where_to() {
         let to = QueueName::new("dead").unwrap();
         let event = described(Change::Left {
-            exit: Exit::DeadLettered,
+            removal: RemovalReason::DeadLettered,
             reason: Some(DeadReason::DeliveriesMax),
             error: "no disk".to_owned(),
             to: vec![to],

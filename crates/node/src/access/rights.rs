@@ -237,10 +237,12 @@ impl Rights<'_> {
     }
 
     fn publish(&self, publish: &Publish) -> Checked {
-        let keys = publish
-            .messages
-            .iter()
-            .map(|message| message.labels.as_ref().map_or("", |labels| &labels.routing_key));
+        let keys = publish.messages.iter().map(|message| {
+            message
+                .routing_fields
+                .as_ref()
+                .map_or("", |routing_fields| &routing_fields.routing_key)
+        });
         match &publish.target {
             Target::Queue(queue) => self.write_to_queue(queue.vhost(), queue.as_str()),
             Target::Exchange { name, .. } => self.write_to_exchange(name, keys),

@@ -2,8 +2,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use quorate_core::command::{
-    Command, Labels, NewMessage, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
-    Verdict,
+    Command, NewMessage, Operation, Publish, Request, RoutingFields, Selector, SettingsPatch, Settlement,
+    Target, Verdict,
 };
 use quorate_core::ids::{
     ClientId, ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, SessionId, Timestamp,
@@ -99,14 +99,14 @@ fn jobs() -> QueueName {
 }
 
 fn dedup(id: &str) -> NewMessage {
-    let labels = Labels {
+    let routing_fields = RoutingFields {
         group: "tenant".to_owned(),
         dedup_id: id.to_owned(),
-        ..Labels::default()
+        ..RoutingFields::default()
     };
     NewMessage {
         priority: 3,
-        labels: Some(Box::new(labels)),
+        routing_fields: Some(Box::new(routing_fields)),
         ..NewMessage::default()
     }
 }

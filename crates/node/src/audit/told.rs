@@ -4,7 +4,7 @@ use quorate_core::Broker as State;
 use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Target, Verdict};
 use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
-use quorate_core::outcome::{self, Exit, Outcome, Rejection, Reply, Settled};
+use quorate_core::outcome::{self, Outcome, Rejection, RemovalReason, Reply, Settled};
 use quorate_raft::{Answering, Payload};
 
 use super::record::{
@@ -318,11 +318,11 @@ fn publish(asked: &command::Publish, published: Option<&outcome::Published>) -> 
 }
 
 fn message(message: &command::NewMessage) -> Asked {
-    let labels = message.labels.as_deref().cloned().unwrap_or_default();
+    let routing_fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
     Asked {
-        routing_key: labels.routing_key,
-        group: labels.group,
-        dedup_id: labels.dedup_id,
+        routing_key: routing_fields.routing_key,
+        group: routing_fields.group,
+        dedup_id: routing_fields.dedup_id,
         priority: message.priority,
         delay_ms: message.delay.0,
         deliver_at_ms: message.deliver_at.0,
@@ -470,9 +470,9 @@ fn change(change: &event::Change) -> Change {
             until_ms: ms(delayed_until),
             dedup_id: dedup_id.clone(),
         },
-        Core::Arrived { from, exit } => Change::Arrived {
+        Core::Arrived { from, removal } => Change::Arrived {
             from: from.to_string(),
-            exit: exit_word(*exit).to_owned(),
+            exit: removal_word(*removal).to_owned(),
         },
         Core::Duplicate { refused } => Change::Duplicate {
             refused: refused.to_string(),
@@ -507,16 +507,18 @@ fn change(change: &event::Change) -> Change {
         },
         Core::Redriven => Change::Redriven,
         Core::RedriveUndone => Change::RedriveUndone,
-        Core::Left { exit, reason, to, .. } => match exit {
-            Exit::Acked => Change::Acked,
-            Exit::Expired => Change::Expired,
-            Exit::DeadLettered => Change::DeadLettered {
+        Core::Left {
+            removal, reason, to, ..
+        } => match removal {
+            RemovalReason::Acked => Change::Acked,
+            RemovalReason::Expired => Change::Expired,
+            RemovalReason::DeadLettered => Change::DeadLettered {
                 reason: reason.map(|reason| reason.name().to_owned()),
                 to: names(to),
             },
-            Exit::Dropped => Change::Dropped,
-            Exit::Deleted => Change::Deleted,
-            Exit::Moved => Change::Moved { to: names(to) },
+            RemovalReason::Dropped => Change::Dropped,
+            RemovalReason::Deleted => Change::Deleted,
+            RemovalReason::Moved => Change::Moved { to: names(to) },
         },
     }
 }
@@ -544,6 +546,6 @@ fn held_by(holder: LeasedBy) -> Holder {
     }
 }
 
-fn exit_word(exit: Exit) -> &'static str {
-    outcome::MessageState::Gone(exit).as_str()
+fn removal_word(removal: RemovalReason) -> &'static str {
+    outcome::MessageState::Gone(removal).as_str()
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::command::{self, Command, Labels, NewMessage, Target};
+use quorate_core::command::{self, Command, NewMessage, RoutingFields, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Duplicate, Reply};
 
@@ -277,9 +277,9 @@ impl<'a> Encoder<'a> {
     }
 
     fn message(&mut self, publication: Publication, with_headers: bool) -> Result<NewMessage, BrokerError> {
-        let mut labels = publication.content.labels(with_headers);
-        if with_headers && let Some(labels) = &mut labels {
-            labels.headers.extend(publication.typed_headers);
+        let mut routing_fields = publication.content.routing_fields(with_headers);
+        if with_headers && let Some(routing_fields) = &mut routing_fields {
+            routing_fields.headers.extend(publication.typed_headers);
         }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
@@ -299,7 +299,7 @@ impl<'a> Encoder<'a> {
             deliver_at: publication.deliver_at,
             ttl: publication.ttl,
             priority,
-            labels,
+            routing_fields,
         })
     }
 }
@@ -312,13 +312,13 @@ impl Publication {
 
 impl Content {
     /// The routing fields that the state machine needs, or None if all are empty.
-    fn labels(&self, with_headers: bool) -> Option<Box<Labels>> {
+    fn routing_fields(&self, with_headers: bool) -> Option<Box<RoutingFields>> {
         let with_headers = with_headers && !self.headers.is_empty();
         let texts = [&self.routing_key, &self.group, &self.dedup_id];
         if !with_headers && texts.iter().all(|text| text.is_empty()) {
             return None;
         }
-        Some(Box::new(Labels {
+        Some(Box::new(RoutingFields {
             routing_key: self.routing_key.clone(),
             group: self.group.clone(),
             dedup_id: self.dedup_id.clone(),
@@ -363,18 +363,24 @@ mod tests {
         }
     }
 
-    fn labels(target: Target, content: Content, routed: &[&str]) -> Option<Box<Labels>> {
+    fn routing_fields(target: Target, content: Content, routed: &[&str]) -> Option<Box<RoutingFields>> {
         let routed = routed.iter().map(|name| queue(name)).collect();
         let publish = Encoder::new(&routed)
             .publish(publish(target, vec![content]))
             .unwrap();
-        publish.messages[0].labels.clone()
+        publish.messages[0].routing_fields.clone()
     }
 
     #[test]
     fn a_plain_message_has_no_labels() {
-        assert_eq!(labels(Target::Queue(queue("q")), Content::default(), &[]), None);
-        assert_eq!(labels(Target::Queue(queue("q")), with_header(), &["other"]), None);
+        assert_eq!(
+            routing_fields(Target::Queue(queue("q")), Content::default(), &[]),
+            None
+        );
+        assert_eq!(
+            routing_fields(Target::Queue(queue("q")), with_header(), &["other"]),
+            None
+        );
     }
 
     #[test]
@@ -384,8 +390,11 @@ mod tests {
             mandatory: false,
         };
         let headers = with_header().headers;
-        assert_eq!(labels(exchange, with_header(), &[]).unwrap().headers, headers);
-        let to_queue = labels(Target::Queue(queue("q")), with_header(), &["q"]);
+        assert_eq!(
+            routing_fields(exchange, with_header(), &[]).unwrap().headers,
+            headers
+        );
+        let to_queue = routing_fields(Target::Queue(queue("q")), with_header(), &["q"]);
         assert_eq!(to_queue.unwrap().headers, headers);
     }
 

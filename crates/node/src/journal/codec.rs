@@ -27,7 +27,7 @@ use quorate_core::event::{Change, Event, LeasedBy, Returned};
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp,
 };
-use quorate_core::outcome::Exit;
+use quorate_core::outcome::RemovalReason;
 
 const VERSION: u8 = 1;
 
@@ -44,13 +44,13 @@ const HAS_EXCHANGE: u8 = 1;
 const HAS_DELAY: u8 = 2;
 const HAS_DEDUP_ID: u8 = 4;
 
-const EXITS: [Exit; 6] = [
-    Exit::Acked,
-    Exit::Expired,
-    Exit::DeadLettered,
-    Exit::Dropped,
-    Exit::Deleted,
-    Exit::Moved,
+const REMOVAL_REASONS: [RemovalReason; 6] = [
+    RemovalReason::Acked,
+    RemovalReason::Expired,
+    RemovalReason::DeadLettered,
+    RemovalReason::Dropped,
+    RemovalReason::Deleted,
+    RemovalReason::Moved,
 ];
 const REASONS: [DeadReason; 4] = [
     DeadReason::Rejected,
@@ -231,9 +231,9 @@ impl Writer {
                 }
                 FLAG_A
             }
-            Change::Arrived { from, exit } => {
+            Change::Arrived { from, removal } => {
                 self.name(from.stored());
-                self.one_of(&EXITS, exit);
+                self.one_of(&REMOVAL_REASONS, removal);
                 1
             }
             Change::Duplicate { refused } => {
@@ -275,17 +275,17 @@ impl Writer {
             Change::Redriven => 9,
             Change::RedriveUndone => 10,
             Change::Left {
-                exit,
+                removal,
                 reason,
                 error,
                 to,
                 held,
             } => {
                 let held = self.flagged(FLAG_A, held.as_ref(), |writer, held| writer.number(held.0));
-                if (exit, reason, &**error, to.as_slice()) == (&Exit::Acked, &None, "", &[]) {
+                if (removal, reason, &**error, to.as_slice()) == (&RemovalReason::Acked, &None, "", &[]) {
                     return 11 | held;
                 }
-                self.one_of(&EXITS, exit);
+                self.one_of(&REMOVAL_REASONS, removal);
                 match reason {
                     Some(reason) => self.one_of(&REASONS, reason),
                     None => self.bytes.push(u8::MAX),
@@ -517,7 +517,7 @@ impl<'a> Reader<'a> {
             }
             1 => Change::Arrived {
                 from: self.name()?,
-                exit: self.one_of(&EXITS)?,
+                removal: self.one_of(&REMOVAL_REASONS)?,
             },
             2 => Change::Duplicate {
                 refused: self.message()?,
@@ -559,7 +559,7 @@ impl<'a> Reader<'a> {
                     self.departure(held)?
                 } else {
                     Change::Left {
-                        exit: Exit::Acked,
+                        removal: RemovalReason::Acked,
                         reason: None,
                         error: String::new(),
                         to: Vec::new(),
@@ -573,7 +573,7 @@ impl<'a> Reader<'a> {
     }
 
     fn departure(&mut self, held: Option<Millis>) -> Read<Change> {
-        let exit = self.one_of(&EXITS)?;
+        let removal = self.one_of(&REMOVAL_REASONS)?;
         let reason = match self.byte()? {
             u8::MAX => None,
             place => Some(pick(&REASONS, place)?),
@@ -584,7 +584,7 @@ impl<'a> Reader<'a> {
             to.push(self.name()?);
         }
         Ok(Change::Left {
-            exit,
+            removal,
             reason,
             error,
             to,

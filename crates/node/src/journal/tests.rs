@@ -6,7 +6,7 @@ use quorate_core::event::{Change, LeasedBy, Returned};
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, QueueId, QueueName, SessionId,
 };
-use quorate_core::outcome::Exit;
+use quorate_core::outcome::RemovalReason;
 
 use super::codec::{Malformed, Reader, Recorded, Writer};
 use super::*;
@@ -105,7 +105,7 @@ fn leased(grant: u64, until: u64) -> Change {
 
 fn acked(held: u64) -> Change {
     Change::Left {
-        exit: Exit::Acked,
+        removal: RemovalReason::Acked,
         reason: None,
         error: String::new(),
         to: Vec::new(),
@@ -133,7 +133,7 @@ fn one_of_each() -> Vec<Entry> {
             2,
             Change::Arrived {
                 from: name("queue-1"),
-                exit: Exit::Moved,
+                removal: RemovalReason::Moved,
             },
         ),
         event(id(9, 3), 2, Change::Duplicate { refused: id(10, 2) }),
@@ -200,7 +200,7 @@ fn one_of_each() -> Vec<Entry> {
             id(10, 0),
             1,
             Change::Left {
-                exit: Exit::DeadLettered,
+                removal: RemovalReason::DeadLettered,
                 reason: Some(DeadReason::Rejected),
                 error: "no disk".to_owned(),
                 to: vec![name("queue-1"), name("dead")],
@@ -286,14 +286,14 @@ fn queue_names() -> impl Strategy<Value = QueueName> {
     (0_u64..6).prop_map(|number| queue(number).1)
 }
 
-fn exits() -> impl Strategy<Value = Exit> {
+fn removal_reasons() -> impl Strategy<Value = RemovalReason> {
     prop_oneof![
-        Just(Exit::Acked),
-        Just(Exit::Expired),
-        Just(Exit::DeadLettered),
-        Just(Exit::Dropped),
-        Just(Exit::Deleted),
-        Just(Exit::Moved),
+        Just(RemovalReason::Acked),
+        Just(RemovalReason::Expired),
+        Just(RemovalReason::DeadLettered),
+        Just(RemovalReason::Dropped),
+        Just(RemovalReason::Deleted),
+        Just(RemovalReason::Moved),
     ]
 }
 
@@ -339,7 +339,7 @@ fn changes() -> impl Strategy<Value = Change> {
                 delayed_until,
                 dedup_id,
             }),
-        (queue_names(), exits()).prop_map(|(from, exit)| Change::Arrived { from, exit }),
+        (queue_names(), removal_reasons()).prop_map(|(from, removal)| Change::Arrived { from, removal }),
         messages().prop_map(|refused| Change::Duplicate { refused }),
         Just(Change::Due),
         (any::<u64>(), any::<u32>(), holders(), times(), spans()).prop_map(
@@ -359,14 +359,14 @@ fn changes() -> impl Strategy<Value = Change> {
         Just(Change::Redriven),
         Just(Change::RedriveUndone),
         (
-            exits(),
+            removal_reasons(),
             prop::option::of(reasons()),
             ".{0,9}",
             prop::collection::vec(queue_names(), 0..4),
             spans()
         )
-            .prop_map(|(exit, reason, error, to, held)| Change::Left {
-                exit,
+            .prop_map(|(removal, reason, error, to, held)| Change::Left {
+                removal,
                 reason,
                 error,
                 to,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use quorate_core::event::{Change, Event, Returned};
 use quorate_core::ids::{QueueId, QueueName};
-use quorate_core::outcome::Exit;
+use quorate_core::outcome::RemovalReason;
 
 use super::histogram::Spans;
 
@@ -110,7 +110,9 @@ impl Counts {
     fn count(&mut self, change: &Change) {
         match change {
             Change::Published { .. } => self.entered[0] += 1,
-            Change::Arrived { exit, .. } => self.entered[if *exit == Exit::Moved { 2 } else { 1 }] += 1,
+            Change::Arrived { removal, .. } => {
+                self.entered[if *removal == RemovalReason::Moved { 2 } else { 1 }] += 1;
+            }
             Change::Leased {
                 waited: Some(waited), ..
             } => self.to_lease.record(waited.0),
@@ -163,7 +165,7 @@ mod tests {
 
     fn acked(held: u64) -> Change {
         Change::Left {
-            exit: Exit::Acked,
+            removal: RemovalReason::Acked,
             reason: None,
             error: String::new(),
             to: Vec::new(),
@@ -192,7 +194,7 @@ mod tests {
                 2,
                 Change::Arrived {
                     from: QueueName::new("p").unwrap(),
-                    exit: Exit::DeadLettered,
+                    removal: RemovalReason::DeadLettered,
                 },
             ),
             event(1, returned(Returned::SessionEnded)),
@@ -200,7 +202,7 @@ mod tests {
             event(
                 1,
                 Change::Left {
-                    exit: Exit::DeadLettered,
+                    removal: RemovalReason::DeadLettered,
                     reason: Some(DeadReason::Rejected),
                     error: String::new(),
                     to: vec![],

@@ -1,9 +1,9 @@
 //! The model's dead-lettering and dead-letter backlog.
 
-use quorate_core::command::Labels;
+use quorate_core::command::RoutingFields;
 use quorate_core::effect::{DeadLetter, DeadReason};
 use quorate_core::ids::{QueueId, Timestamp};
-use quorate_core::outcome::Exit;
+use quorate_core::outcome::RemovalReason;
 
 use super::{Message, Model, State};
 
@@ -21,9 +21,9 @@ pub(super) struct Retry {
 
 enum Fate {
     Goes(Vec<QueueId>),
-    WaitsForRoom,
+    WaitsForCapacity,
     WaitsAlone,
-    Stays,
+    Blocked,
 }
 
 impl Model {
@@ -32,11 +32,11 @@ impl Model {
         settings.dead_letter_queue.is_some() || settings.dead_letter_exchange.is_some()
     }
 
-    pub(super) fn dead_letter(&mut self, i: usize, reason: DeadReason, making_room: &[QueueId]) {
-        match self.fate(i, making_room) {
-            Fate::Goes(targets) => self.send(i, reason, &targets, making_room),
-            Fate::WaitsForRoom | Fate::WaitsAlone => self.die(i, reason, true),
-            Fate::Stays => self.die(i, reason, false),
+    pub(super) fn dead_letter(&mut self, i: usize, reason: DeadReason, evicting: &[QueueId]) {
+        match self.fate(i, evicting) {
+            Fate::Goes(targets) => self.send(i, reason, &targets, evicting),
+            Fate::WaitsForCapacity | Fate::WaitsAlone => self.die(i, reason, true),
+            Fate::Blocked => self.die(i, reason, false),
         }
         self.follow_backlogs();
     }
@@ -47,20 +47,20 @@ impl Model {
         self.messages[i].redrive = None;
     }
 
-    fn fate(&mut self, i: usize, making_room: &[QueueId]) -> Fate {
+    fn fate(&mut self, i: usize, evicting: &[QueueId]) -> Fate {
         let message = self.messages[i].clone();
         let settings = self.queues[self.by_id(message.queue)].settings.clone();
         let found = match (settings.dead_letter_queue, settings.dead_letter_exchange) {
-            (None, None) => return Fate::Stays,
+            (None, None) => return Fate::Blocked,
             (Some(name), _) => match self.queue(&name) {
                 Ok(target) => vec![self.queues[target].id],
-                Err(_) => return Fate::WaitsForRoom,
+                Err(_) => return Fate::WaitsForCapacity,
             },
             (None, Some(name)) => {
                 if self.exchanges.iter().all(|exchange| exchange.name != name) {
-                    return Fate::WaitsForRoom;
+                    return Fate::WaitsForCapacity;
                 }
-                let found = self.route(&name, &self.labels_of_letter(&message), false);
+                let found = self.route(&name, &self.routing_fields_of_letter(&message), false);
                 if found.is_empty() {
                     return Fate::WaitsAlone;
                 }
@@ -68,11 +68,11 @@ impl Model {
             }
         };
         let circular = |target: &QueueId| {
-            *target == message.queue || message.deaths.contains(target) || making_room.contains(target)
+            *target == message.queue || message.deaths.contains(target) || evicting.contains(target)
         };
         let targets: Vec<QueueId> = found.into_iter().filter(|target| !circular(target)).collect();
         if targets.is_empty() {
-            return Fate::Stays;
+            return Fate::Blocked;
         }
         let too_small = |target: &QueueId| {
             let most = self.queues[self.by_id(*target)].settings.bytes_max;
@@ -81,40 +81,40 @@ impl Model {
         if targets.iter().any(too_small) {
             return Fate::WaitsAlone;
         }
-        let has_room = |target: &QueueId| {
+        let has_capacity = |target: &QueueId| {
             let promised = self.promised.iter().filter(|(promised, ..)| promised == target);
             let (count, bytes) = promised.fold((1, u64::from(message.bytes)), |sum, (_, count, bytes)| {
                 (sum.0 + count, sum.1 + bytes)
             });
             self.fits(*target, count, bytes)
         };
-        if targets.iter().all(has_room) {
+        if targets.iter().all(has_capacity) {
             Fate::Goes(targets)
         } else {
-            Fate::WaitsForRoom
+            Fate::WaitsForCapacity
         }
     }
 
-    fn labels_of_letter(&self, message: &Message) -> Labels {
+    fn routing_fields_of_letter(&self, message: &Message) -> RoutingFields {
         let queue = &self.queues[self.by_id(message.queue)];
-        let (own, headers) = message.address.clone().unwrap_or_default();
+        let (own, headers) = message.routing_info.clone().unwrap_or_default();
         let key = queue.settings.dead_letter_routing_key.clone().or(own);
-        Labels {
+        RoutingFields {
             routing_key: key.unwrap_or_else(|| queue.name.as_str().to_owned()),
             headers,
-            ..Labels::default()
+            ..RoutingFields::default()
         }
     }
 
-    fn send(&mut self, i: usize, reason: DeadReason, targets: &[QueueId], making_room: &[QueueId]) {
+    fn send(&mut self, i: usize, reason: DeadReason, targets: &[QueueId], evicting: &[QueueId]) {
         let message = self.messages[i].clone();
         let q = self.by_id(message.queue);
         if let Some(exchange) = self.queues[q].settings.dead_letter_exchange.clone() {
-            self.route(&exchange, &self.labels_of_letter(&message), true);
+            self.route(&exchange, &self.routing_fields_of_letter(&message), true);
         }
         self.messages.remove(i);
         self.leave_group(message.queue, &message.group);
-        self.remember_exit(&message, Exit::DeadLettered);
+        self.remember_removal(&message, RemovalReason::DeadLettered);
         self.queues[q].gone.dead_lettered += 1;
         self.follow_backlogs();
         let letter = Message {
@@ -141,7 +141,7 @@ impl Model {
         }
         self.under_way.push(letter.id);
         for target in targets {
-            self.make_room(*target, 1, bytes, making_room);
+            self.evict_to_fit(*target, 1, bytes, evicting);
             let its = (*target, 1, bytes);
             let place = self.promised.iter().rposition(|promised| *promised == its);
             self.promised.remove(place.unwrap());
@@ -203,7 +203,7 @@ impl Model {
                 self.send(i, reason, &targets, &[]);
                 self.set_retry(queue, self.now, position + 1, passed_over);
             }
-            Fate::Stays => {
+            Fate::Blocked => {
                 self.die(i, reason, false);
                 self.set_retry(queue, self.now, position + 1, passed_over);
             }
@@ -211,7 +211,7 @@ impl Model {
                 self.set_retry(queue, self.now, position + 1, passed_over + 1);
             }
             Fate::WaitsAlone => self.set_retry(queue, self.now + RETRY, position, 0),
-            Fate::WaitsForRoom => self.set_retry(queue, self.now + RETRY, 0, 0),
+            Fate::WaitsForCapacity => self.set_retry(queue, self.now + RETRY, 0, 0),
         }
         self.follow_backlogs();
     }

@@ -2,7 +2,7 @@
 
 use quorate_core::command::NewMessage;
 use quorate_core::ids::{ExchangeName, MessageId, Millis, QueueId};
-use quorate_core::outcome::{Duplicate, Exit, MessageState};
+use quorate_core::outcome::{Duplicate, MessageState, RemovalReason};
 
 use super::{Due, Message, Model};
 
@@ -14,7 +14,7 @@ const SWEEP: u64 = 10_000;
 
 /// A dedup id that was published.
 #[derive(Clone)]
-pub(super) struct Remembered {
+pub(super) struct DedupEntry {
     id: String,
     at: u64,
     first: MessageId,
@@ -33,17 +33,20 @@ pub(super) struct Windows {
 struct Window {
     time: u64,
     count: usize,
-    remembered: Vec<Remembered>,
+    remembered: Vec<DedupEntry>,
     /// Messages that it knew.
     hits: u64,
 }
 
 pub(super) fn dedup_id(message: &NewMessage) -> &str {
-    message.labels.as_ref().map_or("", |labels| &labels.dedup_id)
+    message
+        .routing_fields
+        .as_ref()
+        .map_or("", |routing_fields| &routing_fields.dedup_id)
 }
 
 impl Window {
-    fn new(remembered: &[Remembered], time: Millis, count: u32) -> Self {
+    fn new(remembered: &[DedupEntry], time: Millis, count: u32) -> Self {
         Self {
             time: time.0,
             count: count as usize,
@@ -52,14 +55,14 @@ impl Window {
         }
     }
 
-    fn find(&mut self, id: &str, now: u64) -> Option<Remembered> {
-        let known = |r: &&Remembered| r.id == id && now < r.at + self.time;
+    fn find(&mut self, id: &str, now: u64) -> Option<DedupEntry> {
+        let known = |r: &&DedupEntry| r.id == id && now < r.at + self.time;
         let found = self.remembered.iter().rev().take(self.count).find(known).cloned();
         self.hits += u64::from(found.is_some());
         found
     }
 
-    fn remember(&mut self, remembered: Remembered) {
+    fn remember(&mut self, remembered: DedupEntry) {
         if self.time == 0 {
             return;
         }
@@ -128,7 +131,7 @@ impl Model {
         message: &NewMessage,
         number: usize,
         route: &mut Vec<QueueId>,
-    ) -> Option<Remembered> {
+    ) -> Option<DedupEntry> {
         let id = dedup_id(message);
         let Windows { queues, exchanges } = windows;
         let mut exchange = exchanges.iter_mut().find(|(name, _)| exchange == Some(name));
@@ -150,7 +153,7 @@ impl Model {
             return Some(knowing.remove(0));
         };
         let delayed = message.delay.0 > 0 || message.deliver_at.0 > self.now;
-        let remembered = |queue| Remembered {
+        let remembered = |queue| DedupEntry {
             id: id.to_owned(),
             at: self.now,
             first: MessageId {
@@ -223,19 +226,19 @@ impl Model {
     }
 
     /// Where it is now; how it was last known to be if it is not there.
-    fn state_of(&self, remembered: &Remembered) -> MessageState {
+    fn state_of(&self, remembered: &DedupEntry) -> MessageState {
         let its = |m: &&Message| m.queue == remembered.queue && m.id == remembered.first;
         let message = self.messages.iter().rev().find(its);
         message.map_or(remembered.state, Message::state)
     }
 
     /// A message left its queue.
-    pub(super) fn remember_exit(&mut self, message: &Message, exit: Exit) {
+    pub(super) fn remember_removal(&mut self, message: &Message, removal: RemovalReason) {
         let queues = self.queues.iter_mut().map(|queue| &mut queue.remembered);
         let exchanges = self.exchanges.iter_mut().map(|exchange| &mut exchange.remembered);
         for remembered in queues.chain(exchanges).flatten() {
             if (remembered.first, remembered.queue) == (message.id, message.queue) {
-                remembered.state = MessageState::Gone(exit);
+                remembered.state = MessageState::Gone(removal);
             }
         }
     }

@@ -14,7 +14,7 @@ mod routing;
 
 use std::collections::BTreeMap;
 
-use dedup::{Remembered, dedup_id};
+use dedup::{DedupEntry, dedup_id};
 use order::{Turns, group};
 use quorate_core::command::{
     Command, Destination, NewMessage, Overflow, Publish, Request, Settings, SettingsPatch, Settlement,
@@ -25,7 +25,7 @@ use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
     RequestId, SessionId, Timestamp, Token,
 };
-use quorate_core::outcome::{Exit, Outcome, Rejection, Reply, Settled};
+use quorate_core::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use quorate_core::{Applied, QueueCounts, Repeated};
 
 const SESSION_GRACE: u64 = 10_000;
@@ -63,7 +63,7 @@ pub(crate) struct Queue {
     pub(crate) paused: bool,
     active: Option<(SessionId, ConsumerId)>,
     turns: Turns,
-    remembered: Vec<Remembered>,
+    remembered: Vec<DedupEntry>,
     gone: QueueCounts,
     retry: Option<dead_letter::Retry>,
 }
@@ -89,7 +89,7 @@ pub(crate) struct Message {
     dedup_id: String,
     redrive: Option<Box<operate::Redrive>>,
     /// Routing key and headers, if an exchange may want to know.
-    address: Option<(Option<String>, BTreeMap<String, String>)>,
+    routing_info: Option<(Option<String>, BTreeMap<String, String>)>,
 }
 
 impl Message {
@@ -421,7 +421,7 @@ impl Model {
                 };
                 let mut count = 0;
                 while let Some(i) = self.messages.iter().position(|m| m.queue == queue && goes(m)) {
-                    self.drop_message(i, Exit::Deleted);
+                    self.drop_message(i, RemovalReason::Deleted);
                     count += 1;
                 }
                 Ok(Reply::Purged { count })
@@ -636,7 +636,7 @@ impl Model {
             self.answer(client, sequence, Vec::new());
         }
         while let Some(i) = self.messages.iter().position(|m| m.queue == id) {
-            self.drop_message(i, Exit::Deleted);
+            self.drop_message(i, RemovalReason::Deleted);
         }
         self.queues.remove(q);
         self.unbind_all(&Destination::Queue(name.clone()));
@@ -677,7 +677,7 @@ impl Model {
                 deaths: Vec::new(),
                 dedup_id: dedup_id(message).to_owned(),
                 redrive: None,
-                address: address(publish, message, settings),
+                routing_info: routing_info(publish, message, settings),
             },
         );
     }
@@ -716,12 +716,12 @@ impl Model {
             && (settings.bytes_max == 0 || held_bytes + bytes <= settings.bytes_max)
     }
 
-    fn make_room(&mut self, queue: QueueId, count: u64, bytes: u64, making_room: &[QueueId]) {
+    fn evict_to_fit(&mut self, queue: QueueId, count: u64, bytes: u64, evicting: &[QueueId]) {
         let settings = self.queues[self.by_id(queue)].settings.clone();
         if settings.overflow == Overflow::Reject {
             return;
         }
-        let chain = [making_room, &[queue]].concat();
+        let chain = [evicting, &[queue]].concat();
         loop {
             let live = self
                 .messages
@@ -736,7 +736,7 @@ impl Model {
                 Some(i) if full && self.sends_dead_letters(queue) => {
                     self.dead_letter(i, DeadReason::DroppedByLimit, &chain);
                 }
-                Some(i) if full => self.drop_message(i, Exit::Dropped),
+                Some(i) if full => self.drop_message(i, RemovalReason::Dropped),
                 _ => return,
             }
         }
@@ -774,23 +774,23 @@ impl Model {
         if self.sends_dead_letters(self.messages[i].queue) {
             self.dead_letter(i, DeadReason::Expired, &[]);
         } else {
-            self.drop_message(i, Exit::Expired);
+            self.drop_message(i, RemovalReason::Expired);
         }
     }
 
-    fn drop_message(&mut self, i: usize, exit: Exit) {
+    fn drop_message(&mut self, i: usize, removal: RemovalReason) {
         let message = self.messages.remove(i);
         self.leave_group(message.queue, &message.group);
-        self.remember_exit(&message, exit);
+        self.remember_removal(&message, removal);
         let q = self.by_id(message.queue);
         let gone = &mut self.queues[q].gone;
-        match exit {
-            Exit::Acked => gone.acked += 1,
-            Exit::Expired => gone.expired += 1,
-            Exit::DeadLettered => gone.dead_lettered += 1,
-            Exit::Dropped => gone.dropped += 1,
-            Exit::Deleted => gone.deleted += 1,
-            Exit::Moved => gone.moved += 1,
+        match removal {
+            RemovalReason::Acked => gone.acked += 1,
+            RemovalReason::Expired => gone.expired += 1,
+            RemovalReason::DeadLettered => gone.dead_lettered += 1,
+            RemovalReason::Dropped => gone.dropped += 1,
+            RemovalReason::Deleted => gone.deleted += 1,
+            RemovalReason::Moved => gone.moved += 1,
         }
         self.follow_backlogs();
         let mut others = self
@@ -897,9 +897,11 @@ impl Model {
         queues.sort();
         for queue in queues {
             let mut shares: Vec<(ClientId, u64, Vec<Leased>)> = Vec::new();
-            while let (Some(i), Some(taker)) = (self.first_ready(queue), self.next_taker(queue, &shares)) {
+            while let (Some(i), Some(recipient)) =
+                (self.first_ready(queue), self.next_recipient(queue, &shares))
+            {
                 let turn = self.turn();
-                match taker {
+                match recipient {
                     Err(c) => {
                         let (session, consumer) = (self.consumers[c].session, self.consumers[c].id);
                         self.consumers[c].turn = turn;
@@ -931,18 +933,18 @@ impl Model {
         }
     }
 
-    fn next_taker(
+    fn next_recipient(
         &self,
         queue: QueueId,
         shares: &[(ClientId, u64, Vec<Leased>)],
     ) -> Option<Result<usize, usize>> {
-        let mut takers = Vec::new();
+        let mut recipients = Vec::new();
         let waiters = self.waiters.iter().enumerate().filter(|(_, w)| w.queue == queue);
         for (w, waiter) in waiters.filter(|_| self.may_take(queue, None)) {
             let RequestId { client, sequence, .. } = waiter.request;
             let share = shares.iter().find(|s| (s.0, s.1) == (client, sequence));
             if share.map_or(0, |share| share.2.len()) < waiter.count {
-                takers.push((0, waiter.turn, Ok(w)));
+                recipients.push((0, waiter.turn, Ok(w)));
             }
         }
         for (c, consumer) in self
@@ -954,13 +956,13 @@ impl Model {
             let session = &self.sessions[self.session(consumer.session).unwrap()];
             let can_take = self.in_flight(consumer) < consumer.credit && self.may_take(queue, Some(consumer));
             if session.orphaned_until.is_none() && can_take && self.isolation_allows(consumer) {
-                takers.push((-i64::from(consumer.priority), consumer.turn, Err(c)));
+                recipients.push((-i64::from(consumer.priority), consumer.turn, Err(c)));
             }
         }
-        takers
+        recipients
             .into_iter()
             .min_by_key(|(below, turn, _)| (*below, *turn))
-            .map(|(_, _, taker)| taker)
+            .map(|(_, _, recipient)| recipient)
     }
 
     fn in_flight(&self, consumer: &Consumer) -> u32 {
@@ -1000,7 +1002,7 @@ impl Model {
         let queue = self.messages[i].queue;
         let mut leased_until = None;
         match &settlement.verdict {
-            Verdict::Ack => self.drop_message(i, Exit::Acked),
+            Verdict::Ack => self.drop_message(i, RemovalReason::Acked),
             Verdict::Nack { delay, reason } => self.fail(i, reason, *delay),
             Verdict::Release => self.put_back(i, 0),
             Verdict::DeadLetter { reason } => {
@@ -1279,16 +1281,16 @@ fn checked(settings: Settings) -> Result<Settings, Rejection> {
 }
 
 /// What a message's queue keeps for its dead-letter exchange.
-fn address(
+fn routing_info(
     publish: &Publish,
     message: &NewMessage,
     settings: &Settings,
 ) -> Option<(Option<String>, BTreeMap<String, String>)> {
     settings.dead_letter_exchange.as_ref()?;
-    let labels = message.labels.as_deref().cloned().unwrap_or_default();
+    let routing_fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
     let key = match publish.target {
-        Target::Queue(_) if labels.routing_key.is_empty() => None,
-        _ => Some(labels.routing_key),
+        Target::Queue(_) if routing_fields.routing_key.is_empty() => None,
+        _ => Some(routing_fields.routing_key),
     };
-    Some((key, labels.headers))
+    Some((key, routing_fields.headers))
 }

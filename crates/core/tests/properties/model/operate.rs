@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_core::command::{Operation, Selector};
 use quorate_core::effect::DeadLetter;
 use quorate_core::ids::{MessageId, QueueId, QueueName};
-use quorate_core::outcome::{Exit, MessageState, Outcome, Rejection, Reply};
+use quorate_core::outcome::{MessageState, Outcome, Rejection, RemovalReason, Reply};
 
 use super::{Message, Model, State, invalid};
 
@@ -85,7 +85,7 @@ impl Model {
             return Err(refused(&message));
         }
         match operation {
-            Operation::Delete => self.drop_message(i, Exit::Deleted),
+            Operation::Delete => self.drop_message(i, RemovalReason::Deleted),
             Operation::Move { to } => {
                 let moved = Message {
                     failures: 0,
@@ -171,8 +171,8 @@ impl Model {
             return Ok(target_id);
         }
         let bytes = u64::from(message.bytes);
-        self.ensure_room(message.queue, bytes)?;
-        self.make_room(message.queue, 1, bytes, &[]);
+        self.ensure_capacity(message.queue, bytes)?;
+        self.evict_to_fit(message.queue, 1, bytes, &[]);
         let i = self.find(message.queue, message.position);
         free.expires_at = self.life_from_now(message.queue);
         self.messages[i] = free;
@@ -214,17 +214,17 @@ impl Model {
         let live = !matches!(moved.state, State::Dead { .. });
         let bytes = u64::from(moved.bytes);
         if live {
-            self.ensure_room(target, bytes)?;
+            self.ensure_capacity(target, bytes)?;
         }
         let message = self.messages.remove(i);
         self.leave_group(message.queue, &message.group);
-        self.remember_exit(&message, Exit::Moved);
+        self.remember_removal(&message, RemovalReason::Moved);
         let q = self.by_id(message.queue);
         self.queues[q].gone.moved += 1;
         self.follow_backlogs();
         self.under_way.push(message.id);
         if live {
-            self.make_room(target, 1, bytes, &[]);
+            self.evict_to_fit(target, 1, bytes, &[]);
         }
         let expires_at = self.life_from_now(target);
         self.enter(target, Message { expires_at, ..moved });
@@ -233,7 +233,7 @@ impl Model {
         Ok(())
     }
 
-    fn ensure_room(&self, queue: QueueId, bytes: u64) -> Result<(), Rejection> {
+    fn ensure_capacity(&self, queue: QueueId, bytes: u64) -> Result<(), Rejection> {
         if self.fits(queue, 1, bytes) {
             return Ok(());
         }

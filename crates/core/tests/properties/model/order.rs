@@ -35,7 +35,10 @@ impl Turns {
 }
 
 pub(super) fn group(message: &NewMessage) -> &str {
-    message.labels.as_ref().map_or("", |labels| &labels.group)
+    message
+        .routing_fields
+        .as_ref()
+        .map_or("", |routing_fields| &routing_fields.group)
 }
 
 fn stride(settings: &Settings, group: &str) -> u64 {

@@ -121,10 +121,11 @@ impl Model {
             Some(n),
         ) = (&publish.target, unroutable.first())
         {
-            let labels = messages[*n as usize].labels.as_deref();
+            let routing_fields = messages[*n as usize].routing_fields.as_deref();
             return Err(Rejection::Unroutable {
                 exchange: name.clone(),
-                routing_key: labels.map_or(String::new(), |labels| labels.routing_key.clone()),
+                routing_key: routing_fields
+                    .map_or(String::new(), |routing_fields| routing_fields.routing_key.clone()),
             });
         }
         let duplicates = self.deduplicate(windows, exchange, messages, first, &mut routes);
@@ -175,7 +176,7 @@ impl Model {
         }
         for need in plan.needs {
             let (id, count, sum) = need;
-            self.make_room(id, count, sum, &[]);
+            self.evict_to_fit(id, count, sum, &[]);
             let place = self.promised.iter().position(|promised| *promised == need);
             self.promised.remove(place.unwrap());
             for n in (0..routes.len()).filter(|n| routes[*n].contains(&id)) {

@@ -1,14 +1,14 @@
 //! The model's exchanges: lists of bindings, scanned linearly.
 
 use quorate_core::command::{
-    Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch, Labels,
-    NewMessage,
+    Binding, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch, NewMessage,
+    RoutingFields,
 };
 use quorate_core::ids::{ExchangeName, QueueId, QueueName};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
 
 use super::Model;
-use super::dedup::Remembered;
+use super::dedup::DedupEntry;
 
 pub(crate) struct Exchange {
     pub(crate) name: ExchangeName,
@@ -17,7 +17,7 @@ pub(crate) struct Exchange {
     pub(crate) received: u64,
     pub(crate) unroutable: u64,
     pub(crate) duplicates: u64,
-    pub(super) remembered: Vec<Remembered>,
+    pub(super) remembered: Vec<DedupEntry>,
     pub(crate) bindings: Vec<Binding>,
 }
 
@@ -113,15 +113,21 @@ impl Model {
         counted: bool,
     ) -> Result<Vec<Vec<QueueId>>, Rejection> {
         self.exchange(name)?;
-        let labels = |message: &NewMessage| message.labels.as_deref().cloned().unwrap_or_default();
+        let routing_fields =
+            |message: &NewMessage| message.routing_fields.as_deref().cloned().unwrap_or_default();
         let routes = messages
             .iter()
-            .map(|message| self.route(name, &labels(message), counted));
+            .map(|message| self.route(name, &routing_fields(message), counted));
         Ok(routes.collect())
     }
 
     /// Goes from exchange to exchange until there is nowhere new.
-    pub(super) fn route(&mut self, name: &ExchangeName, labels: &Labels, counted: bool) -> Vec<QueueId> {
+    pub(super) fn route(
+        &mut self,
+        name: &ExchangeName,
+        routing_fields: &RoutingFields,
+        counted: bool,
+    ) -> Vec<QueueId> {
         let mut exchanges = vec![name.clone()];
         let mut queues: Vec<QueueName> = Vec::new();
         let mut done = 0;
@@ -132,7 +138,7 @@ impl Model {
             let fitting: Vec<&Binding> = exchange
                 .bindings
                 .iter()
-                .filter(|binding| fits(exchange.kind, binding, labels))
+                .filter(|binding| fits(exchange.kind, binding, routing_fields))
                 .collect();
             let mut next: Vec<ExchangeName> = Vec::new();
             for binding in &fitting {
@@ -167,16 +173,16 @@ impl Model {
     }
 }
 
-fn fits(kind: ExchangeKind, binding: &Binding, labels: &Labels) -> bool {
+fn fits(kind: ExchangeKind, binding: &Binding, routing_fields: &RoutingFields) -> bool {
     match kind {
-        ExchangeKind::Direct => binding.routing_key == labels.routing_key,
+        ExchangeKind::Direct => binding.routing_key == routing_fields.routing_key,
         ExchangeKind::Fanout => true,
-        ExchangeKind::Topic => matches(&words(&binding.routing_key), &words(&labels.routing_key)),
+        ExchangeKind::Topic => matches(&words(&binding.routing_key), &words(&routing_fields.routing_key)),
         ExchangeKind::Headers => match &binding.headers {
             None => true,
             Some(HeaderMatch { any, headers }) => {
                 let has = |(name, value): (&String, &Option<String>)| {
-                    labels
+                    routing_fields
                         .headers
                         .iter()
                         .any(|(n, v)| n == name && value.as_ref().is_none_or(|value| v == value))

@@ -7,13 +7,13 @@ use crate::ids::QueueId;
 /// A set that pops its lowest id first. Nearly every command touches one queue, several times, and that case needs no
 /// tree.
 #[derive(Debug, Default)]
-pub(crate) struct Touched {
+pub(crate) struct DirtyQueues {
     /// None only if there are no others.
     lowest: Option<QueueId>,
     others: BTreeSet<QueueId>,
 }
 
-impl Touched {
+impl DirtyQueues {
     pub(crate) fn insert(&mut self, queue: QueueId) {
         let lowest = self.lowest.get_or_insert(queue);
         if *lowest != queue {
@@ -40,16 +40,16 @@ mod tests {
     proptest! {
         #[test]
         fn it_does_what_a_plain_set_does(steps in prop::collection::vec(prop::option::of(0..5_u64), 0..50)) {
-            let (mut touched, mut plain) = (Touched::default(), BTreeSet::new());
+            let (mut dirty_queues, mut plain) = (DirtyQueues::default(), BTreeSet::new());
             for step in steps {
                 match step.map(QueueId) {
                     Some(queue) => {
-                        touched.insert(queue);
+                        dirty_queues.insert(queue);
                         plain.insert(queue);
                     }
-                    None => prop_assert_eq!(touched.pop_first(), plain.pop_first()),
+                    None => prop_assert_eq!(dirty_queues.pop_first(), plain.pop_first()),
                 }
-                prop_assert_eq!(touched.is_empty(), plain.is_empty());
+                prop_assert_eq!(dirty_queues.is_empty(), plain.is_empty());
             }
         }
     }

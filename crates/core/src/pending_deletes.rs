@@ -11,33 +11,33 @@ use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::event::{Change, Event};
 use crate::ids::{QueueId, QueueName};
-use crate::limits::BURIED_PER_ENTRY_MAX;
-use crate::outcome::Exit;
+use crate::limits::PENDING_DELETES_PER_ENTRY_MAX;
+use crate::outcome::RemovalReason;
 use crate::queue::{Holder, Lease, Pages, Record, State, Tally};
 
 /// The pending deletes, oldest first. Each has at least one record.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Graves {
-    pub(crate) queue: VecDeque<Grave>,
+pub(crate) struct PendingDeletes {
+    pub(crate) queue: VecDeque<PendingDelete>,
 }
 
 /// Records that belong to no queue any more.
 #[derive(Clone, Debug)]
-pub(crate) struct Grave {
-    pub(crate) head: GraveHead,
+pub(crate) struct PendingDelete {
+    pub(crate) head: PendingDeleteHead,
     pub(crate) records: Pages<Record>,
 }
 
 /// The queue that a pending delete's records came from. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GraveHead {
+pub(crate) struct PendingDeleteHead {
     pub(crate) queue: QueueId,
     pub(crate) name: QueueName,
 }
 
 impl Broker {
     /// Moves the `count` messages in the selected states from a queue to the pending deletes.
-    pub(crate) fn bury(&mut self, id: QueueId, count: u64, buried: impl Fn(&State) -> bool) {
+    pub(crate) fn defer_delete(&mut self, id: QueueId, count: u64, deleted: impl Fn(&State) -> bool) {
         if count == 0 {
             return;
         }
@@ -45,34 +45,37 @@ impl Broker {
         // Move whichever is smaller: the removed records or the remaining ones.
         let few = count < queue.tallies.all().count / 2;
         let records = std::mem::take(&mut queue.records);
-        if buried(&State::Ready) {
+        if deleted(&State::Ready) {
             queue.order.ready.clear();
         }
         let mut fewer = Vec::new();
         for (position, record) in records.iter() {
-            let goes = buried(&record.state);
+            let goes = deleted(&record.state);
             if goes == few {
                 fewer.push(position);
             }
             if goes {
-                self.strike_buried(id, position, record);
+                self.unindex_deleted(id, position, record);
             }
         }
         let (taken_out, left) = parted(records, fewer);
-        let (grave, staying) = if few { (taken_out, left) } else { (left, taken_out) };
+        let (pending_delete, staying) = if few { (taken_out, left) } else { (left, taken_out) };
         let queue = self.held_mut(id);
         queue.records = staying;
         queue.head.totals.deleted += count;
-        let head = GraveHead {
+        let head = PendingDeleteHead {
             queue: id,
             name: queue.head.name.clone(),
         };
-        self.graves.queue.push_back(Grave { head, records: grave });
+        self.pending_deletes.queue.push_back(PendingDelete {
+            head,
+            records: pending_delete,
+        });
         self.follow_backlog(id);
     }
 
     /// Removes a message from all indexes and counters of its queue.
-    fn strike_buried(&mut self, id: QueueId, position: u64, record: &Record) {
+    fn unindex_deleted(&mut self, id: QueueId, position: u64, record: &Record) {
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
         let tally = queue.tallies.of_mut(&record.state);
         *tally = tally.minus(Tally::of(record));
@@ -80,18 +83,18 @@ impl Broker {
         if record.group != 0 {
             queue.groups.strike(position, record, &queue.head);
             queue.groups.leave(record.group);
-            self.touched.insert(id);
+            self.dirty_queues.insert(id);
         }
         if let Some(at) = record.due() {
             self.deadlines.remove(at, Due::Message { queue: id, position });
         }
         queue.lookup.remove(position, record);
-        queue.dedup.left(id, record, Exit::Deleted);
-        self.exchanges.message_left(id, record, Exit::Deleted);
+        queue.dedup.left(id, record, RemovalReason::Deleted);
+        self.exchanges.message_left(id, record, RemovalReason::Deleted);
         queue.backlog.remove(&position);
         if !queue.isolated.is_empty() {
             queue.isolated.remove(&position);
-            self.touched.insert(id);
+            self.dirty_queues.insert(id);
         }
         if let State::Leased(Lease {
             holder: Holder::Consumer { session, consumer },
@@ -103,9 +106,9 @@ impl Broker {
     }
 
     /// Drops the contents of pending deletes, up to the limit of one entry, and emits an event for each message.
-    pub(crate) fn drop_buried(&mut self) {
-        for _ in 0..BURIED_PER_ENTRY_MAX {
-            let Some(Grave { head, records }) = self.graves.queue.front_mut() else {
+    pub(crate) fn drop_pending_deletes(&mut self) {
+        for _ in 0..PENDING_DELETES_PER_ENTRY_MAX {
+            let Some(PendingDelete { head, records }) = self.pending_deletes.queue.front_mut() else {
                 return;
             };
             let position = records.first_position().expect("no grave is empty");
@@ -114,10 +117,10 @@ impl Broker {
                 message: record.id,
                 queue: head.queue,
                 queue_name: head.name.clone(),
-                change: Change::left(Exit::Deleted),
+                change: Change::left(RemovalReason::Deleted),
             });
             if records.first_position().is_none() {
-                self.graves.queue.pop_front();
+                self.pending_deletes.queue.pop_front();
             }
             self.drop_content(&record);
         }

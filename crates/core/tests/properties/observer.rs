@@ -14,14 +14,14 @@ use quorate_core::command::{Command, NewMessage, Operation, Publish, Settings, S
 use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueId, Timestamp, Token};
-use quorate_core::outcome::{Exit, Outcome, Published, Rejection, Reply, Settled};
+use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply, Settled};
 use quorate_core::{Applied, Broker};
 
 use crate::random_log::Entry;
 
 /// What was seen so far.
 #[derive(Default)]
-pub(crate) struct Witness {
+pub(crate) struct Observer {
     now: Timestamp,
     /// The settings of each queue before the current entry.
     settings: BTreeMap<QueueId, Settings>,
@@ -33,7 +33,7 @@ pub(crate) struct Witness {
     acked: BTreeSet<(QueueId, MessageId)>,
     /// By the number of the grant.
     leases: BTreeMap<u64, Lease>,
-    dedup_ids: BTreeMap<(QueueId, String), Sighting>,
+    dedup_ids: BTreeMap<(QueueId, String), DedupUse>,
     /// How many copies have entered anywhere.
     entered: u64,
 }
@@ -68,7 +68,7 @@ struct Lease {
 
 /// The last message of a dedup id, and the narrowest window of its queue since.
 #[derive(Clone, Copy, Debug)]
-struct Sighting {
+struct DedupUse {
     at: Timestamp,
     window: Millis,
     count_max: u64,
@@ -89,7 +89,7 @@ impl Lease {
     }
 }
 
-impl Witness {
+impl Observer {
     /// Checks an entry and its results; `broker` has applied it. An error starts with the number of the violated
     /// invariant.
     pub(crate) fn see(&mut self, entry: &Entry, applied: &Applied, broker: &Broker) -> Result<(), String> {
@@ -158,7 +158,7 @@ impl Witness {
             matches!(
                 change,
                 Change::Left {
-                    exit: Exit::Acked,
+                    removal: RemovalReason::Acked,
                     ..
                 }
             )
@@ -357,12 +357,12 @@ impl Witness {
                 (copy.ready, copy.due, copy.expires, copy.failures) = (true, None, None, Some(0));
             }
             Change::RedriveUndone => copy.ready = false,
-            Change::Left { exit, reason, .. } => {
+            Change::Left { removal, reason, .. } => {
                 if *reason == Some(DeadReason::DeliveriesMax) && copy.grant.is_some() {
                     self.check_attempts_left(event, copy, false)?;
                 }
                 self.end_lease(copy);
-                if *exit == Exit::Acked {
+                if *removal == RemovalReason::Acked {
                     self.acked.insert((event.queue, event.message));
                 }
                 return Ok(true);
@@ -499,7 +499,7 @@ impl Witness {
         let Some(settings) = self.settings.get(&queue) else {
             return Ok(());
         };
-        let sighting = Sighting {
+        let dedup_use = DedupUse {
             at: self.now,
             window: settings.dedup_window,
             count_max: settings.dedup_count_max.into(),
@@ -509,7 +509,7 @@ impl Witness {
         for (_, seen) in of_queue.take_while(|((other, _), _)| *other == queue) {
             seen.others += 1;
         }
-        let before = self.dedup_ids.insert((queue, dedup_id.to_owned()), sighting);
+        let before = self.dedup_ids.insert((queue, dedup_id.to_owned()), dedup_use);
         let known = before.filter(|seen| {
             // Itself among the others.
             seen.others <= seen.count_max && self.now.0 < seen.at.0 + seen.window.0
@@ -612,7 +612,7 @@ fn check_moves(events: &[Event]) -> Result<(), String> {
     for event in events {
         match &event.change {
             Change::Left {
-                exit: Exit::DeadLettered | Exit::Moved,
+                removal: RemovalReason::DeadLettered | RemovalReason::Moved,
                 to,
                 ..
             } => {
@@ -639,7 +639,7 @@ fn comes_of_a_command(change: &Change) -> bool {
         Change::Published { .. } | Change::Extended { .. } | Change::Rescheduled { .. } => true,
         Change::Redriven | Change::RedriveUndone => true,
         Change::Returned { reason, .. } => matches!(reason, Returned::Nacked | Returned::Released),
-        Change::Left { exit, .. } => matches!(exit, Exit::Acked | Exit::Moved),
+        Change::Left { removal, .. } => matches!(removal, RemovalReason::Acked | RemovalReason::Moved),
         Change::Arrived { .. } | Change::Duplicate { .. } | Change::Due => false,
         Change::Leased { .. } | Change::Died { .. } => false,
     }

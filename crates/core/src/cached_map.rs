@@ -8,7 +8,7 @@ use std::ops::Index;
 
 /// Behaves like a `BTreeMap<K, V>`: neither the storage order nor the cache is observable.
 #[derive(Debug)]
-pub(crate) struct Table<K, V> {
+pub(crate) struct CachedMap<K, V> {
     /// In no order.
     rows: Vec<(K, V)>,
     /// Where each is among the rows.
@@ -17,7 +17,7 @@ pub(crate) struct Table<K, V> {
     recent: usize,
 }
 
-impl<K: Copy + Ord, V> Table<K, V> {
+impl<K: Copy + Ord, V> CachedMap<K, V> {
     #[inline]
     fn find(&self, key: &K) -> Option<usize> {
         match self.rows.get(self.recent) {
@@ -78,7 +78,7 @@ impl<K: Copy + Ord, V> Table<K, V> {
     }
 }
 
-impl<K: Copy + Ord, V> Index<&K> for Table<K, V> {
+impl<K: Copy + Ord, V> Index<&K> for CachedMap<K, V> {
     type Output = V;
 
     fn index(&self, key: &K) -> &V {
@@ -86,7 +86,7 @@ impl<K: Copy + Ord, V> Index<&K> for Table<K, V> {
     }
 }
 
-impl<K, V> Default for Table<K, V> {
+impl<K, V> Default for CachedMap<K, V> {
     fn default() -> Self {
         Self {
             rows: Vec::new(),
@@ -105,7 +105,7 @@ mod tests {
     proptest! {
         #[test]
         fn it_cannot_be_told_from_a_tree(steps in prop::collection::vec((0..4_u8, 0..8_u8), 0..200)) {
-            let (mut table, mut tree) = (Table::default(), BTreeMap::new());
+            let (mut table, mut tree) = (CachedMap::default(), BTreeMap::new());
             for (value, (step, key)) in steps.into_iter().enumerate() {
                 match step {
                     0 => prop_assert_eq!(table.insert(key, value), tree.insert(key, value)),

@@ -4,25 +4,25 @@ use std::collections::BTreeMap;
 
 use crate::broker::Broker;
 use crate::command::Overflow;
-use crate::dedup::Drafts;
+use crate::dedup::PendingIds;
 use crate::effect::DeadReason;
 use crate::ids::QueueId;
 use crate::limits::EXCESS_DROPPED_MAX;
-use crate::outcome::{Exit, Rejection};
+use crate::outcome::{Rejection, RemovalReason};
 use crate::queue::Tally;
 
 /// The reservations of plans that are not executed yet.
 #[derive(Debug, Default)]
-pub(crate) struct Account {
+pub(crate) struct Reservations {
     /// Messages that will enter.
     pub(crate) more: BTreeMap<QueueId, Tally>,
     /// Messages that will leave before those enter; they are leased until then.
     pub(crate) freed: BTreeMap<QueueId, Tally>,
     /// Pending dedup ids. Planning a publish adds its own.
-    pub(crate) drafts: Drafts,
+    pub(crate) pending_ids: PendingIds,
 }
 
-impl Account {
+impl Reservations {
     /// More messages will enter a queue.
     pub(crate) fn claim(&mut self, queue: QueueId, more: Tally) {
         let claimed = self.more.entry(queue).or_default();
@@ -32,33 +32,38 @@ impl Account {
 
 /// The evictions in progress, and the capacity that they must respect.
 #[derive(Debug, Default)]
-pub(crate) struct Displacing {
+pub(crate) struct Evictions {
     /// The chain of evicting queues; each evicts to accept a dead letter from the previous one.
     pub(crate) queues: Vec<QueueId>,
     /// Capacity reserved for pending publishes, which no dead letter may take.
-    pub(crate) promised: BTreeMap<QueueId, Tally>,
+    pub(crate) reserved: BTreeMap<QueueId, Tally>,
 }
 
-impl Displacing {
+impl Evictions {
     /// Reserves capacity.
-    pub(crate) fn promise(&mut self, queue: QueueId, tally: Tally) {
-        let promised = self.promised.entry(queue).or_default();
-        *promised = promised.plus(tally);
+    pub(crate) fn reserve(&mut self, queue: QueueId, tally: Tally) {
+        let reserved = self.reserved.entry(queue).or_default();
+        *reserved = reserved.plus(tally);
     }
 
     /// Releases a reservation whose messages are entering the queue.
-    pub(crate) fn redeem(&mut self, queue: QueueId, tally: Tally) {
-        if let Some(promised) = self.promised.get_mut(&queue) {
-            *promised = promised.minus(tally);
+    pub(crate) fn release(&mut self, queue: QueueId, tally: Tally) {
+        if let Some(reserved) = self.reserved.get_mut(&queue) {
+            *reserved = reserved.minus(tally);
         }
     }
 }
 
 impl Broker {
     /// Checks that a queue has capacity for `more`, or will have after evicting ready messages.
-    pub(crate) fn check_room(&self, queue: QueueId, more: Tally, account: &Account) -> Result<(), Rejection> {
-        let claimed = account.more.get(&queue).copied().unwrap_or_default();
-        let freed = account.freed.get(&queue).copied().unwrap_or_default();
+    pub(crate) fn check_capacity(
+        &self,
+        queue: QueueId,
+        more: Tally,
+        reservations: &Reservations,
+    ) -> Result<(), Rejection> {
+        let claimed = reservations.more.get(&queue).copied().unwrap_or_default();
+        let freed = reservations.freed.get(&queue).copied().unwrap_or_default();
         let queue = self.held(queue);
         match queue.limit_against(more.plus(claimed), freed) {
             None => Ok(()),
@@ -71,22 +76,22 @@ impl Broker {
 
     /// Under the drop-head policy, evicts ready messages from the head until `more` fits. A queue that exceeds its
     /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
-    pub(crate) fn make_room(&mut self, queue: QueueId, more: Tally, displacing: &mut Displacing) {
+    pub(crate) fn evict_to_fit(&mut self, queue: QueueId, more: Tally, evictions: &mut Evictions) {
         if self.held(queue).head.settings.overflow != Overflow::DropHead {
             return;
         }
-        displacing.queues.push(queue);
+        evictions.queues.push(queue);
         let mut dropped = Tally::default();
-        while self.held(queue).is_short_of_room(more)
+        while self.held(queue).lacks_capacity(more)
             && (dropped.count < more.count + EXCESS_DROPPED_MAX || dropped.bytes < more.bytes)
         {
             let Some(position) = self.held(queue).first_droppable() else {
                 break;
             };
             dropped = dropped.plus(Tally::of(self.record(queue, position)));
-            self.drop_for_limit(queue, position, displacing);
+            self.drop_for_limit(queue, position, evictions);
         }
-        displacing.queues.pop();
+        evictions.queues.pop();
     }
 
     /// Drops messages from the head while more are ready than the queue allows. It runs after assignment, so what a
@@ -97,15 +102,15 @@ impl Broker {
             && queue.ready_limit_passed_by(Tally::default()).is_some()
             && let Some(position) = queue.first_droppable()
         {
-            self.drop_for_limit(id, position, &mut Displacing::default());
+            self.drop_for_limit(id, position, &mut Evictions::default());
         }
     }
 
-    fn drop_for_limit(&mut self, queue: QueueId, position: u64, displacing: &mut Displacing) {
+    fn drop_for_limit(&mut self, queue: QueueId, position: u64, evictions: &mut Evictions) {
         if self.held(queue).head.settings.sends_dead_letters() {
-            self.dead_letter(queue, position, DeadReason::DroppedByLimit, displacing);
+            self.dead_letter(queue, position, DeadReason::DroppedByLimit, evictions);
         } else {
-            self.remove(queue, position, Exit::Dropped);
+            self.remove(queue, position, RemovalReason::Dropped);
         }
     }
 }
