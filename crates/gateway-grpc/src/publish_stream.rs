@@ -2,7 +2,7 @@
 //!
 //! Frames are submitted in arrival order and confirmed when their entry is applied. If another node leads,
 //! the stream ends with that node's address. A failure of a whole frame also ends the stream, and all frames
-//! of a stream share one [`Order`], so no later frame overtakes the failed one. The client then retries its
+//! of a stream share one [`Sequence`], so no later frame overtakes the failed one. The client then retries its
 //! unconfirmed publishes on a new stream, with the same request ids.
 //!
 //! A stream ends as overloaded only after all applied publishes are confirmed, so the client knows that the
@@ -16,7 +16,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::Publish;
 use quorate_node::types::VhostName;
-use quorate_node::{Broker, BrokerError, Order, Reservation};
+use quorate_node::{Broker, BrokerError, Reservation, Sequence};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tokio::sync::mpsc;
@@ -60,7 +60,7 @@ async fn serve(
     frames: Messages,
     answers: &Answers,
 ) -> Result<(), Status> {
-    let order = Order::default();
+    let ordering = Sequence::default();
     let mut in_flight = FuturesUnordered::new();
     let mut reading = std::pin::pin!(read(broker, vhost, addresses, frames).fuse());
     // The next frame to submit.
@@ -87,7 +87,7 @@ async fn serve(
             next = None;
         }
         if let Some(frame) = next.take_if(|_| in_flight.len() < FRAMES_IN_FLIGHT) {
-            entering.set(submit(broker, addresses, frame, &order).fuse());
+            entering.set(submit(broker, addresses, frame, &ordering).fuse());
         }
         let reads = entering.is_terminated() && next.is_none() && !reading.is_terminated();
         tokio::select! {
@@ -202,7 +202,7 @@ async fn submit<'a>(
     broker: &Broker,
     addresses: &'a Addresses,
     mut frame: Frame,
-    order: &Order,
+    ordering: &Sequence,
 ) -> Result<
     (
         impl Future<Output = Result<Vec<v1::Confirm>, BrokerError>> + use<'a>,
@@ -210,7 +210,7 @@ async fn submit<'a>(
     ),
     BrokerError,
 > {
-    let submitted = broker.submit_publishes(&mut frame.publishes, order).await?;
+    let submitted = broker.submit_publishes(&mut frame.publishes, ordering).await?;
     let left = frame
         .sequences
         .split_off(frame.sequences.len() - frame.publishes.len());

@@ -9,10 +9,10 @@
 //!
 //! Requests wait in two FIFO lanes: the publish lane for those that carry messages, and the control lane for
 //! all others. The control lane is served first, so under overload acks and leases do not queue behind
-//! megabytes of publishes. If consumers still fall behind, publishes are throttled ([`Balance`]).
+//! megabytes of publishes. If consumers still fall behind, publishes are throttled ([`ConsumerBias`]).
 //!
 //! Consensus may refuse one entry and accept the next, for example when the leader's lease lapses briefly.
-//! Callers that need ordering therefore use an [`Order`]: a request in such a sequence is proposed only once
+//! Callers that need ordering therefore use a [`Sequence`]: a request in such a sequence is proposed only once
 //! the earlier ones are known to be in the log, and never after one of them has failed.
 //!
 //! Backpressure: a request waits for buffer space ([`Limits::proposal_bytes`]) and then for a place in an
@@ -38,14 +38,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::balance::Balance;
 use crate::broker::Position;
-use crate::budget::{Budget, Reservation};
+use crate::budget::{ByteBudget, Reservation};
 use crate::clock::ClusterClock;
 use crate::config::{Limits, PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
+use crate::consumer_bias::ConsumerBias;
 use crate::error::BrokerError;
-use crate::guess;
 use crate::metrics::Counters;
+use crate::mutant_replies;
 use crate::{leadership, upgrade, work};
 
 /// One caller's requests, which go into a single entry in order.
@@ -123,20 +123,20 @@ type Answer = Result<Committed, BrokerError>;
 /// A sequence of requests that enter the log in submission order. Once one is refused or has an unknown
 /// outcome, all later ones are refused. Clones share the same sequence.
 #[derive(Clone, Debug, Default)]
-pub struct Order {
+pub struct Sequence {
     // Only the batcher task reads and writes this.
-    state: Arc<OrderState>,
+    state: Arc<SequenceState>,
 }
 
 #[derive(Debug, Default)]
-struct OrderState {
+struct SequenceState {
     /// A request of the sequence was refused or has an unknown outcome.
     broken: AtomicBool,
     /// Number of the last proposed entry that contains a request of the sequence.
     last: AtomicU64,
 }
 
-impl Order {
+impl Sequence {
     fn is_broken(&self) -> bool {
         self.state.broken.load(Ordering::Relaxed)
     }
@@ -156,16 +156,16 @@ impl Order {
 
 /// A caller that waits for its response.
 struct Caller {
-    order: Order,
+    sequence: Sequence,
     reply: oneshot::Sender<Answer>,
     /// Buffer space, released when the response is sent.
-    _room: Reservation,
+    _reservation: Reservation,
 }
 
 impl Caller {
     /// Responds with an error and fails the caller's sequence.
     fn fail(self, error: BrokerError) {
-        self.order.fail();
+        self.sequence.fail();
         // An error means that the caller has stopped waiting.
         let _ = self.reply.send(Err(error));
     }
@@ -186,9 +186,9 @@ pub(crate) struct Batcher {
     consensus: Consensus,
     queue: mpsc::Sender<Waiting>,
     /// Buffer space of the publish lane: requests that carry messages.
-    cargo: Budget,
+    publish: ByteBudget,
     /// Buffer space of the control lane: all other requests.
-    light: Budget,
+    control: ByteBudget,
 }
 
 /// Bytes added to an entry's weight per message, which approximates a message's processing cost. It keeps
@@ -203,23 +203,23 @@ const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
 /// whole wait is added latency.
 const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
 /// The batcher is congested when the waiting weight exceeds this many full entries.
-const CROWD: usize = 16;
+const CONGESTION_ENTRIES: usize = 16;
 /// The control lane's buffer is the size of the publish lane's divided by this.
-const LIGHT_SHARE: usize = 4;
+const CONTROL_BUFFER_DIVISOR: usize = 4;
 /// Bytes of buffer space that a request takes in addition to its encoded size.
 const REQUEST_BYTES: usize = 256;
 /// A request waits for buffer space for its timeout divided by this. The wait is short because more requests
 /// of its stream are queued behind it, unread.
-const PATIENCE_FOR_ROOM: u32 = 10;
+const BUFFER_WAIT_DIVISOR: u32 = 10;
 /// A request is refused if it is not in an entry after its timeout divided by this.
-const PATIENCE_FOR_ENTRY: u32 = 2;
+const ENTRY_WAIT_DIVISOR: u32 = 2;
 /// Capacity of the submission channel, in calls. Their bytes are bounded separately.
 const QUEUE_CALLS: usize = 65_536;
 /// Calls taken from the queue at a time.
 const CALLS_AT_ONCE: usize = 1024;
 /// Times that the task yields before it builds an entry, so that other tasks can add requests. A yield takes
 /// a few microseconds on an idle runtime.
-const TURNS: usize = 2;
+const YIELDS: usize = 2;
 
 impl Batcher {
     /// Starts the task. It ends when the last handle is dropped.
@@ -230,8 +230,8 @@ impl Batcher {
         limits: Limits,
     ) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_CALLS);
-        let cargo = Budget::new(limits.proposal_bytes);
-        let light = Budget::new(limits.proposal_bytes / LIGHT_SHARE);
+        let publish = ByteBudget::new(limits.proposal_bytes);
+        let control = ByteBudget::new(limits.proposal_bytes / CONTROL_BUFFER_DIVISOR);
         let leadership = consensus.leadership();
         let appended = consensus.appended();
         let task = Task {
@@ -240,7 +240,7 @@ impl Batcher {
             counters,
             limits,
             role: Role::Following(None),
-            waiting: Lines::default(),
+            waiting: Lanes::default(),
             in_flight: FuturesUnordered::new(),
             entries: 0,
             last_entry_at: Instant::now(),
@@ -251,8 +251,8 @@ impl Batcher {
         Self {
             consensus,
             queue,
-            cargo,
-            light,
+            publish,
+            control,
         }
     }
 
@@ -262,29 +262,29 @@ impl Batcher {
         &self,
         proposal: Proposal,
         work: usize,
-        order: &Order,
+        sequence: &Sequence,
         deadline: Instant,
     ) -> Result<Submitted, BrokerError> {
         upgrade::check(&self.consensus, &proposal.requests).await?;
         let bytes = proposal.checked_bytes()?;
         let held = bytes + proposal.requests.len() * REQUEST_BYTES;
-        let (room, held) = if proposal.contents.is_empty() {
-            (&self.light, held)
+        let (budget, held) = if proposal.contents.is_empty() {
+            (&self.control, held)
         } else {
-            (&self.cargo, held + work)
+            (&self.publish, held + work)
         };
         let now = Instant::now();
         let time = deadline.saturating_duration_since(now);
-        let room = room.take(held, now + time / PATIENCE_FOR_ROOM).await?;
+        let reservation = budget.take(held, now + time / BUFFER_WAIT_DIVISOR).await?;
         let (reply, answer) = oneshot::channel();
         let waiting = Waiting {
             weight: bytes + work + proposal.contents.len() * MESSAGE_BYTES,
             proposal,
-            deadline: now + time / PATIENCE_FOR_ENTRY,
+            deadline: now + time / ENTRY_WAIT_DIVISOR,
             caller: Caller {
-                order: order.clone(),
+                sequence: sequence.clone(),
                 reply,
-                _room: room,
+                _reservation: reservation,
             },
         };
         self.queue
@@ -300,7 +300,7 @@ impl Batcher {
         let work = commands
             .map(|command| work::estimate(&self.consensus, command))
             .sum();
-        self.submit(proposal, work, &Order::default(), deadline)
+        self.submit(proposal, work, &Sequence::default(), deadline)
             .await?
             .answer()
             .await
@@ -308,7 +308,7 @@ impl Batcher {
 
     /// Waits until every submitted request that carries messages has its response.
     pub(crate) async fn publishes_answered(&self, deadline: Instant) -> Result<(), BrokerError> {
-        self.cargo.take(usize::MAX, deadline).await.map(drop)
+        self.publish.take(usize::MAX, deadline).await.map(drop)
     }
 }
 
@@ -345,40 +345,40 @@ enum Role {
 
 /// The two lanes of requests that wait for an entry.
 #[derive(Default)]
-struct Lines {
+struct Lanes {
     /// The control lane: requests without messages. Served first.
-    light: VecDeque<Waiting>,
+    control: VecDeque<Waiting>,
     /// The publish lane: requests with messages.
-    cargo: VecDeque<Waiting>,
+    publish: VecDeque<Waiting>,
     /// Total weight of both lanes, in bytes.
     weight: usize,
     /// The expected length of the publish lane, and until when to wait for it.
     expected: Option<(usize, Instant)>,
-    balance: Balance,
+    consumer_bias: ConsumerBias,
 }
 
-impl Lines {
+impl Lanes {
     fn join(&mut self, waiting: Waiting) {
         self.weight += waiting.weight;
         if waiting.proposal.contents.is_empty() {
-            self.light.push_back(waiting);
+            self.control.push_back(waiting);
         } else {
-            self.cargo.push_back(waiting);
+            self.publish.push_back(waiting);
         }
     }
 
     fn drain(&mut self) -> impl Iterator<Item = Waiting> {
         (self.weight, self.expected) = (0, None);
-        self.light.drain(..).chain(self.cargo.drain(..))
+        self.control.drain(..).chain(self.publish.drain(..))
     }
 
     /// The maximum number of entries in flight and the maximum weight of one. Congestion reduces the number,
     /// so that acks commit sooner. The more consumers lag, the lower the weight.
     fn allowance(&self, limits: &Limits) -> (usize, usize) {
-        if self.weight <= limits.entry_bytes * CROWD {
+        if self.weight <= limits.entry_bytes * CONGESTION_ENTRIES {
             return (limits.entries_in_flight, limits.entry_bytes);
         }
-        match self.balance.throttle(limits.entry_bytes) {
+        match self.consumer_bias.throttle(limits.entry_bytes) {
             None => (limits.entries_in_flight.div_ceil(2), limits.entry_bytes),
             Some(weight) => (1, weight),
         }
@@ -387,30 +387,30 @@ impl Lines {
     /// Records that `answered` publishers were just confirmed. If other requests are waiting, the next batch
     /// waits for those publishers; otherwise the two groups would keep alternating, with one round each.
     fn expect_back(&mut self, answered: usize, now: Instant) {
-        if !self.cargo.is_empty() || !self.light.is_empty() {
-            self.expected = Some((self.cargo.len() + answered, now + LINGER_FOR_PUBLISHERS));
+        if !self.publish.is_empty() || !self.control.is_empty() {
+            self.expected = Some((self.publish.len() + answered, now + LINGER_FOR_PUBLISHERS));
         }
     }
 
     /// Until when the next batch should wait for more requests, or None to propose it now.
     fn linger(&self, in_flight: usize, last_entry_at: Instant) -> Option<Instant> {
-        if self.weight + self.light.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
+        if self.weight + self.control.len() * MESSAGE_BYTES >= ROUND_WEIGHT {
             None
         } else if in_flight > 0 {
             Some(last_entry_at + LINGER_FOR_ENTRY)
         } else {
             let (count, until) = self.expected?;
-            (self.cargo.len() < count).then_some(until)
+            (self.publish.len() < count).then_some(until)
         }
     }
 
     /// Whether the front request of either lane is not blocked by an undecided entry.
     fn has_next(&self, undecided: &Undecided) -> bool {
-        let fronts = [self.light.front(), self.cargo.front()];
+        let fronts = [self.control.front(), self.publish.front()];
         fronts
             .into_iter()
             .flatten()
-            .any(|waiting| !undecided.holds(&waiting.caller.order))
+            .any(|waiting| !undecided.holds(&waiting.caller.sequence))
     }
 }
 
@@ -420,7 +420,7 @@ struct Task {
     counters: Arc<Counters>,
     limits: Limits,
     role: Role,
-    waiting: Lines,
+    waiting: Lanes,
     /// Each future yields its entry's number and how many of its callers were publishers.
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, usize)>>,
     /// Number of entries proposed so far.
@@ -474,8 +474,8 @@ impl Undecided {
     }
 
     /// Whether an undecided entry contains a request of this sequence.
-    fn holds(&self, order: &Order) -> bool {
-        self.numbers.contains(&order.last())
+    fn holds(&self, sequence: &Sequence) -> bool {
+        self.numbers.contains(&sequence.last())
     }
 }
 
@@ -510,7 +510,7 @@ impl Task {
                         return;
                     }
                     if self.in_flight.is_empty() {
-                        for _ in 0..TURNS {
+                        for _ in 0..YIELDS {
                             tokio::task::yield_now().await;
                         }
                     }
@@ -607,7 +607,7 @@ impl Task {
         }
         if mutant!("ack-before-commit") {
             let index = self.consensus.status().last_log_index + 1;
-            if let Some(outcomes) = guess::outcomes(&requests, index) {
+            if let Some(outcomes) = mutant_replies::outcomes(&requests, index) {
                 let (term, repeated) = (leadership.term, Vec::new());
                 let proposed = Proposed {
                     index,
@@ -618,7 +618,7 @@ impl Task {
                 distribute(std::mem::take(&mut callers), at, Ok(proposed));
             }
         }
-        let guessing = mutant!("ack-before-apply").then(|| requests.clone());
+        let fabricate_for = mutant!("ack-before-apply").then(|| requests.clone());
         let content_bytes = contents.iter().map(Bytes::len).sum();
         self.counters.entry(requests.len(), content_bytes);
         let version = self.consensus.with_state(quorate_core::Broker::machine_version);
@@ -628,15 +628,15 @@ impl Task {
         self.last_entry_at = now;
         let number = self.entries;
         for (_, caller) in &callers {
-            caller.order.hand_over(number);
+            caller.sequence.hand_over(number);
         }
         self.undecided
             .hand_over(number, leadership.epoch, *self.appended.borrow());
         let proposed = self.consensus.propose(entry, leadership.epoch);
         self.in_flight.push(Box::pin(async move {
             let mut proposed = proposed.await;
-            if let (Ok(proposed), Some(requests)) = (&mut proposed, guessing) {
-                guess::replace(proposed, &requests);
+            if let (Ok(proposed), Some(requests)) = (&mut proposed, fabricate_for) {
+                mutant_replies::replace(proposed, &requests);
             }
             distribute(callers, at, proposed);
             (number, publishers)
@@ -657,39 +657,39 @@ struct Merged {
 /// Takes as many waiting requests as fit into one entry. The control lane goes first, and gets at most half
 /// of the request limit if publishes are waiting too. Each lane is taken in order, up to a request that is
 /// blocked by an undecided entry. Requests that have timed out, or whose sequence has failed, are refused.
-fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant) -> Merged {
+fn merge(lanes: &mut Lanes, undecided: &Undecided, limits: &Limits, now: Instant) -> Merged {
     let mut merged = Merged {
         requests: Vec::new(),
         contents: Vec::new(),
         callers: Vec::new(),
         publishers: 0,
     };
-    lines.expected = None;
+    lanes.expected = None;
     let mut weight = 0;
-    let (_, weight_max) = lines.allowance(limits);
-    let light_max = if lines.cargo.is_empty() {
+    let (_, weight_max) = lanes.allowance(limits);
+    let control_max = if lanes.publish.is_empty() {
         limits.entry_requests
     } else {
         limits.entry_requests / 2
     };
     for (queue, requests_max) in [
-        (&mut lines.light, light_max),
-        (&mut lines.cargo, limits.entry_requests),
+        (&mut lanes.control, control_max),
+        (&mut lanes.publish, limits.entry_requests),
     ] {
         while let Some(waiting) = queue.front() {
             // Otherwise a steady stream of acks would starve a large message or frame.
-            let is_first_cargo = merged.publishers == 0
+            let is_first_publish = merged.publishers == 0
                 && !waiting.proposal.contents.is_empty()
                 && weight <= limits.entry_bytes;
-            let fits = is_first_cargo
+            let fits = is_first_publish
                 || weight + waiting.weight <= weight_max
                     && merged.requests.len() + waiting.proposal.requests.len() <= requests_max;
-            if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.order) {
+            if !fits && !merged.requests.is_empty() || undecided.holds(&waiting.caller.sequence) {
                 break;
             }
             let waiting = queue.pop_front().expect("there is a front");
-            lines.weight -= waiting.weight;
-            if waiting.caller.order.is_broken() {
+            lanes.weight -= waiting.weight;
+            if waiting.caller.sequence.is_broken() {
                 waiting.caller.fail(BrokerError::NoLeader);
                 continue;
             }
@@ -707,7 +707,7 @@ fn merge(lines: &mut Lines, undecided: &Undecided, limits: &Limits, now: Instant
         }
     }
     let settled = merged.requests.iter().map(settlement_count).sum();
-    lines.balance.add(merged.contents.len(), settled);
+    lanes.consumer_bias.add(merged.contents.len(), settled);
     merged
 }
 
@@ -784,7 +784,7 @@ mod tests {
 
     /// A waiting request, with or without a message, and the receiver of its response.
     fn waiting(
-        order: &Order,
+        sequence: &Sequence,
         contents: Vec<Bytes>,
         deadline: Instant,
     ) -> (Waiting, oneshot::Receiver<Answer>) {
@@ -802,7 +802,7 @@ mod tests {
                 contents,
             },
             deadline,
-            caller: caller(&Budget::new(1), order, reply),
+            caller: caller(&ByteBudget::new(1), sequence, reply),
         };
         (waiting, answer)
     }
@@ -811,8 +811,8 @@ mod tests {
     fn who_acks_does_not_stand_behind_those_who_publish() {
         let now = Instant::now();
         let later = now + Limits::default().request_timeout;
-        let mut lines = Lines::default();
-        let mut join = |contents: Vec<Bytes>| lines.join(waiting(&Order::default(), contents, later).0);
+        let mut lanes = Lanes::default();
+        let mut join = |contents: Vec<Bytes>| lanes.join(waiting(&Sequence::default(), contents, later).0);
         let body = Bytes::from(vec![0; 400 << 10]);
         for _ in 0..3 {
             join(vec![body.clone()]);
@@ -821,73 +821,73 @@ mod tests {
             join(Vec::new());
         }
         let mut entry = || {
-            let merged = merge(&mut lines, &Undecided::default(), &Limits::default(), now);
+            let merged = merge(&mut lanes, &Undecided::default(), &Limits::default(), now);
             (merged.requests.len(), merged.contents.len())
         };
         assert_eq!(entry(), (2_050, 2), "half of them, and as many bytes as fit");
         assert_eq!(entry(), (953, 1));
         assert_eq!(entry(), (0, 0));
-        assert_eq!(lines.weight, 0);
+        assert_eq!(lanes.weight, 0);
     }
 
-    fn publish(lines: &mut Lines, bytes: usize) {
+    fn add_publish(lanes: &mut Lanes, bytes: usize) {
         let later = Instant::now() + Limits::default().request_timeout;
-        lines.join(waiting(&Order::default(), vec![vec![0; bytes].into()], later).0);
+        lanes.join(waiting(&Sequence::default(), vec![vec![0; bytes].into()], later).0);
     }
 
-    fn next_entry(lines: &mut Lines) -> Merged {
-        merge(lines, &Undecided::default(), &Limits::default(), Instant::now())
+    fn next_entry(lanes: &mut Lanes) -> Merged {
+        merge(lanes, &Undecided::default(), &Limits::default(), Instant::now())
     }
 
     #[test]
     fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
-        let (mut lines, made) = (Lines::default(), Instant::now());
+        let (mut lanes, made) = (Lanes::default(), Instant::now());
         let answered = made + Duration::from_millis(3);
-        lines.expect_back(1, made);
-        publish(&mut lines, 100);
-        assert_eq!(lines.linger(0, made), None);
-        let first = next_entry(&mut lines);
+        lanes.expect_back(1, made);
+        add_publish(&mut lanes, 100);
+        assert_eq!(lanes.linger(0, made), None);
+        let first = next_entry(&mut lanes);
 
-        publish(&mut lines, 100);
-        assert_eq!(lines.linger(1, made), Some(made + LINGER_FOR_ENTRY));
-        lines.expect_back(first.publishers, answered);
-        assert_eq!(lines.linger(0, made), Some(answered + LINGER_FOR_PUBLISHERS));
-        publish(&mut lines, 100);
-        assert_eq!(lines.linger(0, made), None);
-        assert_eq!(next_entry(&mut lines).publishers, 2);
+        add_publish(&mut lanes, 100);
+        assert_eq!(lanes.linger(1, made), Some(made + LINGER_FOR_ENTRY));
+        lanes.expect_back(first.publishers, answered);
+        assert_eq!(lanes.linger(0, made), Some(answered + LINGER_FOR_PUBLISHERS));
+        add_publish(&mut lanes, 100);
+        assert_eq!(lanes.linger(0, made), None);
+        assert_eq!(next_entry(&mut lanes).publishers, 2);
 
-        publish(&mut lines, 100);
-        assert_eq!(lines.linger(0, made), None, "nobody is expected any more");
-        publish(&mut lines, ROUND_WEIGHT);
-        assert_eq!(lines.linger(1, made), None, "it is worth a round");
+        add_publish(&mut lanes, 100);
+        assert_eq!(lanes.linger(0, made), None, "nobody is expected any more");
+        add_publish(&mut lanes, ROUND_WEIGHT);
+        assert_eq!(lanes.linger(1, made), None, "it is worth a round");
     }
 
     #[test]
     fn an_ack_waits_for_publishers_that_were_just_answered_and_for_no_others() {
-        let (mut lines, now) = (Lines::default(), Instant::now());
-        lines.join(waiting(&Order::default(), Vec::new(), now).0);
-        lines.expect_back(0, now);
-        assert_eq!(lines.linger(0, now), None);
-        lines.expect_back(1, now);
-        assert_eq!(lines.linger(0, now), Some(now + LINGER_FOR_PUBLISHERS));
-        publish(&mut lines, 100);
-        assert_eq!(lines.linger(0, now), None);
+        let (mut lanes, now) = (Lanes::default(), Instant::now());
+        lanes.join(waiting(&Sequence::default(), Vec::new(), now).0);
+        lanes.expect_back(0, now);
+        assert_eq!(lanes.linger(0, now), None);
+        lanes.expect_back(1, now);
+        assert_eq!(lanes.linger(0, now), Some(now + LINGER_FOR_PUBLISHERS));
+        add_publish(&mut lanes, 100);
+        assert_eq!(lanes.linger(0, now), None);
     }
 
     #[test]
     fn entries_are_fewer_while_it_is_crowded_and_smaller_until_consumers_have_caught_up() {
-        let (mut lines, limits) = (Lines::default(), Limits::default());
-        lines.balance.add(100_000, 50_000);
+        let (mut lanes, limits) = (Lanes::default(), Limits::default());
+        lanes.consumer_bias.add(100_000, 50_000);
         assert_eq!(
-            lines.allowance(&limits),
+            lanes.allowance(&limits),
             (4, limits.entry_bytes),
             "there is room for all"
         );
-        for _ in 0..8 * CROWD {
-            publish(&mut lines, limits.entry_bytes / 4);
+        for _ in 0..8 * CONGESTION_ENTRIES {
+            add_publish(&mut lanes, limits.entry_bytes / 4);
         }
-        assert_eq!(lines.allowance(&limits).0, 1);
-        let (mut acks, _) = waiting(&Order::default(), Vec::new(), lines.cargo[0].deadline);
+        assert_eq!(lanes.allowance(&limits).0, 1);
+        let (mut acks, _) = waiting(&Sequence::default(), Vec::new(), lanes.publish[0].deadline);
         let token = Token {
             queue: QueueId(1),
             position: 1,
@@ -902,50 +902,50 @@ mod tests {
             50_000
         ];
         acks.proposal.requests[0].command = Command::Settle { settlements };
-        lines.join(acks);
-        assert_eq!(next_entry(&mut lines).publishers, 1);
-        assert_eq!(lines.allowance(&limits).0, 2);
-        assert_eq!(next_entry(&mut lines).publishers, 4);
+        lanes.join(acks);
+        assert_eq!(next_entry(&mut lanes).publishers, 1);
+        assert_eq!(lanes.allowance(&limits).0, 2);
+        assert_eq!(next_entry(&mut lanes).publishers, 4);
     }
 
     #[test]
     fn a_large_message_does_not_wait_for_acks_to_cease() {
-        let mut lines = Lines::default();
-        publish(&mut lines, 2 * Limits::default().entry_bytes);
+        let mut lanes = Lanes::default();
+        add_publish(&mut lanes, 2 * Limits::default().entry_bytes);
         let later = Instant::now() + Limits::default().request_timeout;
-        lines.join(waiting(&Order::default(), Vec::new(), later).0);
-        assert_eq!(next_entry(&mut lines).requests.len(), 2);
+        lanes.join(waiting(&Sequence::default(), Vec::new(), later).0);
+        assert_eq!(next_entry(&mut lanes).requests.len(), 2);
     }
 
     #[test]
     fn a_frame_of_many_publishes_does_not_wait_for_acks_to_cease() {
-        let mut lines = Lines::default();
-        publish(&mut lines, 100);
-        let requests = &mut lines.cargo[0].proposal.requests;
+        let mut lanes = Lanes::default();
+        add_publish(&mut lanes, 100);
+        let requests = &mut lanes.publish[0].proposal.requests;
         requests.resize(Limits::default().entry_requests, requests[0].clone());
-        let later = lines.cargo[0].deadline;
-        lines.join(waiting(&Order::default(), Vec::new(), later).0);
-        assert_eq!(next_entry(&mut lines).callers.len(), 2);
+        let later = lanes.publish[0].deadline;
+        lanes.join(waiting(&Sequence::default(), Vec::new(), later).0);
+        assert_eq!(next_entry(&mut lanes).callers.len(), 2);
     }
 
-    fn caller(room: &Budget, order: &Order, reply: oneshot::Sender<Answer>) -> Caller {
+    fn caller(budget: &ByteBudget, sequence: &Sequence, reply: oneshot::Sender<Answer>) -> Caller {
         Caller {
-            order: order.clone(),
+            sequence: sequence.clone(),
             reply,
-            _room: room.try_take(1).unwrap(),
+            _reservation: budget.try_take(1).unwrap(),
         }
     }
 
     #[tokio::test]
     async fn nothing_of_an_order_gets_in_after_something_was_refused() {
-        let (one, other) = (Order::default(), Order::default());
+        let (one, other) = (Sequence::default(), Sequence::default());
         let now = Instant::now();
-        let mut lines = Lines::default();
-        let mut hand_in = |order: &Order, deadline: Instant| {
-            let (waiting, answer) = waiting(order, Vec::new(), deadline);
-            lines.join(waiting);
+        let mut lanes = Lanes::default();
+        let mut hand_in = |sequence: &Sequence, deadline: Instant| {
+            let (waiting, answer) = waiting(sequence, Vec::new(), deadline);
+            lanes.join(waiting);
             let undecided = Undecided::default();
-            (merge(&mut lines, &undecided, &Limits::default(), now), answer)
+            (merge(&mut lanes, &undecided, &Limits::default(), now), answer)
         };
         let later = now + Limits::default().request_timeout;
         let (taken, _answer) = hand_in(&one, later);
@@ -962,7 +962,7 @@ mod tests {
             "it has waited for too long"
         );
         assert!(hand_in(&other, later).0.callers.is_empty());
-        assert_eq!(hand_in(&Order::default(), later).0.callers.len(), 1);
+        assert_eq!(hand_in(&Sequence::default(), later).0.callers.len(), 1);
     }
 
     #[test]
@@ -972,7 +972,7 @@ mod tests {
             epoch: first,
             batches,
         };
-        let (one, other) = (Order::default(), Order::default());
+        let (one, other) = (Sequence::default(), Sequence::default());
         let mut undecided = Undecided::default();
         assert!(!undecided.holds(&one), "nothing was handed over");
         one.hand_over(1);
@@ -994,28 +994,28 @@ mod tests {
 
     #[test]
     fn what_was_handed_over_under_an_earlier_leadership_is_undecided_until_it_ends() {
-        let order = Order::default();
+        let sequence = Sequence::default();
         let mut undecided = Undecided::default();
         let (first, second) = (Epoch::of(1, NodeId(1)), Epoch::of(2, NodeId(1)));
-        order.hand_over(1);
+        sequence.hand_over(1);
         undecided.hand_over(1, first, Appended::default());
         undecided.hand_over(2, second, Appended::default());
         undecided.look_at(Appended {
             epoch: second,
             batches: 1_000,
         });
-        assert!(undecided.holds(&order));
+        assert!(undecided.holds(&sequence));
         undecided.end(1);
-        assert!(!undecided.holds(&order));
+        assert!(!undecided.holds(&sequence));
     }
 
     #[test]
     fn each_caller_is_told_where_its_own_requests_stand() {
-        let room = Budget::new(3);
+        let budget = ByteBudget::new(3);
         let (mut callers, mut answers) = (Vec::new(), Vec::new());
         for count in [2, 1, 3] {
             let (reply, answer) = oneshot::channel();
-            callers.push((count, caller(&room, &Order::default(), reply)));
+            callers.push((count, caller(&budget, &Sequence::default(), reply)));
             answers.push(answer);
         }
         let repeated = |ordinal, index| Repeated {
@@ -1030,13 +1030,13 @@ mod tests {
             repeated: vec![repeated(1, 4), repeated(3, 5), repeated(5, 6)],
         };
         distribute(callers, Timestamp(95), Ok(proposed));
-        let told = answers.into_iter().map(|mut answer| {
+        let positions = answers.into_iter().map(|mut answer| {
             let answers = answer.try_recv().unwrap().unwrap().into_answers();
             let places = answers.map(|(position, _)| (position.index, position.term, position.at.0));
             places.collect::<Vec<_>>()
         });
         assert_eq!(
-            told.collect::<Vec<_>>(),
+            positions.collect::<Vec<_>>(),
             [
                 vec![(9, 2, 95), (4, 2, 40)],
                 vec![(9, 2, 95)],

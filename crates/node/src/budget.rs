@@ -9,7 +9,7 @@ use crate::error::BrokerError;
 
 /// Clones share the same budget.
 #[derive(Clone)]
-pub(crate) struct Budget {
+pub(crate) struct ByteBudget {
     free: Arc<Semaphore>,
     bytes: usize,
 }
@@ -20,7 +20,7 @@ pub struct Reservation {
     _permit: OwnedSemaphorePermit,
 }
 
-impl Budget {
+impl ByteBudget {
     pub(crate) fn new(bytes: usize) -> Self {
         let free = Arc::new(Semaphore::new(bytes));
         Self { free, bytes }

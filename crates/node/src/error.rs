@@ -85,7 +85,7 @@ impl BrokerError {
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Rejected(rejection) => lacks_room(rejection),
+            Self::Rejected(rejection) => lacks_capacity(rejection),
             Self::Invalid { .. }
             | Self::MessageTooLarge { .. }
             | Self::HeadersTooLarge { .. }
@@ -118,17 +118,17 @@ impl BrokerError {
             Self::NoLeader | Self::Diverged(_) => Some(Duration::from_millis(50)),
             Self::Overloaded => Some(Duration::from_millis(100)),
             Self::ResourcesLow(_) => Some(Duration::from_secs(1)),
-            Self::Rejected(rejection) if lacks_room(rejection) => Some(Duration::from_millis(250)),
+            Self::Rejected(rejection) if lacks_capacity(rejection) => Some(Duration::from_millis(250)),
             _ => None,
         }
     }
 }
 
 /// Whether the rejection is due to a full queue, which consumers can drain.
-fn lacks_room(rejection: &Rejection) -> bool {
+fn lacks_capacity(rejection: &Rejection) -> bool {
     match rejection {
         Rejection::QueueFull { .. } => true,
-        Rejection::TransactionRefused { cause, .. } => lacks_room(cause),
+        Rejection::TransactionRefused { cause, .. } => lacks_capacity(cause),
         _ => false,
     }
 }

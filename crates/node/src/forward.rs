@@ -258,7 +258,7 @@ impl Forward for Service {
 
 /// Proposes an idempotent internal request, retrying until it is applied, `give_up` has passed or the node
 /// stops.
-pub(crate) async fn insist(broker: &Broker, request: Request, give_up: Duration) {
+pub(crate) async fn propose_with_retry(broker: &Broker, request: Request, give_up: Duration) {
     let until = Instant::now() + give_up;
     let mut pause = Duration::from_millis(20);
     let mut leadership = broker.consensus().leadership();

@@ -24,7 +24,7 @@
 //! | `observers` | passes applied entries to dispatch, journal, metrics, pub/sub and audit log |
 //! | `ticker` | proposes a `Tick` when a deadline is due |
 //! | `forward` | forwards requests from a follower to the leader |
-//! | `nodes` | reports node liveness to the state machine |
+//! | `liveness` | reports node liveness to the state machine |
 //! | [`content`] | the stored format of a message's properties and body |
 //! | [`error`] | errors, and whether a request may be retried or may have been applied |
 //! | `reason` | the reason code and context of an error, for every protocol |
@@ -60,17 +60,17 @@ pub mod relay;
 pub mod session;
 pub mod tls;
 
-mod balance;
 mod batcher;
 mod budget;
 mod clock;
+mod consumer_bias;
 mod dispatch;
 mod forward;
-mod guess;
 mod leadership;
 mod lease_ids;
+mod liveness;
+mod mutant_replies;
 mod node;
-mod nodes;
 mod observers;
 mod pipeline;
 mod reason;
@@ -80,7 +80,7 @@ mod upgrade;
 mod watermarks;
 mod work;
 
-pub use batcher::Order;
+pub use batcher::Sequence;
 pub use broker::Broker;
 pub use budget::Reservation;
 pub use config::Config;

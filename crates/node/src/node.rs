@@ -16,7 +16,7 @@ use crate::error::BrokerError;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::watermarks::Watermarks;
-use crate::{connection, forward, nodes, ticker, upgrade};
+use crate::{connection, forward, liveness, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -86,9 +86,9 @@ impl Node {
             tokio::spawn(connection::supervise(broker.clone(), config.node_down_after)),
             tokio::spawn(async move { watched.stalls().watch().await }),
             tokio::spawn(upgrade::run(broker.clone())),
-            tokio::spawn(nodes::announce(broker.clone())),
-            tokio::spawn(nodes::watch(broker.clone(), config.node_down_after)),
-            tokio::spawn(nodes::end_abandoned(broker.clone(), config.node_down_after)),
+            tokio::spawn(liveness::announce(broker.clone())),
+            tokio::spawn(liveness::watch(broker.clone(), config.node_down_after)),
+            tokio::spawn(liveness::end_abandoned(broker.clone(), config.node_down_after)),
             tokio::spawn(async move {
                 while let Some(tokens) = unclaimed.recv().await {
                     give_back.release(tokens).await;

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use crate::batcher::Proposal;
 use crate::broker::Broker;
-use crate::budget::{Budget, Reservation};
+use crate::budget::{ByteBudget, Reservation};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::{forward, work};
@@ -46,7 +46,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(60);
 /// Handle for submitting commands.
 pub(crate) struct Pipeline {
     queue: mpsc::UnboundedSender<Item>,
-    buffer: Budget,
+    buffer: ByteBudget,
 }
 
 /// The receiving end, owned by the pipeline task.
@@ -78,7 +78,7 @@ struct Client {
 impl Pipeline {
     pub(crate) fn new() -> (Self, Commands) {
         let (queue, items) = mpsc::unbounded_channel();
-        let buffer = Budget::new(BUFFER_BYTES);
+        let buffer = ByteBudget::new(BUFFER_BYTES);
         (Self { queue, buffer }, Commands(items))
     }
 

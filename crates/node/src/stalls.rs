@@ -14,16 +14,16 @@ const STALL: Duration = Duration::from_millis(500);
 /// How long a stall counts as recent: enough to notice the connections that closed during it.
 const AFTERMATH: Duration = Duration::from_secs(2);
 
-pub(crate) struct Stalls(Mutex<Seen>);
+pub(crate) struct Stalls(Mutex<LastCheck>);
 
-struct Seen {
+struct LastCheck {
     looked_at: Instant,
     stall_ended_at: Option<Instant>,
 }
 
 impl Stalls {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(Seen {
+        Self(Mutex::new(LastCheck {
             looked_at: Instant::now(),
             stall_ended_at: None,
         }))

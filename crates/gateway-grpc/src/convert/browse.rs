@@ -1,7 +1,7 @@
 //! Converts browse requests, message details and operations on individual messages.
 
 use quorate_node::BrokerError;
-use quorate_node::broker::{Browse, Seen};
+use quorate_node::broker::{Browse, BrowsedMessage};
 use quorate_node::types::{
     DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName, Selector,
     Timestamp, VhostName,
@@ -111,8 +111,8 @@ pub(crate) fn target_queue(vhost: &VhostName, name: &str) -> Result<QueueName, B
     named("to", name, |name| QueueName::in_vhost(vhost, name))
 }
 
-pub(crate) fn message_info(seen: Seen) -> v1::MessageInfo {
-    let Seen { view, content } = seen;
+pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
+    let BrowsedMessage { view, content } = browsed;
     let content = content.unwrap_or_default();
     let (reason, since) = view.dead.unzip();
     v1::MessageInfo {

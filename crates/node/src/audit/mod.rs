@@ -10,11 +10,11 @@
 //! ([`Config::audit`](crate::Config::audit)), and nothing is encoded while it is off. After a write error the
 //! node logs a warning and continues without it; the earlier records remain valid.
 
+mod convert;
 mod file;
 pub mod record;
 #[cfg(test)]
 mod tests;
-mod told;
 
 use std::fmt;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl Audit {
     }
 
     pub(crate) fn answering(&self, entry: Answering<'_>, state: &State) {
-        self.record(|| Record::Entry(told::entry(entry, state)));
+        self.record(|| Record::Entry(convert::entry(entry, state)));
     }
 
     pub(crate) fn restored(&self, index: u64, term: u64, state: &State) {
@@ -63,7 +63,7 @@ impl Audit {
                 index,
                 term,
                 at_ms: state.now().0,
-                hash: told::hash(state),
+                hash: convert::hash(state),
             })
         });
     }

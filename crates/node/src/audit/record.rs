@@ -266,7 +266,7 @@ pub struct Publish {
     pub count: u32,
     /// The options of each message. Omitted if all are defaults.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub messages: Vec<Asked>,
+    pub messages: Vec<PublishOptions>,
     /// Id of the first, `index-number`; the others have the numbers after it. Absent if it was refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<String>,
@@ -282,7 +282,7 @@ pub struct Publish {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs)] // as in the API
-pub struct Asked {
+pub struct PublishOptions {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub routing_key: String,
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -48,14 +48,14 @@ pub struct Browse {
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     /// May be fewer than requested, or none, if the call reached its scan limit.
-    pub messages: Vec<Seen>,
+    pub messages: Vec<BrowsedMessage>,
     /// The position to resume from, or None at the end of the queue.
     pub next: Option<u64>,
 }
 
 /// A browsed message.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct BrowsedMessage {
     /// Its metadata.
     pub view: MessageView,
     /// Its content, if requested.
@@ -76,7 +76,7 @@ impl Broker {
         selector: &Selector,
         with_content: bool,
         local: bool,
-    ) -> Result<(u64, Seen), BrokerError> {
+    ) -> Result<(u64, BrowsedMessage), BrokerError> {
         self.rights()?.check(Action::Read, queue)?;
         let find = |state: &quorate_core::Broker| {
             state
@@ -90,12 +90,12 @@ impl Broker {
             message: selector.clone(),
         };
         let view = found?.ok_or_else(not_found)?;
-        let mut seen = Seen { view, content: None };
+        let mut message = BrowsedMessage { view, content: None };
         if with_content {
             // The message may have been removed since the lookup.
-            seen.content = Some(self.content_of(&seen.view).await?.ok_or_else(not_found)?);
+            message.content = Some(self.content_of(&message.view).await?.ok_or_else(not_found)?);
         }
-        Ok((index, seen))
+        Ok((index, message))
     }
 
     /// Reads a page from this node's state.
@@ -140,16 +140,16 @@ impl Broker {
         view: MessageView,
         browse: &Browse,
         reads: bool,
-    ) -> Result<Option<Seen>, BrokerError> {
+    ) -> Result<Option<BrowsedMessage>, BrokerError> {
         if !reads {
-            return Ok(Some(Seen { view, content: None }));
+            return Ok(Some(BrowsedMessage { view, content: None }));
         }
         let content = self.content_of(&view).await?;
         let wanted = content.filter(|content| {
             let mut asked = browse.headers.iter();
             asked.all(|(name, value)| content.headers.get(name) == Some(value))
         });
-        Ok(wanted.map(|content| Seen {
+        Ok(wanted.map(|content| BrowsedMessage {
             view,
             content: browse.with_content.then_some(content),
         }))

@@ -8,7 +8,7 @@ use quorate_core::ids::{Millis, QueueName, RequestId, Token};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, check_count, unexpected};
-use crate::batcher::{Order, Proposal, Submitted};
+use crate::batcher::{Proposal, Sequence, Submitted};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::forward;
@@ -129,8 +129,8 @@ impl Broker {
             requests,
             contents: Vec::new(),
         };
-        let order = Order::default();
-        let submitted = self.0.batcher.submit(proposal, 0, &order, self.deadline());
+        let sequence = Sequence::default();
+        let submitted = self.0.batcher.submit(proposal, 0, &sequence, self.deadline());
         Ok(SubmittedSettle(submitted.await?))
     }
 
@@ -160,7 +160,7 @@ impl Broker {
             id: None,
             command: Command::Settle { settlements },
         };
-        forward::insist(self, request, Duration::from_secs(30)).await;
+        forward::propose_with_retry(self, request, Duration::from_secs(30)).await;
     }
 }
 

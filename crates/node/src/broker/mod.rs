@@ -40,7 +40,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::access::AccessView;
-pub use self::browse::{Browse, Page, Seen};
+pub use self::browse::{Browse, BrowsedMessage, Page};
 pub use self::cluster::MembershipChange;
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
@@ -52,7 +52,7 @@ pub use self::sessions::ConsumerOptions;
 pub use self::transact::Transacted;
 use crate::access::{Checks, Login};
 use crate::batcher::{Batcher, Committed, Proposal};
-use crate::budget::Budget;
+use crate::budget::ByteBudget;
 use crate::clock::ClusterClock;
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};
 use crate::connection::Registry;
@@ -92,7 +92,7 @@ struct Inner {
     peers: Peers,
     relays: Relays,
     /// See [`Limits::receive_bytes`].
-    receiving: Budget,
+    receiving: ByteBudget,
     /// Held while a backup is read.
     backup: Arc<tokio::sync::Mutex<()>>,
 }
@@ -128,7 +128,7 @@ impl Broker {
                 clock,
                 observers,
                 counters,
-                receiving: Budget::new(limits.receive_bytes),
+                receiving: ByteBudget::new(limits.receive_bytes),
                 limits,
                 draining: AtomicBool::new(false),
                 closing: watch::Sender::new(false),
@@ -209,8 +209,8 @@ impl Broker {
         } else {
             self.read_barrier().await?
         };
-        let (applied, seen) = self.0.consensus.with_state(|state| (state.index(), look(state)));
-        Ok((index.max(applied), seen))
+        let (applied, browsed) = self.0.consensus.with_state(|state| (state.index(), look(state)));
+        Ok((index.max(applied), browsed))
     }
 
     /// Returns the index of a state that includes everything committed so far. Leader only.

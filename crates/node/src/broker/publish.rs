@@ -8,7 +8,7 @@ use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Duplicate, Reply};
 
 use super::{Answered, Broker, check_count, unexpected};
-use crate::batcher::{Committed, Order, Proposal, Submitted};
+use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -68,12 +68,12 @@ impl Broker {
         &self,
         publishes: Vec<Publish>,
     ) -> Result<Vec<Answered<Published>>, BrokerError> {
-        let (order, count) = (Order::default(), publishes.len());
+        let (sequence, count) = (Sequence::default(), publishes.len());
         let mut publishes = publishes.into_iter();
         let mut answers = Vec::with_capacity(count);
         while answers.len() < count {
             match async {
-                self.submit_publishes(&mut publishes, &order)
+                self.submit_publishes(&mut publishes, &sequence)
                     .await?
                     .answer()
                     .await
@@ -90,11 +90,11 @@ impl Broker {
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
     /// the iterator. Publishes enter the log in submission order, regardless of when their responses are
-    /// awaited. Once a submission fails, all later ones in the same sequence (`order`) fail too.
+    /// awaited. Once a submission fails, all later ones in the same sequence (`sequence`) fail too.
     pub async fn submit_publishes(
         &self,
         publishes: &mut std::vec::IntoIter<Publish>,
-        order: &Order,
+        sequence: &Sequence,
     ) -> Result<SubmittedPublishes, BrokerError> {
         let alarm = self.alarm().await?;
         let rights = self.rights()?;
@@ -134,7 +134,7 @@ impl Broker {
             Some(
                 self.0
                     .batcher
-                    .submit(Proposal { requests, contents }, work, order, self.deadline())
+                    .submit(Proposal { requests, contents }, work, sequence, self.deadline())
                     .await?,
             )
         };

@@ -103,15 +103,16 @@ impl Broker {
         };
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let broker = self.clone();
-            runtime.spawn(async move { broker.insist(command).await });
+            runtime.spawn(async move { broker.propose_with_retry(command).await });
         }
     }
 
     pub(crate) async fn close_session(&self, session: SessionId, epoch: u64) {
-        self.insist(Command::CloseSession { session, epoch }).await;
+        self.propose_with_retry(Command::CloseSession { session, epoch })
+            .await;
     }
 
-    async fn insist(&self, command: Command) {
-        forward::insist(self, Request { id: None, command }, Duration::from_secs(10)).await;
+    async fn propose_with_retry(&self, command: Command) {
+        forward::propose_with_retry(self, Request { id: None, command }, Duration::from_secs(10)).await;
     }
 }

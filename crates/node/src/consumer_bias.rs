@@ -17,14 +17,14 @@ const STEPS: usize = 3;
 
 /// The recent balance of publishes and settlements in the log, over all queues.
 #[derive(Debug, Default)]
-pub(crate) struct Balance {
+pub(crate) struct ConsumerBias {
     /// Publishes minus settlements.
     lead: usize,
     /// [`SHARE`] times the settlements, minus publishes.
     claim: usize,
 }
 
-impl Balance {
+impl ConsumerBias {
     /// Counts the messages that an entry publishes and settles.
     pub(crate) fn add(&mut self, published: usize, settled: usize) {
         self.lead = (self.lead + published).saturating_sub(settled).min(MEMORY);
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn consumers_lag_if_they_settle_much_and_not_all() {
-        let mut balance = Balance::default();
+        let mut consumer_bias = ConsumerBias::default();
         for (settled, lag) in [
             (100, false),
             (70, true),
@@ -56,17 +56,17 @@ mod tests {
             (10, false),
             (0, false),
         ] {
-            (0..1_000).for_each(|_| balance.add(100, settled));
-            assert_eq!(balance.throttle(100).is_some(), lag, "{settled} of 100");
+            (0..1_000).for_each(|_| consumer_bias.add(100, settled));
+            assert_eq!(consumer_bias.throttle(100).is_some(), lag, "{settled} of 100");
         }
     }
 
     #[test]
     fn the_more_they_lag_the_less_publishers_get_but_never_nothing() {
-        let mut balance = Balance::default();
+        let mut consumer_bias = ConsumerBias::default();
         let shares = [(); 5].map(|()| {
-            balance.add(10_000, 5_000);
-            balance.throttle(100)
+            consumer_bias.add(10_000, 5_000);
+            consumer_bias.throttle(100)
         });
         assert_eq!(shares, [100, 75, 50, 25, 25].map(Some));
     }

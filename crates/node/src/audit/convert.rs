@@ -8,8 +8,8 @@ use quorate_core::outcome::{self, Outcome, Rejection, RemovalReason, Reply, Sett
 use quorate_raft::{Answering, Payload};
 
 use super::record::{
-    Asked, Binding, Change, Command as Told, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
-    Request, Returned as Ready, Settings, Settlement,
+    Binding, Change, Command as AuditCommand, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
+    PublishOptions, Request, Returned as Ready, Settings, Settlement,
 };
 use crate::reason::Reason;
 
@@ -20,7 +20,7 @@ pub(super) fn hash(state: &State) -> String {
 
 /// Converts an entry and its results.
 pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
-    let told = Entry {
+    let converted = Entry {
         index: entry.index,
         term: entry.term,
         at_ms: state.now().0,
@@ -28,13 +28,13 @@ pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
         ..Entry::default()
     };
     match entry.payload {
-        Payload::Blank => told,
+        Payload::Blank => converted,
         Payload::Members { voters, learners } => Entry {
             members: Some(Members {
                 voters: voters.iter().map(texts).collect(),
                 learners: texts(learners),
             }),
-            ..told
+            ..converted
         },
         Payload::Batch {
             requests, applied, ..
@@ -57,7 +57,7 @@ pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
                 })
                 .collect(),
             events: applied.events.iter().map(event).collect(),
-            ..told
+            ..converted
         },
     }
 }
@@ -78,14 +78,14 @@ fn refused<T>(outcome: &Result<T, Rejection>) -> Option<String> {
 }
 
 /// Converts a command and its outcome. A reply of the wrong kind is ignored.
-fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
+fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand {
     let reply = outcome.as_ref().ok();
     let created = match reply {
         Some(Reply::Created(created) | Reply::Declared { created }) => *created,
         _ => false,
     };
     match command {
-        Command::Publish(asked) => Told::Publish(publish(
+        Command::Publish(asked) => AuditCommand::Publish(publish(
             asked,
             match reply {
                 Some(Reply::Published(published)) => Some(published),
@@ -98,7 +98,7 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             lease,
             wait,
             node: _,
-        } => Told::Lease {
+        } => AuditCommand::Lease {
             queue: queue.to_string(),
             max_messages: *count_max,
             lease_ms: lease.map(|lease| lease.0),
@@ -109,7 +109,7 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             },
             waits: matches!(reply, Some(Reply::Waiting)),
         },
-        Command::Settle { settlements } => Told::Settle {
+        Command::Settle { settlements } => AuditCommand::Settle {
             settlements: match reply {
                 Some(Reply::Settled(results)) => settlements
                     .iter()
@@ -127,7 +127,7 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             queue,
             messages,
             operation,
-        } => Told::Operate {
+        } => AuditCommand::Operate {
             queue: queue.to_string(),
             operation: operation_word(operation).to_owned(),
             messages: match reply {
@@ -139,16 +139,16 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
                 _ => messages.iter().map(|asked| operated(asked, None)).collect(),
             },
         },
-        Command::DeclareQueue { name, .. } => Told::DeclareQueue {
+        Command::DeclareQueue { name, .. } => AuditCommand::DeclareQueue {
             queue: name.to_string(),
             created,
             settings: state.settings(name).map(settings),
         },
-        Command::UpdateQueue { name, .. } => Told::UpdateQueue {
+        Command::UpdateQueue { name, .. } => AuditCommand::UpdateQueue {
             queue: name.to_string(),
             settings: state.settings(name).map(settings),
         },
-        Command::PurgeQueue { name, states } => Told::PurgeQueue {
+        Command::PurgeQueue { name, states } => AuditCommand::PurgeQueue {
             queue: name.to_string(),
             states: state_words(*states),
             purged: match reply {
@@ -156,29 +156,29 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
                 _ => 0,
             },
         },
-        Command::PauseQueue { name, paused } => Told::PauseQueue {
+        Command::PauseQueue { name, paused } => AuditCommand::PauseQueue {
             queue: name.to_string(),
             paused: *paused,
         },
-        Command::DeleteQueue { name, .. } => Told::DeleteQueue {
+        Command::DeleteQueue { name, .. } => AuditCommand::DeleteQueue {
             queue: name.to_string(),
             deleted: match reply {
                 Some(Reply::Deleted { count }) => *count,
                 _ => 0,
             },
         },
-        Command::DeclareExchange { name, .. } => Told::DeclareExchange {
+        Command::DeclareExchange { name, .. } => AuditCommand::DeclareExchange {
             exchange: name.to_string(),
             created,
         },
-        Command::UpdateExchange { name, .. } => Told::UpdateExchange {
+        Command::UpdateExchange { name, .. } => AuditCommand::UpdateExchange {
             exchange: name.to_string(),
         },
-        Command::DeleteExchange { name, .. } => Told::DeleteExchange {
+        Command::DeleteExchange { name, .. } => AuditCommand::DeleteExchange {
             exchange: name.to_string(),
         },
-        Command::Bind(asked) => Told::Bind(binding(asked)),
-        Command::Unbind(asked) => Told::Unbind(binding(asked)),
+        Command::Bind(asked) => AuditCommand::Bind(binding(asked)),
+        Command::Unbind(asked) => AuditCommand::Unbind(binding(asked)),
         Command::AttachSession {
             session,
             node,
@@ -188,7 +188,7 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
                 Some(Reply::Attached { epoch, resumed }) => (*epoch, *resumed),
                 _ => (0, false),
             };
-            Told::AttachSession {
+            AuditCommand::AttachSession {
                 session: session.0.to_string(),
                 node: node.0.to_string(),
                 incarnation: incarnation.0,
@@ -196,16 +196,16 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
                 resumed,
             }
         }
-        Command::DetachSession { session, epoch } => Told::DetachSession {
+        Command::DetachSession { session, epoch } => AuditCommand::DetachSession {
             session: session.0.to_string(),
             epoch: *epoch,
         },
-        Command::AbortSession { session, epoch } => Told::AbortSession {
+        Command::AbortSession { session, epoch } => AuditCommand::AbortSession {
             session: session.0.to_string(),
             epoch: *epoch,
         },
-        Command::BeginLeadership => Told::BeginLeadership,
-        Command::CloseSession { session, epoch } => Told::CloseSession {
+        Command::BeginLeadership => AuditCommand::BeginLeadership,
+        Command::CloseSession { session, epoch } => AuditCommand::CloseSession {
             session: session.0.to_string(),
             epoch: *epoch,
         },
@@ -224,14 +224,14 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             credit,
             lease,
             ..
-        } => Told::Consume {
+        } => AuditCommand::Consume {
             session: session.0.to_string(),
             consumer: consumer.0,
             queue: queue.to_string(),
             credit: *credit,
             lease_ms: lease.map(|lease| lease.0),
         },
-        Command::CancelConsumer { session, consumer } => Told::CancelConsumer {
+        Command::CancelConsumer { session, consumer } => AuditCommand::CancelConsumer {
             session: session.0.to_string(),
             consumer: consumer.0,
         },
@@ -239,47 +239,47 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> Told {
             session,
             consumer,
             credit,
-        } => Told::SetCredit {
+        } => AuditCommand::SetCredit {
             session: session.0.to_string(),
             consumer: consumer.0,
             credit: *credit,
         },
-        Command::NodeUp { node, incarnation } => Told::NodeUp {
+        Command::NodeUp { node, incarnation } => AuditCommand::NodeUp {
             node: node.0.to_string(),
             incarnation: incarnation.0,
         },
-        Command::NodeDown { node, incarnation } => Told::NodeDown {
+        Command::NodeDown { node, incarnation } => AuditCommand::NodeDown {
             node: node.0.to_string(),
             incarnation: incarnation.0,
         },
-        Command::NodeSilent { node, incarnation } => Told::NodeSilent {
+        Command::NodeSilent { node, incarnation } => AuditCommand::NodeSilent {
             node: node.0.to_string(),
             incarnation: incarnation.0,
         },
-        Command::Tick => Told::Tick,
+        Command::Tick => AuditCommand::Tick,
         Command::SetSharedCredit {
             session,
             group,
             credit,
-        } => Told::SetSharedCredit {
+        } => AuditCommand::SetSharedCredit {
             session: session.0.to_string(),
             group: *group,
             credit: *credit,
         },
-        Command::Get { session, queue, .. } => Told::Get {
+        Command::Get { session, queue, .. } => AuditCommand::Get {
             session: session.0.to_string(),
             queue: queue.to_string(),
         },
-        Command::DeclareVhost { name } => Told::DeclareVhost {
+        Command::DeclareVhost { name } => AuditCommand::DeclareVhost {
             vhost: name.to_string(),
         },
-        Command::DeleteVhost { name, .. } => Told::DeleteVhost {
+        Command::DeleteVhost { name, .. } => AuditCommand::DeleteVhost {
             vhost: name.to_string(),
         },
-        Command::ChangeAccess(change) => Told::ChangeAccess {
+        Command::ChangeAccess(change) => AuditCommand::ChangeAccess {
             change: change.to_string(),
         },
-        Command::Upgrade { to } => Told::Upgrade {
+        Command::Upgrade { to } => AuditCommand::Upgrade {
             machine_version: to.0,
         },
     }
@@ -293,17 +293,22 @@ fn publish(asked: &command::Publish, published: Option<&outcome::Published>) -> 
         }
     };
     let mut messages: Vec<_> = asked.messages.iter().map(message).collect();
-    if messages.iter().all(|message| *message == Asked::default()) {
+    if messages
+        .iter()
+        .all(|message| *message == PublishOptions::default())
+    {
         messages.clear();
     }
-    let told = Publish {
+    let converted = Publish {
         queue,
         exchange,
         count: u32::try_from(asked.messages.len()).unwrap_or(u32::MAX),
         messages,
         ..Publish::default()
     };
-    let Some(published) = published else { return told };
+    let Some(published) = published else {
+        return converted;
+    };
     let duplicate = |duplicate: &outcome::Duplicate| Duplicate {
         place: duplicate.place,
         first: duplicate.first.to_string(),
@@ -313,13 +318,13 @@ fn publish(asked: &command::Publish, published: Option<&outcome::Published>) -> 
         first: Some(published.first.to_string()),
         duplicates: published.duplicates.iter().map(duplicate).collect(),
         unroutable: published.unroutable.clone(),
-        ..told
+        ..converted
     }
 }
 
-fn message(message: &command::NewMessage) -> Asked {
+fn message(message: &command::NewMessage) -> PublishOptions {
     let routing_fields = message.routing_fields.as_deref().cloned().unwrap_or_default();
-    Asked {
+    PublishOptions {
         routing_key: routing_fields.routing_key,
         group: routing_fields.group,
         dedup_id: routing_fields.dedup_id,
@@ -354,7 +359,7 @@ fn transaction(
     settlements: &[command::Settlement],
     publishes: &[command::Publish],
     reply: Option<&Reply>,
-) -> Told {
+) -> AuditCommand {
     let (settled, published) = match reply {
         Some(Reply::Transacted { settled, published }) => (&settled[..], &published[..]),
         _ => (&[][..], &[][..]),
@@ -366,7 +371,7 @@ fn transaction(
         .map(Some)
         .chain(std::iter::repeat(None));
     let published = published.iter().map(Some).chain(std::iter::repeat(None));
-    Told::Transact {
+    AuditCommand::Transact {
         settlements: settlements
             .iter()
             .zip(settled)

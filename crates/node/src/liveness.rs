@@ -29,7 +29,7 @@ pub(crate) async fn announce(broker: Broker) {
         node: broker.consensus().node_id(),
         incarnation: broker.consensus().incarnation(),
     };
-    forward::insist(
+    forward::propose_with_retry(
         &broker,
         Request { id: None, command },
         Duration::from_secs(365 * 24 * 3600),
@@ -43,12 +43,12 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
     let often = (down_after / 10).max(Duration::from_millis(100));
     let mut interval = tokio::time::interval(often.min(SILENT_AFTER / 4));
     let mut leading_since = None;
-    let mut told_silent = BTreeSet::new();
+    let mut reported_silent = BTreeSet::new();
     loop {
         interval.tick().await;
         if broker.clock().now().is_none() {
             leading_since = None;
-            told_silent.clear();
+            reported_silent.clear();
             continue;
         }
         // A new leader has no acknowledgements yet, so it counts silence from the start of its leadership.
@@ -74,9 +74,9 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
                 tracing::warn!(node = node.0, "a node is down: ending its sessions");
                 Command::NodeDown { node, incarnation }
             } else if silence < SILENT_AFTER {
-                told_silent.remove(&life);
+                reported_silent.remove(&life);
                 continue;
-            } else if told_silent.insert(life) {
+            } else if reported_silent.insert(life) {
                 tracing::info!(
                     node = node.0,
                     "a node is silent: pausing deliveries to its sessions"
@@ -85,7 +85,7 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
             } else {
                 continue;
             };
-            forward::insist(&broker, Request { id: None, command }, Duration::from_secs(1)).await;
+            forward::propose_with_retry(&broker, Request { id: None, command }, Duration::from_secs(1)).await;
         }
     }
 }
