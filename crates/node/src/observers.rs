@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_core::Broker as State;
 use quorate_core::ids::NodeId;
-use quorate_raft::{Answering, Journal as Chunks, Observed, Observer, Payload};
+use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
 
 use crate::audit::Audit;
 use crate::broker::Position;
@@ -46,8 +46,8 @@ impl Observer for Observers {
         self.journal.opened(journal);
     }
 
-    fn answering(&self, entry: Answering<'_>, state: &State) {
-        self.audit.answering(entry, state);
+    fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
+        self.audit.before_reply(entry, state);
         if let Payload::Batch {
             requests,
             contents,

@@ -23,12 +23,12 @@ use quorate_proto::internal as wire;
 
 use crate::config::Config;
 use crate::identity::{ClusterId, Identity};
-use crate::network::pool::{Pool, Use};
+use crate::network::pool::{ChannelKind, Pool};
 use crate::types::{Member, Raft};
 
 /// The peers that this node has seen, as reported in its `Hello` responses.
 #[derive(Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct SeenPeers {
     /// Ids that answered, this node's included.
     pub(crate) ids: BTreeSet<u64>,
     /// Nodes in the list, this one included.
@@ -42,7 +42,7 @@ pub(crate) struct Bootstrap {
     pub(crate) identity: Arc<Identity>,
     pub(crate) raft: Raft,
     pub(crate) pool: Pool,
-    pub(crate) seen: Arc<Mutex<Seen>>,
+    pub(crate) seen: Arc<Mutex<SeenPeers>>,
     pub(crate) config: Config,
 }
 
@@ -102,7 +102,7 @@ impl Bootstrap {
         let listed = found.contains_key(&own);
         // An own address that does not answer to itself counts twice, and is found out below.
         let peers = self.config.peers.len() + usize::from(!listed);
-        *self.seen.lock() = Seen {
+        *self.seen.lock() = SeenPeers {
             ids: ids.clone(),
             peers: u32::try_from(peers).unwrap_or(u32::MAX),
         };
@@ -208,7 +208,7 @@ pub(crate) async fn hello(
     within: Duration,
 ) -> Result<wire::HelloResponse, String> {
     let mut client = pool
-        .client(node, address, Use::Forward)
+        .client(node, address, ChannelKind::Forward)
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::HelloRequest {
         envelope: Some(identity.envelope(0)),
@@ -235,7 +235,7 @@ pub(crate) async fn join_info(
     address: &str,
 ) -> Result<wire::JoinInfoResponse, String> {
     let mut client = pool
-        .client(node, address, Use::Forward)
+        .client(node, address, ChannelKind::Forward)
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::JoinInfoRequest {
         envelope: Some(identity.envelope(0)),

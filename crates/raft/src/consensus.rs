@@ -30,7 +30,7 @@ use tonic::transport::Channel;
 
 use crate::backup::{self, Backup};
 use crate::blocking;
-use crate::bootstrap::{Bootstrap, Seen};
+use crate::bootstrap::{Bootstrap, SeenPeers};
 use crate::clock::Clock;
 use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
@@ -47,7 +47,7 @@ use crate::long_apply::Watchdog;
 use crate::membership::Membership;
 use crate::monitor::{self, Findings};
 use crate::network::client::Network;
-use crate::network::pool::{Pool, Use};
+use crate::network::pool::{ChannelKind, Pool};
 use crate::network::server::PeerService;
 use crate::reads;
 use crate::snapshot::Receiver;
@@ -174,7 +174,7 @@ impl Consensus {
             "consensus is running"
         );
 
-        let seen = Arc::new(Mutex::new(Seen::default()));
+        let seen = Arc::new(Mutex::new(SeenPeers::default()));
         let contact = Arc::new(Contact::new());
         let service = PeerService {
             identity: Arc::clone(&identity),
@@ -460,7 +460,9 @@ impl Consensus {
             .filter_map(|(id, node)| {
                 Some((
                     id,
-                    inner.pool.client(Some(id), &node.peer_address, Use::Heartbeat)?,
+                    inner
+                        .pool
+                        .client(Some(id), &node.peer_address, ChannelKind::Heartbeat)?,
                 ))
             })
             .map(|(id, mut client)| async move {
@@ -498,7 +500,9 @@ impl Consensus {
                 .peer_address
                 .clone()
         };
-        self.inner.pool.channel(Some(node.0), &address, Use::Forward)
+        self.inner
+            .pool
+            .channel(Some(node.0), &address, ChannelKind::Forward)
     }
 
     /// Suspends batching of replication to a follower briefly, because one of its clients waits for it to

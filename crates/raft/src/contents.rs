@@ -82,8 +82,8 @@ impl Reader {
         if let Some([record]) = self.store.log.read_cached(id.index, id.index + 1, 0).as_deref() {
             return content_of(id, record).map(Some);
         }
-        if let Some((content, stretch)) = self.cache.lock().find(id) {
-            stretch.next.take_if(|next| self.read_ahead(*next));
+        if let Some((content, read_ahead)) = self.cache.lock().find(id) {
+            read_ahead.next.take_if(|next| self.read_ahead(*next));
             return Ok(Some(content));
         }
         Ok(self.store.contents.get_cached(id.index, id.number))
@@ -112,11 +112,11 @@ impl Reader {
             let content = self.store.contents.get(id.index, id.number, bytes as usize);
             return content.map_err(storage)?.ok_or(ContentError::Gone(id));
         };
-        let stretch = Stretch::of_entries(&records);
+        let read_ahead = ReadAhead::of_entries(&records);
         let mut cache = self.cache.lock();
         // A concurrent read may have cached it already.
         if cache.find(id).is_none() {
-            cache.keep(stretch);
+            cache.keep(read_ahead);
         }
         content_of(id, record)
     }
@@ -132,8 +132,8 @@ impl Reader {
             let log = reader.store.log.clone();
             // An error means that the runtime stops.
             let _ = blocking::run(&log, move || {
-                let stretch = reader.read_stretch(from);
-                reader.cache.lock().keep(stretch);
+                let read_ahead = reader.fill_read_ahead(from);
+                reader.cache.lock().keep(read_ahead);
             })
             .await;
         });
@@ -142,39 +142,39 @@ impl Reader {
 
     /// Reads one window. Blocks on the disk. Unreadable contents are skipped; a later direct read reports the
     /// error.
-    fn read_stretch(&self, from: MessageId) -> Stretch {
+    fn fill_read_ahead(&self, from: MessageId) -> ReadAhead {
         let Store { log, contents, .. } = &*self.store;
         if log.purged().is_none_or(|(purged, _)| purged < from.index) {
             let records = log
                 .read(from.index, (self.applied)() + 1, AHEAD_BYTES)
                 .unwrap_or_default();
-            return Stretch {
+            return ReadAhead {
                 next: records.last().map(|last| first_of(last.index + 1)),
-                ..Stretch::of_entries(&records)
+                ..ReadAhead::of_entries(&records)
             };
         }
-        let mut stretch = Stretch::default();
+        let mut read_ahead = ReadAhead::default();
         for content in contents.range((from.index, from.number)).map_while(Result::ok) {
             let (index, number) = (content.index, content.number);
-            stretch.bytes += content.bytes.len() + size_of_val(&content);
-            stretch
+            read_ahead.bytes += content.bytes.len() + size_of_val(&content);
+            read_ahead
                 .contents
                 .push((MessageId { index, number }, content.bytes));
-            if stretch.bytes >= AHEAD_BYTES {
-                stretch.next = Some(MessageId {
+            if read_ahead.bytes >= AHEAD_BYTES {
+                read_ahead.next = Some(MessageId {
                     index,
                     number: number + 1,
                 });
                 break;
             }
         }
-        stretch
+        read_ahead
     }
 }
 
 /// A read-ahead window: contents that were read together.
 #[derive(Default)]
-struct Stretch {
+struct ReadAhead {
     /// In order.
     contents: Vec<(MessageId, Bytes)>,
     /// Approximate bytes of memory that they hold.
@@ -183,18 +183,18 @@ struct Stretch {
     next: Option<MessageId>,
 }
 
-impl Stretch {
+impl ReadAhead {
     fn of_entries(records: &[Record]) -> Self {
-        let mut stretch = Self::default();
+        let mut read_ahead = Self::default();
         for record @ &Record { index, .. } in records {
             let ids = (0..).map(|number| MessageId { index, number });
-            stretch
+            read_ahead
                 .contents
                 .extend(ids.zip(contents_of(record).unwrap_or_default()));
-            stretch.bytes += record.bytes.len();
+            read_ahead.bytes += record.bytes.len();
         }
-        stretch.bytes += size_of_val(&stretch.contents[..]);
-        stretch
+        read_ahead.bytes += size_of_val(&read_ahead.contents[..]);
+        read_ahead
     }
 
     fn find(&self, id: MessageId) -> Option<Bytes> {
@@ -209,28 +209,28 @@ impl Stretch {
 /// Recently read windows, most recent first.
 #[derive(Default)]
 struct Cache {
-    stretches: VecDeque<Stretch>,
+    read_aheads: VecDeque<ReadAhead>,
     /// Indexes of entries.
     misses: VecDeque<u64>,
 }
 
 impl Cache {
-    fn find(&mut self, id: MessageId) -> Option<(Bytes, &mut Stretch)> {
-        let mut stretches = self.stretches.iter().enumerate();
-        let (at, content) = stretches.find_map(|(at, stretch)| Some((at, stretch.find(id)?)))?;
-        let stretch = self.stretches.remove(at)?;
-        self.stretches.push_front(stretch);
-        Some((content, &mut self.stretches[0]))
+    fn find(&mut self, id: MessageId) -> Option<(Bytes, &mut ReadAhead)> {
+        let mut read_aheads = self.read_aheads.iter().enumerate();
+        let (at, content) = read_aheads.find_map(|(at, read_ahead)| Some((at, read_ahead.find(id)?)))?;
+        let read_ahead = self.read_aheads.remove(at)?;
+        self.read_aheads.push_front(read_ahead);
+        Some((content, &mut self.read_aheads[0]))
     }
 
-    fn keep(&mut self, stretch: Stretch) {
-        let mut bytes = stretch.bytes;
-        self.stretches.truncate(STRETCHES_MAX - 1);
-        self.stretches.retain(|older| {
+    fn keep(&mut self, read_ahead: ReadAhead) {
+        let mut bytes = read_ahead.bytes;
+        self.read_aheads.truncate(STRETCHES_MAX - 1);
+        self.read_aheads.retain(|older| {
             bytes += older.bytes;
             bytes <= CACHE_BYTES
         });
-        self.stretches.push_front(stretch);
+        self.read_aheads.push_front(read_ahead);
     }
 
     /// Records a miss. Returns true if it is sequential and the first in its entry.
@@ -367,7 +367,7 @@ mod tests {
         for _ in 0..2 {
             reader.read(first_of(1), BYTES).unwrap();
         }
-        assert_eq!(reader.cache.lock().stretches.len(), 1);
+        assert_eq!(reader.cache.lock().read_aheads.len(), 1);
     }
 
     #[test]
@@ -375,12 +375,12 @@ mod tests {
         for (bytes, kept) in [(1, STRETCHES_MAX), (CACHE_BYTES / 3, 3), (2 * CACHE_BYTES, 1)] {
             let mut cache = Cache::default();
             for _ in 0..2 * STRETCHES_MAX {
-                cache.keep(Stretch {
+                cache.keep(ReadAhead {
                     bytes,
-                    ..Stretch::default()
+                    ..ReadAhead::default()
                 });
             }
-            assert_eq!(cache.stretches.len(), kept);
+            assert_eq!(cache.read_aheads.len(), kept);
         }
     }
 }

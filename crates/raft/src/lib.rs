@@ -120,6 +120,6 @@ pub use leadership::{Epoch, LeaderInfo, Leadership};
 pub use log_store::Appended;
 pub use quorate_storage::{Coverage, DiskSpace, Journal, JournalStats, LogEngine, panic_is_caught};
 pub use recovery::Recovery;
-pub use state_machine::{Answering, Observed, Observer, Payload};
+pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};
 pub use transport::Transport;

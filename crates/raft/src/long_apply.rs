@@ -19,7 +19,7 @@ use quorate_proto::internal as wire;
 use crate::config::Config;
 use crate::identity::Identity;
 use crate::network::convert;
-use crate::network::pool::{Pool, Use};
+use crate::network::pool::{ChannelKind, Pool};
 use crate::state_machine::members;
 use crate::types::Raft;
 
@@ -116,7 +116,7 @@ impl Watchdog {
                 .pool
                 .address(*id)
                 .unwrap_or_else(|| member.peer_address.clone());
-            let mut client = pool.client(Some(*id), &address, Use::Heartbeat)?;
+            let mut client = pool.client(Some(*id), &address, ChannelKind::Heartbeat)?;
             let request = wire::AppendRequest {
                 envelope: Some(identity.envelope(*id)),
                 vote: Some(convert::vote(&metrics.vote)),

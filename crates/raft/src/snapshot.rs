@@ -389,20 +389,20 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
     // Start the iterator before opening the image. If the image is still current then, none of its contents
     // has been dropped, and the iterator keeps them until it is done.
     let stored = store.contents.range((0, 0));
-    let mut sums = Sums::default();
+    let mut checksums = Checksums::default();
     let mut image = Vec::with_capacity(FRAME_BYTES);
     for piece in store.snapshots.read(info).map_err(io::Error::other)? {
         image.extend_from_slice(&piece.map_err(io::Error::other)?);
         if image.len() >= FRAME_BYTES {
             let image = Bytes::from(std::mem::replace(&mut image, Vec::with_capacity(FRAME_BYTES)));
-            sums.image(&image);
+            checksums.image(&image);
             if !put(Frame::Image(image)) {
                 return Ok(());
             }
         }
     }
     let image = Bytes::from(image);
-    sums.image(&image);
+    checksums.image(&image);
     if !put(Frame::Image(image)) {
         return Ok(());
     }
@@ -421,7 +421,7 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
             number: content.number,
             bytes: content.bytes,
         };
-        sums.content(&content);
+        checksums.content(&content);
         bytes += content.bytes.len();
         contents.push(content);
         if bytes >= FRAME_BYTES {
@@ -435,20 +435,20 @@ fn read_all(begin: wire::SnapshotBegin, store: &Store, info: &SnapshotInfo, put:
     if !contents.is_empty() && !put(Frame::Contents(wire::SnapshotContents { contents })) {
         return Ok(());
     }
-    put(Frame::End(sums.end()));
+    put(Frame::End(checksums.end()));
     Ok(())
 }
 
 /// Lengths and hashes of what went over the wire.
 #[derive(Default)]
-struct Sums {
+struct Checksums {
     image_bytes: u64,
     image: Xxh3,
     content_count: u64,
     contents: Xxh3,
 }
 
-impl Sums {
+impl Checksums {
     fn image(&mut self, piece: &[u8]) {
         self.image_bytes += piece.len() as u64;
         self.image.update(piece);
@@ -614,12 +614,15 @@ fn store_all(
     let volume = store.contents.begin_volume().map_err(io::Error::other)?;
     let mut writer = store.snapshots.create().map_err(io::Error::other)?;
 
-    let mut sums = Sums::default();
+    let mut checksums = Checksums::default();
     let mut end = None;
-    let mut take_contents = |frame, sums: &mut Sums| -> io::Result<()> {
+    let mut take_contents = |frame, checksums: &mut Checksums| -> io::Result<()> {
         match frame {
             Frame::Contents(contents) => {
-                contents.contents.iter().for_each(|content| sums.content(content));
+                contents
+                    .contents
+                    .iter()
+                    .for_each(|content| checksums.content(content));
                 let mut items = contents
                     .contents
                     .into_iter()
@@ -642,7 +645,7 @@ fn store_all(
     let mut after = None;
     let pieces = std::iter::from_fn(|| match next() {
         Some(Frame::Image(piece)) => {
-            sums.image(&piece);
+            checksums.image(&piece);
             Some(writer.write(&piece).map(|()| piece))
         }
         other => {
@@ -652,12 +655,12 @@ fn store_all(
     });
     let broker = Broker::restore(pieces).map_err(io::Error::other)?;
     if let Some(frame) = after {
-        take_contents(frame, &mut sums)?;
+        take_contents(frame, &mut checksums)?;
     }
     while let Some(frame) = next() {
-        take_contents(frame, &mut sums)?;
+        take_contents(frame, &mut checksums)?;
     }
-    if end.as_ref() != Some(&sums.end()) {
+    if end.as_ref() != Some(&checksums.end()) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the snapshot does not match its lengths and checksums",

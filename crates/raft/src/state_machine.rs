@@ -50,7 +50,7 @@ pub trait Observer: Send + Sync + 'static {
     fn opened(&self, node: NodeId, journal: Journal);
     /// Called after an entry is applied and before its proposer gets the response, which this delays. `state`
     /// is the resulting state. Called for every entry, including blank and membership entries.
-    fn answering(&self, _entry: Answering<'_>, _state: &Broker) {}
+    fn before_reply(&self, _entry: BeforeReply<'_>, _state: &Broker) {}
     /// An entry was applied, and `state` is the resulting state.
     fn applied(&self, entry: Observed<'_>, state: &Broker);
     /// The state was replaced by a snapshot whose last entry has `index` and `term`. Effects and events of
@@ -64,7 +64,7 @@ pub trait Observer: Send + Sync + 'static {
 
 /// An applied entry, before its proposer gets the response.
 #[derive(Clone, Copy, Debug)]
-pub struct Answering<'a> {
+pub struct BeforeReply<'a> {
     /// Its log index.
     pub index: u64,
     /// Term of the leader that wrote it.
@@ -279,13 +279,13 @@ impl Shared {
     }
 
     /// Notifies the observer before the entry's proposer gets its response.
-    fn tell_answering(&self, id: LogId, payload: Payload<'_>) {
-        let entry = Answering {
+    fn notify_before_reply(&self, id: LogId, payload: Payload<'_>) {
+        let entry = BeforeReply {
             index: id.index,
             term: id.leader_id.term,
             payload,
         };
-        self.observer.answering(entry, &self.broker.read());
+        self.observer.before_reply(entry, &self.broker.read());
     }
 
     fn take_membership(&self, id: LogId, membership: crate::types::Membership) {
@@ -330,7 +330,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let mut observed = None;
             let answer = match entry.payload {
                 EntryPayload::Blank => {
-                    self.shared.tell_answering(id, Payload::Blank);
+                    self.shared.notify_before_reply(id, Payload::Blank);
                     Answer::default()
                 }
                 EntryPayload::Membership(membership) => {
@@ -338,7 +338,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         voters: membership.get_joint_config(),
                         learners: &membership.learner_ids().collect::<Vec<_>>(),
                     };
-                    self.shared.tell_answering(id, payload);
+                    self.shared.notify_before_reply(id, payload);
                     self.shared.take_membership(id, membership);
                     Answer::default()
                 }
@@ -353,7 +353,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         contents: &batch.contents,
                         applied: &applied,
                     };
-                    self.shared.tell_answering(id, payload);
+                    self.shared.notify_before_reply(id, payload);
                     observed = Some((applied.effects, applied.events));
                     Answer {
                         outcomes: applied.outcomes,

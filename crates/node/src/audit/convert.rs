@@ -5,7 +5,7 @@ use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Tar
 use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Outcome, Rejection, RemovalReason, Reply, Settled};
-use quorate_raft::{Answering, Payload};
+use quorate_raft::{BeforeReply, Payload};
 
 use super::record::{
     Binding, Change, Command as AuditCommand, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
@@ -19,7 +19,7 @@ pub(super) fn hash(state: &State) -> String {
 }
 
 /// Converts an entry and its results.
-pub(super) fn entry(entry: Answering<'_>, state: &State) -> Entry {
+pub(super) fn entry(entry: BeforeReply<'_>, state: &State) -> Entry {
     let converted = Entry {
         index: entry.index,
         term: entry.term,

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use quorate_core::Broker as State;
 use quorate_core::ids::NodeId;
-use quorate_raft::Answering;
+use quorate_raft::BeforeReply;
 
 pub use file::AuditFile;
 pub use record::Record;
@@ -53,7 +53,7 @@ impl Audit {
         });
     }
 
-    pub(crate) fn answering(&self, entry: Answering<'_>, state: &State) {
+    pub(crate) fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
         self.record(|| Record::Entry(convert::entry(entry, state)));
     }
 

@@ -10,7 +10,7 @@ use quorate_core::ids::{
     Token,
 };
 use quorate_core::{Broker as State, Meta};
-use quorate_raft::{Answering, Payload};
+use quorate_raft::{BeforeReply, Payload};
 
 use super::record::{Change, FORMAT};
 use super::*;
@@ -45,12 +45,12 @@ impl Life {
     }
 
     fn tell(&mut self, payload: Payload<'_>) {
-        let entry = Answering {
+        let entry = BeforeReply {
             index: self.index,
             term: 2,
             payload,
         };
-        self.audit.answering(entry, &self.state);
+        self.audit.before_reply(entry, &self.state);
     }
 
     fn members(&mut self, voters: &[BTreeSet<u64>], learners: &[u64]) {

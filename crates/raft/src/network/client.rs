@@ -34,8 +34,8 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::pool::{Pool, Use};
-use super::thrift::{self, Need};
+use super::lazy_follower::{self, AckFeedback};
+use super::pool::{ChannelKind, Pool};
 use super::{catch_up, commits, convert, upload};
 use crate::codec::{self, Malformed};
 use crate::config::Config;
@@ -81,21 +81,21 @@ impl Network {
         request.entries.is_empty() && self.log.purged().is_some_and(|(purged, _)| next <= purged)
     }
 
-    /// Passes responses through. Before openraft sees each, it reports to `need` whether the quorum waited
+    /// Passes responses through. Before openraft sees each, it reports to `feedback` whether the quorum waited
     /// for it.
-    fn noting<S>(&self, mut need: Need, answers: S) -> impl Stream<Item = S::Item>
+    fn noting<S>(&self, mut feedback: AckFeedback, answers: S) -> impl Stream<Item = S::Item>
     where
         S: Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
     {
         answers.inspect(move |answer| {
             if let Ok(Ok(matched)) = answer {
                 let committed = self.log.committed().and_then(|id| codec::decode_log_id(&id).ok());
-                need.answered(matched.map(|id| id.index), committed.map(|id| id.index));
+                feedback.answered(matched.map(|id| id.index), committed.map(|id| id.index));
             }
         })
     }
 
-    fn peer(&self, target: u64, node: &Member, usage: Use) -> Peer {
+    fn peer(&self, target: u64, node: &Member, usage: ChannelKind) -> Peer {
         Peer {
             network: self.clone(),
             target,
@@ -109,15 +109,15 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &Member) -> Peer {
-        self.peer(target, node, Use::Log)
+        self.peer(target, node, ChannelKind::Log)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Peer {
-        self.peer(target, node, Use::Heartbeat)
+        self.peer(target, node, ChannelKind::Heartbeat)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &Member) -> Peer {
-        self.peer(target, node, Use::Snapshot)
+        self.peer(target, node, ChannelKind::Snapshot)
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) struct Peer {
     network: Network,
     target: u64,
     address: String,
-    usage: Use,
+    usage: ChannelKind,
 }
 
 impl Peer {
@@ -295,7 +295,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            if self.usage == Use::Heartbeat {
+            if self.usage == ChannelKind::Heartbeat {
                 let output = futures_util::stream::once(async move {
                     let request = input.next().await?;
                     Some(self.heartbeat(request, option.soft_ttl()).await)
@@ -320,8 +320,11 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let (input, session) = upload::scoped(input);
             let requests = futures_util::stream::iter([first]).chain(input);
             let pool = self.network.pool.clone();
-            let (thrift, need) = thrift::of_stream(move || pool.is_urgent(target));
-            let requests = catch_up::paced(commits::with_entries(requests, thrift), self.network.log.clone());
+            let (lazy_follower, feedback) = lazy_follower::of_stream(move || pool.is_urgent(target));
+            let requests = catch_up::paced(
+                commits::with_entries(requests, lazy_follower),
+                self.network.log.clone(),
+            );
             let requests = requests.take_while(move |request| {
                 let lacks = network.lacks(request);
                 noticed.fetch_or(lacks, Ordering::Relaxed);
@@ -348,7 +351,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 // Lives as long as openraft reads answers.
                 let _session = &session;
             });
-            Ok(Box::pin(self.network.noting(need, answers)) as BoxStream<'s, _>)
+            Ok(Box::pin(self.network.noting(feedback, answers)) as BoxStream<'s, _>)
         })
     }
 }

@@ -18,7 +18,7 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, timeout_at};
 
-use super::thrift::Thrift;
+use super::lazy_follower::LazyFollower;
 use crate::types::TypeConfig;
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -37,11 +37,11 @@ struct Sending<S> {
     quick: bool,
     /// Index of the last membership change that was sent, until its commit is sent too.
     members: Option<u64>,
-    thrift: Thrift,
+    lazy_follower: LazyFollower,
 }
 
-/// The requests of `input`, paced by `thrift`, without the empty ones that a later request supersedes.
-pub(super) fn with_entries<S>(input: S, thrift: Thrift) -> impl Stream<Item = Request> + Send
+/// The requests of `input`, paced by `lazy_follower`, without the empty ones that a later request supersedes.
+pub(super) fn with_entries<S>(input: S, lazy_follower: LazyFollower) -> impl Stream<Item = Request> + Send
 where
     S: Stream<Item = Request> + Send + Unpin,
 {
@@ -51,7 +51,7 @@ where
         last: None,
         quick: false,
         members: None,
-        thrift,
+        lazy_follower,
     };
     futures_util::stream::unfold(start, |mut sending| async move {
         let request = sending.next().await?;
@@ -65,7 +65,7 @@ where
 {
     async fn next(&mut self) -> Option<Request> {
         if self.members.is_none() {
-            self.thrift.pause().await;
+            self.lazy_follower.pause().await;
         }
         loop {
             let next = match &self.held {
@@ -83,7 +83,7 @@ where
                     self.note_entries(&request);
                     return Some(request);
                 }
-                Some(request) if self.quick && !tells_members && !(self.thrift.is_urgent)() => {
+                Some(request) if self.quick && !tells_members && !(self.lazy_follower.is_urgent)() => {
                     let until = match self.held {
                         Some((_, until)) => until,
                         None => Instant::now() + PATIENCE,
@@ -115,7 +115,7 @@ where
         let now = Instant::now();
         self.quick = self.last.is_some_and(|last| now - last <= PATIENCE);
         self.last = Some(now);
-        self.thrift.sent(request, now);
+        self.lazy_follower.sent(request, now);
     }
 }
 
@@ -129,7 +129,7 @@ mod tests {
     use tokio::time::sleep_until;
 
     use super::*;
-    use crate::network::thrift;
+    use crate::network::lazy_follower;
     use crate::types::{Batch, Entry, LeaderId, LogId, Vote};
 
     fn id(index: u64) -> LogId {
@@ -155,8 +155,8 @@ mod tests {
             };
             Some((request, requests))
         });
-        let (thrift, _need) = thrift::of_stream(|| false);
-        let output = pin!(with_entries(Box::pin(input), thrift));
+        let (lazy_follower, _feedback) = lazy_follower::of_stream(|| false);
+        let output = pin!(with_entries(Box::pin(input), lazy_follower));
         output
             .map(|request| {
                 let at = start.elapsed().as_millis() as u64;

@@ -5,7 +5,7 @@
 //! - [`server`] is the `Peer` service, which calls into openraft;
 //! - [`catch_up`] paces replication to a follower that is far behind;
 //! - [`commits`] piggybacks commit notifications on the next append;
-//! - [`thrift`] batches appends to a follower that the quorum does not wait for;
+//! - [`lazy_follower`] batches appends to a follower that the quorum does not wait for;
 //! - [`upload`] ends a request stream together with its session;
 //! - [`convert`] converts messages to and from the wire format;
 //! - [`pool`] caches connections.
@@ -14,7 +14,7 @@ mod catch_up;
 pub(crate) mod client;
 mod commits;
 pub(crate) mod convert;
+mod lazy_follower;
 pub(crate) mod pool;
 pub(crate) mod server;
-mod thrift;
 mod upload;

@@ -15,7 +15,7 @@ use crate::transport::{Connector, Transport};
 /// What a connection is for. Heartbeats and snapshots have their own, so that
 /// neither waits behind a large append, nor appends behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Use {
+pub(crate) enum ChannelKind {
     Log,
     Heartbeat,
     Snapshot,
@@ -40,7 +40,7 @@ struct Shared {
     transport: Arc<dyn Transport>,
     /// Several node ids may share an address, when one replaces another: what
     /// they share is a connection, and the envelope tells them apart.
-    channels: Mutex<HashMap<(String, Use), Channel>>,
+    channels: Mutex<HashMap<(String, ChannelKind), Channel>>,
 }
 
 impl Pool {
@@ -102,7 +102,7 @@ impl Pool {
     }
 
     /// A channel to a node, or None if the address is invalid.
-    pub(crate) fn channel(&self, node: Option<u64>, address: &str, usage: Use) -> Option<Channel> {
+    pub(crate) fn channel(&self, node: Option<u64>, address: &str, usage: ChannelKind) -> Option<Channel> {
         let dialed = self.dial(node, address);
         let mut channels = self.shared.channels.lock();
         if let Some(channel) = channels.get(&(dialed.clone(), usage)) {
@@ -117,7 +117,12 @@ impl Pool {
     }
 
     /// A client on such a channel.
-    pub(crate) fn client(&self, node: Option<u64>, address: &str, usage: Use) -> Option<PeerClient<Channel>> {
+    pub(crate) fn client(
+        &self,
+        node: Option<u64>,
+        address: &str,
+        usage: ChannelKind,
+    ) -> Option<PeerClient<Channel>> {
         self.channel(node, address, usage).map(|channel| {
             PeerClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
 use super::pool::Pool;
-use crate::bootstrap::Seen;
+use crate::bootstrap::SeenPeers;
 use crate::clock::Clock;
 use crate::codec::Malformed;
 use crate::failover::Contact;
@@ -33,7 +33,7 @@ use crate::types::{Raft, Vote};
 pub(crate) struct PeerService {
     pub(crate) identity: Arc<Identity>,
     pub(crate) raft: Raft,
-    pub(crate) seen: Arc<Mutex<Seen>>,
+    pub(crate) seen: Arc<Mutex<SeenPeers>>,
     pub(crate) contact: Arc<Contact>,
     pub(crate) receiver: Receiver,
     pub(crate) clock: Clock,

@@ -32,23 +32,23 @@ const PAUSE: Duration = Duration::from_millis(4);
 const WORTH_BYTES: usize = 256 << 10;
 
 /// The two ends of one stream. A follower is needed until an answer says otherwise.
-pub(super) fn of_stream(is_urgent: impl Fn() -> bool + Send + Sync + 'static) -> (Thrift, Need) {
+pub(super) fn of_stream(is_urgent: impl Fn() -> bool + Send + Sync + 'static) -> (LazyFollower, AckFeedback) {
     let (sender, needed) = watch::channel(true);
-    let thrift = Thrift {
+    let lazy_follower = LazyFollower {
         needed,
         is_urgent: Box::new(is_urgent),
         sent_at: None,
         pause_until: None,
     };
-    let need = Need {
+    let feedback = AckFeedback {
         needed: sender,
         matched: None,
     };
-    (thrift, need)
+    (lazy_follower, feedback)
 }
 
 /// The sending end, which pauses between requests to a lazy follower.
-pub(super) struct Thrift {
+pub(super) struct LazyFollower {
     needed: watch::Receiver<bool>,
     /// A client of the follower waits for it to apply.
     pub(super) is_urgent: Box<dyn Fn() -> bool + Send + Sync>,
@@ -57,7 +57,7 @@ pub(super) struct Thrift {
     pause_until: Option<Instant>,
 }
 
-impl Thrift {
+impl LazyFollower {
     /// Records that a request with entries is being sent.
     pub(super) fn sent(&mut self, request: &Request, now: Instant) {
         let count = request.entries.len() as u64;
@@ -80,12 +80,12 @@ impl Thrift {
 }
 
 /// The receiving end, which reports whether the quorum waited for the follower's acknowledgements.
-pub(super) struct Need {
+pub(super) struct AckFeedback {
     needed: watch::Sender<bool>,
     matched: Option<u64>,
 }
 
-impl Need {
+impl AckFeedback {
     /// Records that the follower has matched up to `matched`. `committed` is the leader's commit index before
     /// this response.
     pub(super) fn answered(&mut self, matched: Option<u64>, committed: Option<u64>) {
@@ -119,7 +119,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Sends `count` entries of `bytes` each, and returns the pause after them.
-    async fn send(thrift: &mut Thrift, count: u64, bytes: usize) -> Duration {
+    async fn send(lazy_follower: &mut LazyFollower, count: u64, bytes: usize) -> Duration {
         let entry = |index| {
             let batch = Batch(vec![0; bytes].into());
             Entry::new(
@@ -134,45 +134,45 @@ mod tests {
             entries: (0..count).map(entry).collect(),
         };
         let now = Instant::now();
-        thrift.sent(&request, now);
-        thrift.pause().await;
+        lazy_follower.sent(&request, now);
+        lazy_follower.pause().await;
         now.elapsed()
     }
 
-    fn not_needed() -> (Thrift, Need) {
-        let (thrift, mut need) = of_stream(|| false);
-        need.answered(Some(7), Some(7));
-        (thrift, need)
+    fn not_needed() -> (LazyFollower, AckFeedback) {
+        let (lazy_follower, mut feedback) = of_stream(|| false);
+        feedback.answered(Some(7), Some(7));
+        (lazy_follower, feedback)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_follower_has_pauses_from_its_first_late_answer_with_entries() {
-        let (mut thrift, mut need) = of_stream(|| false);
-        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
-        need.answered(Some(7), Some(6));
-        need.answered(Some(7), Some(7));
-        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
-        need.answered(Some(9), Some(9));
-        assert_eq!(send(&mut thrift, 1, 100).await, PAUSE);
-        assert_eq!(send(&mut thrift, 4, 100).await, PAUSE);
+        let (mut lazy_follower, mut feedback) = of_stream(|| false);
+        assert_eq!(send(&mut lazy_follower, 2, 100).await, Duration::ZERO);
+        feedback.answered(Some(7), Some(6));
+        feedback.answered(Some(7), Some(7));
+        assert_eq!(send(&mut lazy_follower, 2, 100).await, Duration::ZERO);
+        feedback.answered(Some(9), Some(9));
+        assert_eq!(send(&mut lazy_follower, 1, 100).await, PAUSE);
+        assert_eq!(send(&mut lazy_follower, 4, 100).await, PAUSE);
     }
 
     #[tokio::test(start_paused = true)]
     async fn an_answer_that_the_quorum_waited_for_ends_the_pause_at_once() {
-        let (mut thrift, mut need) = not_needed();
+        let (mut lazy_follower, mut feedback) = not_needed();
         let answer = async {
             sleep(MS).await;
-            need.answered(Some(9), Some(8));
+            feedback.answered(Some(9), Some(8));
         };
-        assert_eq!(tokio::join!(send(&mut thrift, 2, 100), answer).0, MS);
-        assert_eq!(send(&mut thrift, 2, 100).await, Duration::ZERO);
+        assert_eq!(tokio::join!(send(&mut lazy_follower, 2, 100), answer).0, MS);
+        assert_eq!(send(&mut lazy_follower, 2, 100).await, Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn no_pause_follows_what_is_rare_or_large_or_part_of_a_backlog() {
-        let (mut thrift, _need) = not_needed();
+        let (mut lazy_follower, _feedback) = not_needed();
         for (count, bytes) in [(1, 100), (1, 100), (2, WORTH_BYTES / 2), (APPEND_ENTRIES_MAX, 1)] {
-            assert_eq!(send(&mut thrift, count, bytes).await, Duration::ZERO);
+            assert_eq!(send(&mut lazy_follower, count, bytes).await, Duration::ZERO);
             sleep(PAUSE).await;
         }
     }
