@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_client::{Client, Delivery, Message, Trace, TraceEvent, Traced};
+use quorate_client::{Client, Delivery, Message, Trace, TraceEvent, TraceQuery};
 use quorate_proto::v1;
 use quorate_test_cluster::{Cluster, wait_until};
 use quorate_tests::checker::{traces_are_lives, verdict};
@@ -54,7 +54,7 @@ async fn the_whole_life_of_a_message_is_known_after_it_is_over() -> Result<()> {
     live(&client, id).await?;
 
     // While it is held: it can be found by what it is like, too.
-    let by_header = client.trace(Traced::header("order", "9")).await?;
+    let by_header = client.trace(TraceQuery::header("order", "9")).await?;
     is_told(&by_header, &LIFE)?;
 
     harm::replace_leader(&mut cluster).await?;
@@ -70,7 +70,7 @@ async fn the_whole_life_of_a_message_is_known_after_it_is_over() -> Result<()> {
         last.and_then(|event| event.fence) == Some(fence),
         "the last lease is another one: {last:?}"
     );
-    is_known_everywhere(&cluster, &Traced::message_id(id), &life).await?;
+    is_known_everywhere(&cluster, &TraceQuery::message_id(id), &life).await?;
     Ok(())
 }
 
@@ -113,7 +113,7 @@ async fn an_acked_message_is_traced_after_restarts_and_snapshots() -> Result<()>
             "after a restart" => harm::restart_all(&mut cluster).await?,
             _ => {}
         }
-        for traced in [Traced::message_id(&id), Traced::dedup_id("order-7")] {
+        for traced in [TraceQuery::message_id(&id), TraceQuery::dedup_id("order-7")] {
             is_known_everywhere(&cluster, &traced, &life)
                 .await
                 .with_context(|| round.to_owned())?;
@@ -170,7 +170,7 @@ async fn lease(client: &Client, queue: &str) -> Result<Delivery> {
 /// All nodes together, and each by itself, tell this life of the message.
 async fn is_known_everywhere(
     cluster: &Cluster,
-    traced: &Traced,
+    traced: &TraceQuery,
     life: &[(&str, &str, Option<&str>)],
 ) -> Result<()> {
     let client = cluster.client().await?;

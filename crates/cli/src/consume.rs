@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::{CREDIT_MAX, Consumer, Delivery, Settling};
+use quorate_client::{CREDIT_MAX, Consumer, Delivery, SettleFuture};
 use tokio::time::timeout;
 
 use crate::body::escaped;
@@ -124,7 +124,7 @@ struct Session<'a> {
     pipe: Option<&'a Pipe>,
     consumer: Consumer,
     handled: u64,
-    acks: VecDeque<Settling>,
+    acks: VecDeque<SettleFuture>,
     /// Settlements that came too late.
     stale: u64,
     /// Whether the queue was paused at the last check.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
-use quorate_client::{Error, Reason, Refusal, Sought};
+use quorate_client::{CallTarget, Error, Reason, Refusal};
 use serde_json::{Value, json};
 
 use crate::{hint, json};
@@ -211,7 +211,7 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
             Some("--tls-ca FILE turns TLS on, and --tls-cert with --tls-key presents a client certificate.".to_owned())
         }
         Error::Unreachable {
-            who: Sought::Node(_), ..
+            who: CallTarget::Node(_), ..
         } => Some("`quorate cluster status` shows the reachable nodes and their client addresses.".to_owned()),
         Error::Unreachable { .. } => Some(
             "`quorate cluster status` shows the reachable nodes. Without a majority there is no leader, but \
@@ -375,7 +375,7 @@ mod tests {
 
     fn unreachable() -> Error {
         Error::Unreachable {
-            who: Sought::Leader,
+            who: CallTarget::Leader,
             cause: String::new(),
             request_id: None,
         }

@@ -157,7 +157,7 @@ async fn reschedule(chosen: &ChosenArgs, schedule: Schedule, context: &Context) 
 async fn operate(
     chosen: &ChosenArgs,
     done: &'static str,
-    operation: impl AsyncFn(Vec<Selector>) -> Result<quorate_client::Operated, Error>,
+    operation: impl AsyncFn(Vec<Selector>) -> Result<quorate_client::OperateResponse, Error>,
     context: &Context,
 ) -> Result<(), Failure> {
     let selectors = chosen.selectors();

@@ -313,7 +313,7 @@ pub(crate) fn silence_text(address: &str, error: &Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::Sought;
+    use quorate_client::CallTarget;
 
     use quorate_client::NodeStatus;
 
@@ -347,7 +347,7 @@ mod tests {
             ..Default::default()
         };
         let silent = Err(Error::Unreachable {
-            who: Sought::Node("h:2".to_owned()),
+            who: CallTarget::Node("h:2".to_owned()),
             cause: "connection refused".to_owned(),
             request_id: None,
         });

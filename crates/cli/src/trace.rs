@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args};
-use quorate_client::{Trace, TraceEvent, Traced, TracedNode};
+use quorate_client::{Trace, TraceEvent, TraceQuery, TracedNode};
 
 use crate::body::escaped_line;
 use crate::exit::Failure;
@@ -45,18 +45,18 @@ pub(crate) async fn run(args: TraceArgs, context: &Context) -> Result<(), Failur
 
 impl TraceArgs {
     /// The trace query, and its description for error messages.
-    fn traced(self) -> (Traced, String) {
+    fn traced(self) -> (TraceQuery, String) {
         if let Some(dedup_id) = self.dedup_id {
             let name = format!("a message with dedup id {dedup_id}");
-            return (Traced::DedupId(dedup_id), name);
+            return (TraceQuery::DedupId(dedup_id), name);
         }
         if let Some((name, value)) = self.header {
             let told = format!("a message with header {name}={value} that is in a queue");
-            return (Traced::Header { name, value }, told);
+            return (TraceQuery::Header { name, value }, told);
         }
         let message_id = self.message_id.unwrap_or_default();
         let name = format!("message {message_id}");
-        (Traced::MessageId(message_id), name)
+        (TraceQuery::MessageId(message_id), name)
     }
 }
 
@@ -233,7 +233,7 @@ fn reach_text(trace: &Trace) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{Error, JournalGap, Sought};
+    use quorate_client::{CallTarget, Error, JournalGap};
 
     use super::*;
 
@@ -305,7 +305,7 @@ mod tests {
             failed: vec![(
                 "h:2".to_owned(),
                 Error::Unreachable {
-                    who: Sought::Node("h:2".to_owned()),
+                    who: CallTarget::Node("h:2".to_owned()),
                     cause: "connection refused".to_owned(),
                     request_id: None,
                 },

@@ -11,7 +11,7 @@ use crate::call::{Call, Effect};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::failure::Failure;
-use crate::links::Link;
+use crate::pool::Link;
 
 /// A backup file streamed from the leader; see [`Cluster::backup`].
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Backup {
                 }));
             }
             Ok(Err(status)) => match Failure::from_status(&status) {
-                Failure::Again(again) => again.cause,
+                Failure::RetryHint(again) => again.cause,
                 Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                     refusal.to_string()
                 }

@@ -10,17 +10,17 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Response, Status};
 
 use crate::config::{ANSWER_BYTES_MAX, Config};
-use crate::error::{Error, Result, Sought};
-use crate::failure::{Again, Failure};
-use crate::links::{Link, Links};
-use crate::request_id::{RequestId, RequestIds, Ticket};
-use crate::steering::Steering;
+use crate::error::{CallTarget, Error, Result};
+use crate::failure::{Failure, RetryHint};
+use crate::pool::{Link, Pool};
+use crate::request_id::{PendingRequest, RequestId, RequestIds};
+use crate::retry_policy::RetryPolicy;
 
 /// State shared by all calls of a client.
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) config: Config,
-    pub(crate) links: Links,
+    pub(crate) pool: Pool,
     ids: RequestIds,
     /// A separate client id for long polls. Under the shared id, one pending long poll would force the broker
     /// to retain the outcomes of all later requests.
@@ -65,7 +65,7 @@ pub(crate) struct Limits {
 impl Caller {
     pub(crate) fn new(config: Config) -> Self {
         Self {
-            links: Links::new(config.clone()),
+            pool: Pool::new(config.clone()),
             ids: RequestIds::new(config.random.clone()),
             waiting_ids: RequestIds::new(config.random.clone()),
             config,
@@ -84,9 +84,9 @@ impl Caller {
         call: C,
         limits: Limits,
     ) -> Result<(C::Answer, Option<RequestId>)> {
-        let mut ticket = self.ticket::<C>(limits).await?;
-        let answer = self.attempts(call, limits, &mut ticket).await;
-        let id = ticket.map(|ticket| RequestId::from(ticket.id()));
+        let mut pending_request = self.pending_request::<C>(limits).await?;
+        let answer = self.attempts(call, limits, &mut pending_request).await;
+        let id = pending_request.map(|pending_request| RequestId::from(pending_request.id()));
         match (answer, id) {
             (Ok(answer), id) => Ok((answer, id)),
             (Err(error), Some(id)) => Err(error.of(id)),
@@ -94,10 +94,10 @@ impl Caller {
         }
     }
 
-    async fn ticket<C: Call>(&self, limits: Limits) -> Result<Option<Ticket>> {
+    async fn pending_request<C: Call>(&self, limits: Limits) -> Result<Option<PendingRequest>> {
         match C::EFFECT {
             Effect::Repeatable => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
-                Ok(ticket) => Ok(Some(ticket)),
+                Ok(pending_request) => Ok(Some(pending_request)),
                 Err(_) => {
                     let cause = "this client has too many calls in flight".to_owned();
                     Err(Error::no_leader(cause))
@@ -111,36 +111,36 @@ impl Caller {
         &self,
         mut call: C,
         limits: Limits,
-        ticket: &mut Option<Ticket>,
+        pending_request: &mut Option<PendingRequest>,
     ) -> Result<C::Answer> {
-        let mut course = Course::new::<C>(&self.config, limits);
+        let mut retry_state = RetryState::new::<C>(&self.config, limits);
         loop {
-            let link = match timeout_at(limits.deadline, self.links.leader()).await {
+            let link = match timeout_at(limits.deadline, self.pool.leader()).await {
                 Ok(Ok(link)) => link,
                 Ok(Err(cause)) => {
-                    course.no_leader(cause).await?;
+                    retry_state.no_leader(cause).await?;
                     continue;
                 }
-                Err(_) => return Err(course.out_of_time()),
+                Err(_) => return Err(retry_state.out_of_time()),
             };
-            if let Some(ticket) = ticket.as_ref() {
-                call.identify(ticket.id());
+            if let Some(pending_request) = pending_request.as_ref() {
+                call.identify(pending_request.id());
             }
-            let failure = match timeout_at(course.attempt_ends(&link), call.clone().send(&link)).await {
+            let failure = match timeout_at(retry_state.attempt_ends(&link), call.clone().send(&link)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => Failure::from_status(&status),
                 Err(_) => Failure::lost(format!("{} did not answer in time", link.address), true),
             };
-            match failure.after_attempt(course.maybe) {
+            match failure.after_attempt(retry_state.maybe) {
                 Failure::Final(refusal) | Failure::SessionLost(refusal) => return Err(refusal.into()),
                 Failure::Forgotten(refusal) => {
-                    let Some(known) = ticket.take_if(|_| !course.maybe) else {
-                        course.cause = refusal.to_string();
-                        return Err(course.out_of_time());
+                    let Some(known) = pending_request.take_if(|_| !retry_state.maybe) else {
+                        retry_state.cause = refusal.to_string();
+                        return Err(retry_state.out_of_time());
                     };
-                    *ticket = Some(self.ids(limits).renew(known));
+                    *pending_request = Some(self.ids(limits).renew(known));
                 }
-                Failure::Again(again) => course.again(&self.links, &link, again).await?,
+                Failure::RetryHint(again) => retry_state.again(&self.pool, &link, again).await?,
             }
         }
     }
@@ -155,19 +155,19 @@ impl Caller {
     ) -> Result<C::Answer> {
         debug_assert_eq!(C::EFFECT, Effect::None);
         let unreachable = |cause: String| Error::Unreachable {
-            who: Sought::Node(address.to_owned()),
+            who: CallTarget::Node(address.to_owned()),
             cause,
             request_id: None,
         };
         let ask = async {
-            let link = self.links.link(address).await.map_err(unreachable)?;
+            let link = self.pool.link(address).await.map_err(unreachable)?;
             match call.send(&link).await {
                 Ok(answer) => Ok(answer.into_inner()),
                 Err(status) => Err(match Failure::from_status(&status) {
                     Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                         refusal.into()
                     }
-                    Failure::Again(again) => unreachable(again.cause),
+                    Failure::RetryHint(again) => unreachable(again.cause),
                 }),
             }
         };
@@ -181,7 +181,7 @@ impl Caller {
         // Each node is tried only once, so it gets twice the attempt timeout.
         let patience = self.config.attempt_timeout * 2;
         let mut causes = Vec::new();
-        for address in self.links.addresses() {
+        for address in self.pool.addresses() {
             let answer = self.call_node(&address, call.clone(), patience).await;
             match answer {
                 Ok(answer) => return Ok(answer),
@@ -190,7 +190,7 @@ impl Caller {
             }
         }
         Err(Error::Unreachable {
-            who: Sought::Any,
+            who: CallTarget::Any,
             cause: causes.join("; "),
             request_id: None,
         })
@@ -215,11 +215,11 @@ impl Caller {
 }
 
 /// Retry state of one call.
-struct Course {
+struct RetryState {
     action: &'static str,
     effect: Effect,
     limits: Limits,
-    steering: Steering,
+    retry_policy: RetryPolicy,
     /// Some attempt may have been applied.
     maybe: bool,
     last_address: String,
@@ -228,13 +228,13 @@ struct Course {
     overload: Option<Error>,
 }
 
-impl Course {
+impl RetryState {
     fn new<C: Call>(config: &Config, limits: Limits) -> Self {
         Self {
             action: C::ACTION,
             effect: C::EFFECT,
             limits,
-            steering: Steering::new(config),
+            retry_policy: RetryPolicy::new(config),
             maybe: false,
             last_address: String::new(),
             attempt: limits.attempt,
@@ -258,20 +258,20 @@ impl Course {
     }
 
     /// Prepares the next attempt, or returns the final error if the call cannot be retried.
-    async fn again(&mut self, links: &Links, link: &Link, again: Again) -> Result<()> {
+    async fn again(&mut self, pool: &Pool, link: &Link, again: RetryHint) -> Result<()> {
         self.maybe |= again.maybe && self.effect != Effect::None;
         if again.maybe && self.effect == Effect::Once {
             self.cause = again.cause;
             return Err(self.out_of_time());
         }
         self.overload = again.overload.clone().map(Error::from);
-        let pause = self.steering.turn(links, &link.address, &again);
+        let pause = self.retry_policy.turn(pool, &link.address, &again);
         self.wait(pause, again.cause).await
     }
 
     /// Backs off after no leader was found, or returns the final error if the deadline would pass.
     async fn no_leader(&mut self, cause: String) -> Result<()> {
-        let pause = self.steering.pause();
+        let pause = self.retry_policy.pause();
         self.wait(pause, cause).await
     }
 
@@ -409,15 +409,15 @@ mod tests {
     async fn an_attempt_that_is_often_repeated_ends_by_the_deadline() {
         let client = Client::builder().endpoint("nobody:1").connect_lazy().unwrap();
         let limits = client.caller.limits(Duration::from_secs(3_600));
-        let mut course = Course::new::<v1::StatusRequest>(&client.caller.config, limits);
+        let mut retry_state = RetryState::new::<v1::StatusRequest>(&client.caller.config, limits);
         let link = Link {
             address: "nobody:1".to_owned(),
             channel: Endpoint::from_static("http://nobody:1").connect_lazy(),
             vhost: None,
             authorization: None,
         };
-        assert!(course.attempt_ends(&link) < limits.deadline);
-        let last = (0..200).map(|_| course.attempt_ends(&link)).last();
+        assert!(retry_state.attempt_ends(&link) < limits.deadline);
+        let last = (0..200).map(|_| retry_state.attempt_ends(&link)).last();
         assert_eq!(last, Some(limits.deadline));
     }
 }

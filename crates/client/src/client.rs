@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::message::{Message, Published};
 use crate::random::Random;
 use crate::request_id::RequestId;
-use crate::settle::{Order, SettleDesk};
+use crate::settle::{QueuedSettlement, SettleBatcher};
 use crate::target::Target;
 
 /// A client for one cluster. Cloning is cheap: clones share connections and request ids, and can be used
@@ -21,7 +21,7 @@ use crate::target::Target;
 #[derive(Clone)]
 pub struct Client {
     pub(crate) caller: Arc<Caller>,
-    desk: Arc<SettleDesk>,
+    settle_batcher: Arc<SettleBatcher>,
     timeout: Duration,
 }
 
@@ -56,7 +56,7 @@ impl Client {
         let timeout = config.timeout;
         Self {
             caller: Arc::new(Caller::new(config)),
-            desk: Arc::default(),
+            settle_batcher: Arc::default(),
             timeout,
         }
     }
@@ -149,11 +149,11 @@ impl Client {
         let deadline = Instant::now() + self.timeout;
         let mut backoff = Backoff::new(&self.caller.config);
         loop {
-            let cause = match self.caller.links.leader().await {
+            let cause = match self.caller.pool.leader().await {
                 Ok(_) => {
                     return self
                         .caller
-                        .links
+                        .pool
                         .refusal()
                         .map_or(Ok(()), |refusal| Err(refusal.into()));
                 }
@@ -167,15 +167,15 @@ impl Client {
         }
     }
 
-    pub(crate) fn place(&self, order: Order) {
-        self.desk.place(self, order);
+    pub(crate) fn place(&self, order: QueuedSettlement) {
+        self.settle_batcher.place(self, order);
     }
 
     /// Returns a clone for the settle batcher's task. It has a separate batcher, so the task does not keep
     /// its own channel open.
-    pub(crate) fn without_desk(&self) -> Self {
+    pub(crate) fn without_batcher(&self) -> Self {
         Self {
-            desk: Arc::default(),
+            settle_batcher: Arc::default(),
             ..self.clone()
         }
     }
@@ -184,7 +184,7 @@ impl Client {
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("nodes", &self.caller.links.addresses())
+            .field("nodes", &self.caller.pool.addresses())
             .finish_non_exhaustive()
     }
 }

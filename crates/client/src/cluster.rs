@@ -176,7 +176,7 @@ impl Cluster {
     ///
     /// [`Unreachable`](crate::Error::Unreachable) if the node does not respond within the probe timeout.
     pub async fn details_of(&self, endpoint: &str) -> Result<NodeDetails> {
-        Ok(self.client.caller.links.status(bare(endpoint)).await?.into())
+        Ok(self.client.caller.pool.status(bare(endpoint)).await?.into())
     }
 
     /// Returns each node's status, paired with the address that was queried. Queries the configured endpoints
@@ -190,7 +190,7 @@ impl Cluster {
 
     /// Like [`status_all`](Self::status_all), but returns [`NodeDetails`].
     pub async fn details_all(&self) -> Vec<(String, Result<NodeDetails>)> {
-        let mut asked: Vec<String> = self.client.caller.links.addresses();
+        let mut asked: Vec<String> = self.client.caller.pool.addresses();
         let mut answers = self.ask(&asked).await;
         let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
         let told: Vec<String> = known

@@ -8,7 +8,7 @@ use quorate_proto::v1;
 use crate::client::Client;
 use crate::cluster::Member;
 use crate::config::bare;
-use crate::error::{Error, Result, Sought};
+use crate::error::{CallTarget, Error, Result};
 use crate::message::{given, nonzero};
 
 /// The connections of all nodes.
@@ -104,7 +104,7 @@ impl Client {
         if nodes.is_empty() {
             let causes: Vec<_> = failed.iter().map(|(_, error)| error.to_string()).collect();
             return Err(Error::Unreachable {
-                who: Sought::Any,
+                who: CallTarget::Any,
                 cause: causes.join("; "),
                 request_id: None,
             });

@@ -51,7 +51,7 @@ pub struct Consume {
 #[derive(Debug)]
 pub struct Consumer {
     /// An unbounded channel, limited in practice by the credit.
-    deliveries: mpsc::UnboundedReceiver<Result<Passed>>,
+    deliveries: mpsc::UnboundedReceiver<Result<QueuedDelivery>>,
     commands: mpsc::Sender<Command>,
     epoch: Arc<AtomicU64>,
     task: JoinHandle<()>,
@@ -59,7 +59,7 @@ pub struct Consumer {
 
 /// A delivery in the prefetch buffer.
 #[derive(Debug)]
-pub(crate) struct Passed {
+pub(crate) struct QueuedDelivery {
     /// The epoch of the session that holds the lease.
     pub(crate) epoch: u64,
     pub(crate) delivery: Delivery,
@@ -226,12 +226,12 @@ impl Stream for Consumer {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             match ready!(self.deliveries.poll_recv(context)) {
-                Some(Ok(passed)) if passed.epoch == self.epoch.load(Ordering::Acquire) => {
-                    if passed.delivery.hand_out() {
-                        return Poll::Ready(Some(Ok(passed.delivery)));
+                Some(Ok(queued)) if queued.epoch == self.epoch.load(Ordering::Acquire) => {
+                    if queued.delivery.hand_out() {
+                        return Poll::Ready(Some(Ok(queued.delivery)));
                     }
                     // An outage may have extended the lease. If not, the broker refuses the release.
-                    drop(passed.delivery.release());
+                    drop(queued.delivery.release());
                 }
                 // The lease was lost with its session, so the message will be redelivered.
                 Some(Ok(_)) => {}

@@ -16,7 +16,7 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::lease_timer::LeaseTimer;
 use crate::message::{Commit, commit, given};
-use crate::settle::{Order, Settled, Verdict, unknown, wire};
+use crate::settle::{QueuedSettlement, Settled, Verdict, unknown, wire};
 
 /// A leased message.
 ///
@@ -80,7 +80,7 @@ pub(crate) struct ConsumerOrigin {
 
 /// A notification from a delivery to its consumer's task.
 pub(crate) enum Notice {
-    Settle(Order),
+    Settle(QueuedSettlement),
     /// The lease with this fence was settled by a transaction.
     Settled(u64),
     /// The delivery with this fence was dropped unsettled.
@@ -94,7 +94,7 @@ pub(crate) enum Notice {
 /// The settlement is sent whether or not this future is polled, batched with others made at about the same
 /// time. Await it for the result, or drop it to ignore the result.
 #[derive(Debug)]
-pub struct Settling {
+pub struct SettleFuture {
     reply: oneshot::Receiver<Result<Settled>>,
 }
 
@@ -231,13 +231,13 @@ impl Delivery {
     }
 
     /// Acknowledges the message, which removes it from the queue.
-    pub fn ack(self) -> Settling {
+    pub fn ack(self) -> SettleFuture {
         self.settle(Verdict::Ack)
     }
 
     /// Reports a failed attempt. The message is redelivered according to the queue's backoff policy. The next
     /// consumer sees `reason` (up to 1,024 bytes) as the [last error](Self::last_error).
-    pub fn nack(self, reason: impl Into<String>) -> Settling {
+    pub fn nack(self, reason: impl Into<String>) -> SettleFuture {
         self.settle(Verdict::Nack {
             delay: None,
             reason: reason.into(),
@@ -245,7 +245,7 @@ impl Delivery {
     }
 
     /// Reports a failed attempt. The message is redelivered after `delay`.
-    pub fn nack_after(self, delay: Duration, reason: impl Into<String>) -> Settling {
+    pub fn nack_after(self, delay: Duration, reason: impl Into<String>) -> SettleFuture {
         self.settle(Verdict::Nack {
             delay: Some(delay),
             reason: reason.into(),
@@ -253,12 +253,12 @@ impl Delivery {
     }
 
     /// Returns the message to the queue without counting an attempt.
-    pub fn release(self) -> Settling {
+    pub fn release(self) -> SettleFuture {
         self.settle(Verdict::Release)
     }
 
     /// Moves the message to the queue's dead-letter target or dead set, with no further retries.
-    pub fn dead_letter(self, reason: impl Into<String>) -> Settling {
+    pub fn dead_letter(self, reason: impl Into<String>) -> SettleFuture {
         self.settle(Verdict::DeadLetter {
             reason: reason.into(),
         })
@@ -272,8 +272,8 @@ impl Delivery {
     /// may have the message. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable)
     /// if no response arrives.
     pub async fn extend(&mut self, lease: Duration) -> Result<()> {
-        let (order, settling) = self.order(Verdict::Extend { lease: Some(lease) });
-        self.origin.place(order);
+        let (queued, settling) = self.queued(Verdict::Extend { lease: Some(lease) });
+        self.origin.place(queued);
         self.extended(Some(&settling.await?));
         Ok(())
     }
@@ -314,23 +314,23 @@ impl Delivery {
         }
     }
 
-    fn settle(mut self, verdict: Verdict) -> Settling {
-        let (order, settling) = self.order(verdict);
-        self.origin.place(order);
+    fn settle(mut self, verdict: Verdict) -> SettleFuture {
+        let (queued, settling) = self.queued(verdict);
+        self.origin.place(queued);
         self.settled = true;
         settling
     }
 
-    fn order(&mut self, verdict: Verdict) -> (Order, Settling) {
+    fn queued(&mut self, verdict: Verdict) -> (QueuedSettlement, SettleFuture) {
         let (reply, receiver) = oneshot::channel();
         let settlement = wire(self.wire.token.clone(), verdict);
         (
-            Order {
+            QueuedSettlement {
                 settlement,
                 fence: self.wire.fence,
                 reply: Some(reply),
             },
-            Settling { reply: receiver },
+            SettleFuture { reply: receiver },
         )
     }
 }
@@ -346,20 +346,20 @@ impl Drop for Delivery {
 }
 
 impl Origin {
-    fn place(&self, order: Order) {
+    fn place(&self, queued: QueuedSettlement) {
         match self {
-            Origin::Leased(client) => client.place(order),
+            Origin::Leased(client) => client.place(queued),
             Origin::Consumed(origin) => {
-                let sent = origin.notices.send(Notice::Settle(order));
-                if let Err(mpsc::error::SendError(Notice::Settle(order))) = sent {
-                    origin.client.place(order);
+                let sent = origin.notices.send(Notice::Settle(queued));
+                if let Err(mpsc::error::SendError(Notice::Settle(queued))) = sent {
+                    origin.client.place(queued);
                 }
             }
         }
     }
 }
 
-impl Future for Settling {
+impl Future for SettleFuture {
     type Output = Result<Settled>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {

@@ -34,7 +34,7 @@ pub enum Error {
     #[error("could not reach {who}: {cause}")]
     Unreachable {
         /// The node that the call was meant for.
-        who: Sought,
+        who: CallTarget,
         /// Why the last attempt failed.
         cause: String,
         /// The request id of all attempts. `None` if none was assigned yet, or the call does not use one.
@@ -48,7 +48,7 @@ pub enum Error {
 /// The target of a call that failed with [`Error::Unreachable`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Sought {
+pub enum CallTarget {
     /// The leader.
     Leader,
     /// Any node.
@@ -229,7 +229,7 @@ impl Error {
     /// No leader was found in time.
     pub(crate) fn no_leader(cause: String) -> Self {
         Error::Unreachable {
-            who: Sought::Leader,
+            who: CallTarget::Leader,
             cause,
             request_id: None,
         }
@@ -251,12 +251,12 @@ impl Error {
     }
 }
 
-impl fmt::Display for Sought {
+impl fmt::Display for CallTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Sought::Leader => f.write_str("a leader"),
-            Sought::Any => f.write_str("any node"),
-            Sought::Node(address) => write!(f, "node {address}"),
+            CallTarget::Leader => f.write_str("a leader"),
+            CallTarget::Any => f.write_str("any node"),
+            CallTarget::Node(address) => write!(f, "node {address}"),
         }
     }
 }

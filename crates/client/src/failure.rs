@@ -19,12 +19,12 @@ pub(crate) enum Failure {
     /// The session of a consumer is gone.
     SessionLost(Refusal),
     /// Another attempt can succeed.
-    Again(Again),
+    RetryHint(RetryHint),
 }
 
 /// Retry hint for a failed attempt.
 #[derive(Clone, Debug)]
-pub(crate) struct Again {
+pub(crate) struct RetryHint {
     /// The failed attempt may have been applied.
     pub(crate) maybe: bool,
     /// Look for the leader before the next attempt.
@@ -77,7 +77,7 @@ impl Failure {
         match reason {
             Reason::RequestForgotten => Failure::Forgotten(refusal),
             Reason::SessionLost => Failure::SessionLost(refusal),
-            _ if again || detail.may_have_applied => Failure::Again(Again {
+            _ if again || detail.may_have_applied => Failure::RetryHint(RetryHint {
                 maybe: detail.may_have_applied || reason == Reason::UnknownOutcome,
                 moved,
                 leader,
@@ -134,7 +134,7 @@ impl Failure {
 
     /// A failure for a connection that broke or timed out.
     pub(crate) fn lost(cause: impl Into<String>, maybe: bool) -> Self {
-        Failure::Again(Again {
+        Failure::RetryHint(RetryHint {
             maybe,
             moved: true,
             leader: None,
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn a_status_without_detail_that_broke_off_may_have_applied() {
-        let Failure::Again(again) = Failure::from_status(&Status::unavailable("gone")) else {
+        let Failure::RetryHint(again) = Failure::from_status(&Status::unavailable("gone")) else {
             panic!("worth another attempt");
         };
         assert!(again.maybe && again.moved);
@@ -289,7 +289,7 @@ mod tests {
             }),
             ..Default::default()
         });
-        let Failure::Again(again) = failure else {
+        let Failure::RetryHint(again) = failure else {
             panic!("worth another attempt")
         };
         assert_eq!(again.leader.as_deref(), Some("b:1"));

@@ -105,21 +105,21 @@ mod filter;
 pub mod idempotent;
 mod lease;
 mod lease_timer;
-mod links;
 mod message;
 mod operate;
 mod pages;
 mod pipeline;
+mod pool;
 mod publisher;
 mod queue;
 mod queue_settings;
 mod random;
 mod redrive;
 mod request_id;
+mod retry_policy;
 mod session;
 mod settle;
 mod state;
-mod steering;
 mod target;
 mod tls;
 mod trace;
@@ -137,8 +137,8 @@ pub use config::Builder;
 pub use connections::{ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};
 pub use definitions::{DefinitionCounts, Definitions, ImportReport};
-pub use delivery::{DeadLetterInfo, Delivery, Settling};
-pub use error::{Error, Reason, Refusal, RefusedPart, Result, Sought, TransactionPart};
+pub use delivery::{DeadLetterInfo, Delivery, SettleFuture};
+pub use error::{CallTarget, Error, Reason, Refusal, RefusedPart, Result, TransactionPart};
 pub use exchange::{
     DeclareExchange, DeleteExchange, ExchangeInfo, ExchangeKind, ExchangeSettings, Route, UpdateExchange,
 };
@@ -146,7 +146,7 @@ pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;
 pub use lease::Lease;
 pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
-pub use operate::{OPERATE_MAX, OperateResult, Operated, Schedule};
+pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};
 pub use queue::{
     DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueDetails, QueueInfo, Removed,
@@ -159,9 +159,29 @@ pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use state::MessageState;
 pub use target::Target;
 pub use tls::Tls;
-pub use trace::{JournalGap, Trace, TraceEvent, Traced, TracedNode};
-pub use transaction::{Held, Transacted, Transaction};
+pub use trace::{JournalGap, Trace, TraceEvent, TraceQuery, TracedNode};
+pub use transaction::{LeaseRef, Transacted, Transaction};
 pub use vhosts::DeleteVhost;
+
+// Released names. The enums are re-exported because `use Alias::*` does not work through a type alias; the price is
+// that rustc gives no deprecation warning for them.
+#[deprecated(note = "renamed to `CallTarget`")]
+#[doc(no_inline)]
+pub use error::CallTarget as Sought;
+#[deprecated(note = "renamed to `TraceQuery`")]
+#[doc(no_inline)]
+pub use trace::TraceQuery as Traced;
+#[deprecated(note = "renamed to `LeaseRef`")]
+#[doc(no_inline)]
+pub use transaction::LeaseRef as Held;
+
+/// A deprecated name of [`OperateResponse`].
+#[deprecated(note = "renamed to `OperateResponse`")]
+pub type Operated = OperateResponse;
+
+/// A deprecated name of [`SettleFuture`].
+#[deprecated(note = "renamed to `SettleFuture`")]
+pub type Settling = SettleFuture;
 
 /// Compiles the README's example as a doctest.
 #[cfg(doctest)]

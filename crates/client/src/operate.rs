@@ -16,7 +16,7 @@ pub const OPERATE_MAX: usize = 4_096;
 
 /// The results of an operation on messages. Each message succeeds or fails independently.
 #[derive(Clone, Debug, Default)]
-pub struct Operated {
+pub struct OperateResponse {
     /// The log entry that applied the request.
     pub commit: Commit,
     /// One result per message, in request order.
@@ -65,7 +65,7 @@ impl Client {
     /// number of messages is out of range. [`Unknown`](crate::Error::Unknown) or
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. Per-message errors are in the
     /// results.
-    pub async fn delete_messages<I>(&self, queue: impl Into<String>, messages: I) -> Result<Operated>
+    pub async fn delete_messages<I>(&self, queue: impl Into<String>, messages: I) -> Result<OperateResponse>
     where
         I: IntoIterator,
         I::Item: Into<Selector>,
@@ -85,7 +85,7 @@ impl Client {
         queue: impl Into<String>,
         messages: I,
         to: impl Into<String>,
-    ) -> Result<Operated>
+    ) -> Result<OperateResponse>
     where
         I: IntoIterator,
         I::Item: Into<Selector>,
@@ -109,7 +109,7 @@ impl Client {
         queue: impl Into<String>,
         messages: I,
         schedule: Schedule,
-    ) -> Result<Operated>
+    ) -> Result<OperateResponse>
     where
         I: IntoIterator,
         I::Item: Into<Selector>,
@@ -136,7 +136,7 @@ impl Client {
         queue: impl Into<String>,
         messages: I,
         to: Option<String>,
-    ) -> Result<Operated>
+    ) -> Result<OperateResponse>
     where
         I: IntoIterator,
         I::Item: Into<Selector>,
@@ -149,7 +149,7 @@ impl Client {
             .await
     }
 
-    async fn operate<I>(&self, queue: String, messages: I, operation: Operation) -> Result<Operated>
+    async fn operate<I>(&self, queue: String, messages: I, operation: Operation) -> Result<OperateResponse>
     where
         I: IntoIterator,
         I::Item: Into<Selector>,
@@ -171,7 +171,7 @@ impl Client {
             operation: Some(operation),
         };
         let answer = self.call(request).await?;
-        Ok(Operated {
+        Ok(OperateResponse {
             commit: commit(answer.commit),
             results: answer.results.into_iter().map(OperateResult::from).collect(),
         })

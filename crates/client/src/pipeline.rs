@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use tokio::time::Instant;
 
 use crate::error::{Error, Refusal};
-use crate::failure::{Again, Failure};
+use crate::failure::{Failure, RetryHint};
 use crate::random::Random;
 use crate::request_id::{RequestId, SPREAD_MAX};
 
@@ -44,13 +44,13 @@ struct Waiting<T> {
 }
 
 /// The retry decision for a failed request.
-pub(crate) enum Fate<T> {
+pub(crate) enum RetryDecision<T> {
     /// Report this error to the caller.
     Tell(T, Error),
     /// Resend on this stream under a new client id.
     Keep,
     /// Resend on a new stream.
-    Reopen(Again),
+    Reopen(RetryHint),
     /// The session and its stream are lost; resend in a new session.
     SessionLost(Refusal),
 }
@@ -150,19 +150,21 @@ impl<T> Pipeline<T> {
     }
 
     /// Decides how to handle a failed request. Returns `None` if the request is not pending.
-    pub(crate) fn fail(&mut self, sequence: u64, failure: Failure) -> Option<Fate<T>> {
+    pub(crate) fn fail(&mut self, sequence: u64, failure: Failure) -> Option<RetryDecision<T>> {
         let id = self.id(sequence);
         let slot = self.slot(sequence)?;
         let waiting = self.slots.get_mut(slot)?.as_mut()?;
         Some(match failure.after_attempt(waiting.maybe) {
-            Failure::Final(refusal) => Fate::Tell(self.answer(sequence)?, Error::from(refusal).of(id)),
+            Failure::Final(refusal) => {
+                RetryDecision::Tell(self.answer(sequence)?, Error::from(refusal).of(id))
+            }
             Failure::Forgotten(refusal) if waiting.maybe => {
                 let error = Error::Unknown {
                     action: self.action,
                     cause: refusal.to_string(),
                     request_id: None,
                 };
-                Fate::Tell(self.answer(sequence)?, error.of(id))
+                RetryDecision::Tell(self.answer(sequence)?, error.of(id))
             }
             Failure::Forgotten(_) => {
                 if !waiting.forgotten {
@@ -170,16 +172,16 @@ impl<T> Pipeline<T> {
                     self.forgotten += 1;
                 }
                 self.renumber_if_forgotten();
-                Fate::Keep
+                RetryDecision::Keep
             }
             Failure::SessionLost(refusal) => {
                 waiting.sent = false;
-                Fate::SessionLost(refusal)
+                RetryDecision::SessionLost(refusal)
             }
-            Failure::Again(again) => {
+            Failure::RetryHint(again) => {
                 waiting.sent = false;
                 waiting.maybe |= again.maybe;
-                Fate::Reopen(again)
+                RetryDecision::Reopen(again)
             }
         })
     }
@@ -338,11 +340,11 @@ mod tests {
         let mut pipeline = pipeline(&[10, 20, 30]);
         send_all(&mut pipeline);
         let forgotten = || Failure::Forgotten(refusal(Reason::RequestForgotten));
-        assert!(matches!(pipeline.fail(1, forgotten()), Some(Fate::Keep)));
+        assert!(matches!(pipeline.fail(1, forgotten()), Some(RetryDecision::Keep)));
         pipeline.push(40, Instant::now());
         assert!(!pipeline.has_unsent(), "nothing goes out under the forgotten id");
         assert_eq!(pipeline.answer(2), Some(20));
-        assert!(matches!(pipeline.fail(3, forgotten()), Some(Fate::Keep)));
+        assert!(matches!(pipeline.fail(3, forgotten()), Some(RetryDecision::Keep)));
         let sent = send_all(&mut pipeline);
         assert!(sent.iter().all(|(client, ..)| *client != 7));
         let rest: Vec<_> = sent
@@ -359,7 +361,10 @@ mod tests {
         pipeline.rewind();
         send_all(&mut pipeline);
         let verdict = pipeline.fail(1, Failure::Forgotten(refusal(Reason::RequestForgotten)));
-        assert!(matches!(verdict, Some(Fate::Tell(10, Error::Unknown { .. }))));
+        assert!(matches!(
+            verdict,
+            Some(RetryDecision::Tell(10, Error::Unknown { .. }))
+        ));
         assert!(pipeline.is_empty());
     }
 

@@ -23,11 +23,11 @@ use tonic::{Status, Streaming};
 use crate::call::broker;
 use crate::client::Client;
 use crate::error::{Error, Reason, Refusal, Result};
-use crate::failure::{Again, Failure};
+use crate::failure::{Failure, RetryHint};
 use crate::message::{Message, Published};
-use crate::pipeline::{Fate, Pipeline};
+use crate::pipeline::{Pipeline, RetryDecision};
 use crate::request_id::UNANSWERED_MAX;
-use crate::steering::{Stall, Steering};
+use crate::retry_policy::{RetryPolicy, Stall};
 use crate::target::Target;
 
 /// A frame is closed when it holds this many bytes of messages.
@@ -147,13 +147,13 @@ impl PublisherBuilder {
         let timeout = self.client.timeout();
         let random = self.client.random().clone();
         let task = Task {
-            steering: Steering::new(&self.client.caller.config),
+            retry_policy: RetryPolicy::new(&self.client.caller.config),
             client: self.client,
             target: self.target,
             requests: receiver,
             pipeline: Pipeline::new("publish", random.id(), random),
             window: Arc::clone(&window),
-            freed: Freed::default(),
+            permits: Permits::default(),
             overload: None,
         };
         Publisher {
@@ -278,7 +278,7 @@ impl Window {
 
 /// Window permits that are waiting to be returned.
 #[derive(Debug, Default)]
-struct Freed {
+struct Permits {
     count: usize,
     bytes: usize,
 }
@@ -289,8 +289,8 @@ struct Task {
     requests: mpsc::Receiver<Outgoing>,
     pipeline: Pipeline<Outgoing>,
     window: Arc<Window>,
-    freed: Freed,
-    steering: Steering,
+    permits: Permits,
+    retry_policy: RetryPolicy,
     /// The refusal that ended the last stream, if the broker was overloaded.
     overload: Option<Refusal>,
 }
@@ -339,8 +339,8 @@ impl Task {
 
     /// Opens a stream to the leader and sends the first frame.
     async fn open(&mut self) -> Result<Stream, (String, Failure)> {
-        let links = &self.client.caller.links;
-        let link = links
+        let pool = &self.client.caller.pool;
+        let link = pool
             .leader_for_stream()
             .await
             .map_err(|cause| (String::new(), Failure::lost(cause, false)))?;
@@ -420,7 +420,7 @@ impl Task {
                     if let Some(failure) = failed {
                         return End::Failed(stream.address, failure);
                     }
-                    self.steering.reset();
+                    self.retry_policy.reset();
                 }
                 // An error means that the stream has ended; the response branch reports why.
                 Ok(permit) = stream.frames.reserve(), if self.pipeline.has_unsent() => permit.send(self.frame()),
@@ -432,7 +432,7 @@ impl Task {
                 }
                 _ = ticks.tick(), if !self.pipeline.is_empty() => {
                     self.expire("no confirm came in time");
-                    if stall.is_elsewhere(&self.client.caller.links, &stream.address).await {
+                    if stall.is_elsewhere(&self.client.caller.pool, &stream.address).await {
                         let failure = Failure::lost("another node leads", true);
                         return End::Failed(stream.address, failure);
                     }
@@ -444,7 +444,7 @@ impl Task {
     /// Classifies the status with which the broker ended the stream, after all its confirms were read.
     fn ended(&mut self, status: &Status) -> Failure {
         let failure = Failure::from_status(status);
-        if matches!(&failure, Failure::Again(again) if again.overload.is_some() && !again.maybe) {
+        if matches!(&failure, Failure::RetryHint(again) if again.overload.is_some() && !again.maybe) {
             self.pipeline.overloaded(FRAME_PUBLISHES as u64);
         }
         failure
@@ -467,10 +467,12 @@ impl Task {
                 }
                 Some(Outcome::Error(detail)) => {
                     match self.pipeline.fail(confirm.sequence, Failure::from_detail(detail)) {
-                        Some(Fate::Tell(outgoing, error)) => self.tell(outgoing, Err(error)),
-                        Some(Fate::Reopen(again)) => failed = Some(Failure::Again(again)),
-                        Some(Fate::SessionLost(refusal)) => failed = Some(Failure::SessionLost(refusal)),
-                        Some(Fate::Keep) | None => {}
+                        Some(RetryDecision::Tell(outgoing, error)) => self.tell(outgoing, Err(error)),
+                        Some(RetryDecision::Reopen(again)) => failed = Some(Failure::RetryHint(again)),
+                        Some(RetryDecision::SessionLost(refusal)) => {
+                            failed = Some(Failure::SessionLost(refusal));
+                        }
+                        Some(RetryDecision::Keep) | None => {}
                     }
                 }
                 None => {}
@@ -482,7 +484,7 @@ impl Task {
     /// Prepares for the next stream: follows a redirect or backs off, and fails the publishes that timed out.
     async fn recover(&mut self, address: &str, failure: Failure) {
         let again = match failure {
-            Failure::Again(again) => again,
+            Failure::RetryHint(again) => again,
             // The stream itself was refused, not one publish: the broker lacks the method, or an intermediary
             // rejects it.
             Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
@@ -505,11 +507,11 @@ impl Task {
         self.expire(&again.cause);
     }
 
-    fn pause(&mut self, address: &str, again: &Again) -> Duration {
+    fn pause(&mut self, address: &str, again: &RetryHint) -> Duration {
         if address.is_empty() {
-            return self.steering.pause();
+            return self.retry_policy.pause();
         }
-        self.steering.turn(&self.client.caller.links, address, again)
+        self.retry_policy.turn(&self.client.caller.pool, address, again)
     }
 
     fn shed(&mut self) {
@@ -529,18 +531,18 @@ impl Task {
     }
 
     fn tell(&mut self, outgoing: Outgoing, result: Result<Published>) {
-        self.freed.count += 1;
-        self.freed.bytes += self.window.charge(outgoing.bytes) as usize;
+        self.permits.count += 1;
+        self.permits.bytes += self.window.charge(outgoing.bytes) as usize;
         // The receiver may have been dropped.
         let _ = outgoing.reply.send(result);
     }
 
     /// Returns the freed permits to the window in one batch.
     fn give_back(&mut self) {
-        let freed = std::mem::take(&mut self.freed);
-        if freed.count > 0 {
-            self.window.bytes.add_permits(freed.bytes);
-            self.window.count.add_permits(freed.count);
+        let permits = std::mem::take(&mut self.permits);
+        if permits.count > 0 {
+            self.window.bytes.add_permits(permits.bytes);
+            self.window.count.add_permits(permits.count);
         }
     }
 }

@@ -68,7 +68,7 @@ impl From<v1::RequestId> for RequestId {
 
 /// A pending request. Dropping it marks its sequence as answered.
 #[derive(Debug)]
-pub(crate) struct Ticket {
+pub(crate) struct PendingRequest {
     series: Arc<Series>,
     sequence: u64,
     room: Option<OwnedSemaphorePermit>,
@@ -84,26 +84,26 @@ impl RequestIds {
     }
 
     /// Allocates an id for a new request. Waits while [`UNANSWERED_MAX`] requests are in flight.
-    pub(crate) async fn begin(&self) -> Ticket {
+    pub(crate) async fn begin(&self) -> PendingRequest {
         let room = Arc::clone(&self.room)
             .acquire_owned()
             .await
             .expect("the semaphore is never closed");
-        self.dense().ticket(Some(room))
+        self.dense().pending_request(Some(room))
     }
 
     /// Allocates a new id for a request that was definitely not applied and whose client id the broker has
     /// forgotten.
-    pub(crate) fn renew(&self, mut ticket: Ticket) -> Ticket {
+    pub(crate) fn renew(&self, mut pending_request: PendingRequest) -> PendingRequest {
         let series = {
             let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-            if Arc::ptr_eq(&current, &ticket.series) {
+            if Arc::ptr_eq(&current, &pending_request.series) {
                 *current = Arc::new(Series::new(&self.random));
             }
             Arc::clone(&current)
         };
         tracing::debug!("the broker has forgotten this client id; switching to a new one");
-        series.ticket(ticket.room.take())
+        series.pending_request(pending_request.room.take())
     }
 
     /// Returns the series for the next request. One unanswered request makes the broker retain all later
@@ -132,7 +132,7 @@ impl Series {
         }
     }
 
-    fn ticket(self: Arc<Self>, room: Option<OwnedSemaphorePermit>) -> Ticket {
+    fn pending_request(self: Arc<Self>, room: Option<OwnedSemaphorePermit>) -> PendingRequest {
         let sequence = {
             let mut progress = self.lock();
             progress.last += 1;
@@ -140,7 +140,7 @@ impl Series {
             progress.unanswered.insert(sequence);
             sequence
         };
-        Ticket {
+        PendingRequest {
             series: self,
             sequence,
             room,
@@ -152,7 +152,7 @@ impl Series {
     }
 }
 
-impl Ticket {
+impl PendingRequest {
     /// Returns the wire id: the same client and sequence on every attempt, with the current oldest unanswered
     /// sequence.
     pub(crate) fn id(&self) -> v1::RequestId {
@@ -165,7 +165,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         self.series.lock().unanswered.remove(&self.sequence);
     }

@@ -17,14 +17,14 @@ use tonic::Streaming;
 
 use crate::call::broker;
 use crate::client::Client;
-use crate::consumer::Passed;
+use crate::consumer::QueuedDelivery;
 use crate::delivery::{ConsumerOrigin, Delivery, Notice};
 use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::lease_timer::LeaseTimer;
-use crate::pipeline::{Fate, Pipeline};
-use crate::settle::{Order, Verdict, results, wire};
-use crate::steering::{Stall, Steering};
+use crate::pipeline::{Pipeline, RetryDecision};
+use crate::retry_policy::{RetryPolicy, Stall};
+use crate::settle::{QueuedSettlement, Verdict, results, wire};
 
 /// Maximum settlements per frame.
 const FRAME_SETTLEMENTS: usize = 1_024;
@@ -56,14 +56,14 @@ pub(crate) struct Session {
     origin: Arc<ConsumerOrigin>,
     /// Incremented when leases are lost with their session.
     epoch: Arc<AtomicU64>,
-    passed: Leases,
+    leases: Leases,
     /// How long after arrival a delivery's lease keeps being extended. `None` disables extension.
     hold_max: Option<Duration>,
     /// The earliest time at which an extension is due, if any.
     extend_at: Option<Instant>,
-    settles: Pipeline<Vec<Order>>,
-    deliveries: mpsc::UnboundedSender<Result<Passed>>,
-    steering: Steering,
+    settles: Pipeline<Vec<QueuedSettlement>>,
+    deliveries: mpsc::UnboundedSender<Result<QueuedDelivery>>,
+    retry_policy: RetryPolicy,
 }
 
 /// The session's stream.
@@ -103,18 +103,18 @@ impl Session {
         hold_max: Option<Duration>,
         origin: Arc<ConsumerOrigin>,
         epoch: Arc<AtomicU64>,
-        deliveries: mpsc::UnboundedSender<Result<Passed>>,
+        deliveries: mpsc::UnboundedSender<Result<QueuedDelivery>>,
     ) -> Self {
         Self {
             // Settle requests use the session id as their client id.
             settles: Pipeline::new("settle", open.session, client.random().clone()),
-            steering: Steering::new(&client.caller.config),
+            retry_policy: RetryPolicy::new(&client.caller.config),
             client,
             open,
             opened_before: false,
             origin,
             epoch,
-            passed: Leases::default(),
+            leases: Leases::default(),
             hold_max,
             extend_at: None,
             deliveries,
@@ -124,7 +124,7 @@ impl Session {
     /// Opens or resumes the session on the leader.
     pub(crate) async fn connect(&mut self, deadline: Instant) -> Result<Link> {
         loop {
-            let link = timeout_at(deadline, self.client.caller.links.leader_for_stream()).await;
+            let link = timeout_at(deadline, self.client.caller.pool.leader_for_stream()).await;
             let (pause, cause) = match link {
                 Ok(Ok(link)) => {
                     let address = link.address.clone();
@@ -135,15 +135,15 @@ impl Session {
                         }
                         Err(Failure::SessionLost(refusal)) => {
                             self.start_over();
-                            (self.steering.pause(), refusal.to_string())
+                            (self.retry_policy.pause(), refusal.to_string())
                         }
-                        Err(Failure::Again(again)) => {
-                            let pause = self.steering.turn(&self.client.caller.links, &address, &again);
+                        Err(Failure::RetryHint(again)) => {
+                            let pause = self.retry_policy.turn(&self.client.caller.pool, &address, &again);
                             (pause, again.cause)
                         }
                     }
                 }
-                Ok(Err(cause)) => (self.steering.pause(), cause),
+                Ok(Err(cause)) => (self.retry_policy.pause(), cause),
                 Err(_) => (Duration::ZERO, "no leader was found in time".to_owned()),
             };
             if Instant::now() + pause >= deadline {
@@ -193,14 +193,14 @@ impl Session {
         // Send the remaining settlements as unary calls.
         notices.close();
         while let Some(notice) = notices.recv().await {
-            if let Notice::Settle(order) = notice {
-                self.client.place(order);
+            if let Notice::Settle(queued) = notice {
+                self.client.place(queued);
             }
         }
     }
 
     /// Opens a stream on `link`, and opens or resumes the session on it.
-    async fn open_on(&mut self, link: crate::links::Link) -> Result<Link, Failure> {
+    async fn open_on(&mut self, link: crate::pool::Link) -> Result<Link, Failure> {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A session cannot be opened paused: `serve` pauses it right after.
         let open = v1::ConsumeOpen {
@@ -283,7 +283,7 @@ impl Session {
                     if let Some(failure) = failed {
                         return End::Failed(failure);
                     }
-                    self.steering.reset();
+                    self.retry_policy.reset();
                 }
                 // An error means that the stream has ended; the response branch reports why.
                 Ok(permit) = link.frames.reserve(), if to_send => {
@@ -311,7 +311,7 @@ impl Session {
                 _ = ticks.tick(), if !self.settles.is_empty() => {
                     let overdue = self.settles.expire(Instant::now(), "no answer came in time");
                     self.tell_all(overdue);
-                    if stall.is_elsewhere(&self.client.caller.links, &link.address).await {
+                    if stall.is_elsewhere(&self.client.caller.pool, &link.address).await {
                         return End::Failed(Failure::lost("another node leads", true));
                     }
                 }
@@ -334,9 +334,9 @@ impl Session {
                 self.start_over();
                 Duration::ZERO
             }
-            Failure::Again(again) => {
+            Failure::RetryHint(again) => {
                 tracing::debug!(address, cause = again.cause, "consumer stream over");
-                self.steering.turn(&self.client.caller.links, address, &again)
+                self.retry_policy.turn(&self.client.caller.pool, address, &again)
             }
         };
         let mut deadline = Instant::now() + self.client.timeout();
@@ -347,7 +347,7 @@ impl Session {
                     // The lease may outlast the outage, and only this session can keep it.
                     Err(error @ Error::Unreachable { .. }) if !*closing && self.has_lease_in_use() => {
                         self.fail_overdue(notices, &error.to_string());
-                        sleep(self.steering.pause()).await;
+                        sleep(self.retry_policy.pause()).await;
                         deadline = Instant::now() + self.client.timeout();
                     }
                     connected => return connected,
@@ -365,7 +365,7 @@ impl Session {
             return false;
         };
         let now = Instant::now();
-        let mut timers = self.passed.held.values().filter_map(|held| held.timer.upgrade());
+        let mut timers = self.leases.held.values().filter_map(|held| held.timer.upgrade());
         timers.any(|timer| timer.is_in_use(now, hold_max))
     }
 
@@ -401,8 +401,8 @@ impl Session {
         let now = Instant::now();
         for wire in deliveries {
             let fence = wire.fence;
-            if !self.passed.is_new(fence) {
-                if let Some(timer) = self.passed.timer(fence) {
+            if !self.leases.is_new(fence) {
+                if let Some(timer) = self.leases.timer(fence) {
                     timer.resumed(&wire, now);
                     self.schedule_extension(&timer);
                 }
@@ -413,11 +413,11 @@ impl Session {
                 token: self.hold_max.map(|_| wire.token.clone()).unwrap_or_default(),
                 timer: Arc::downgrade(&timer),
             };
-            self.passed.held.insert(fence, held);
+            self.leases.held.insert(fence, held);
             self.schedule_extension(&timer);
             let delivery = Delivery::consumed(wire, Arc::clone(&self.origin), timer);
             // A send error means that the consumer is closing, which releases the lease.
-            let _ = self.deliveries.send(Ok(Passed { epoch, delivery }));
+            let _ = self.deliveries.send(Ok(QueuedDelivery { epoch, delivery }));
         }
     }
 
@@ -434,25 +434,25 @@ impl Session {
         let now = Instant::now();
         let lease = (self.open.lease_ms != 0).then(|| Duration::from_millis(self.open.lease_ms));
         let deadline = now + self.client.timeout();
-        let (mut orders, mut next) = (Vec::new(), None);
-        for (&fence, held) in &self.passed.held {
+        let (mut queue, mut next) = (Vec::new(), None);
+        for (&fence, held) in &self.leases.held {
             let Some(timer) = held.timer.upgrade() else {
                 continue;
             };
             if timer.begin_extension(now, hold_max) {
-                orders.push(Order {
+                queue.push(QueuedSettlement {
                     settlement: wire(held.token.clone(), Verdict::Extend { lease }),
                     fence,
                     reply: None,
                 });
             }
             next = timer.due().into_iter().chain(next).min();
-            if orders.len() == FRAME_SETTLEMENTS {
-                self.settles.push(std::mem::take(&mut orders), deadline);
+            if queue.len() == FRAME_SETTLEMENTS {
+                self.settles.push(std::mem::take(&mut queue), deadline);
             }
         }
-        if !orders.is_empty() {
-            self.settles.push(orders, deadline);
+        if !queue.is_empty() {
+            self.settles.push(queue, deadline);
         }
         self.extend_at = next.map(|due| due.max(now + EXTENSION_GAP));
     }
@@ -461,10 +461,10 @@ impl Session {
         match settled.outcome? {
             Outcome::Response(answer) => {
                 let id = self.settles.id(settled.sequence);
-                if let Some(orders) = self.settles.answer(settled.sequence) {
-                    let count = orders.len();
-                    for (order, result) in orders.into_iter().zip(results(answer, count, Some(id))) {
-                        self.tell(order, result);
+                if let Some(queue) = self.settles.answer(settled.sequence) {
+                    let count = queue.len();
+                    for (queued, result) in queue.into_iter().zip(results(answer, count, Some(id))) {
+                        self.tell(queued, result);
                     }
                 }
                 None
@@ -474,63 +474,63 @@ impl Session {
                     .settles
                     .fail(settled.sequence, Failure::from_detail(detail))?
                 {
-                    Fate::Tell(orders, error) => {
-                        self.tell_all([(orders, error)]);
+                    RetryDecision::Tell(queue, error) => {
+                        self.tell_all([(queue, error)]);
                         None
                     }
-                    Fate::Keep => None,
-                    Fate::Reopen(again) => Some(Failure::Again(again)),
-                    Fate::SessionLost(refusal) => Some(Failure::SessionLost(refusal)),
+                    RetryDecision::Keep => None,
+                    RetryDecision::Reopen(again) => Some(Failure::RetryHint(again)),
+                    RetryDecision::SessionLost(refusal) => Some(Failure::SessionLost(refusal)),
                 }
             }
         }
     }
 
     fn hear(&mut self, notices: impl Iterator<Item = Notice>) {
-        let mut orders = Vec::new();
+        let mut queue = Vec::new();
         for notice in notices {
             match notice {
-                Notice::Settle(order) => orders.push(order),
-                Notice::Settled(fence) => self.passed.end(fence, true),
-                Notice::Dropped(fence) => self.passed.drop_held(fence),
+                Notice::Settle(queued) => queue.push(queued),
+                Notice::Settled(fence) => self.leases.end(fence, true),
+                Notice::Dropped(fence) => self.leases.drop_held(fence),
                 Notice::Extended(fence) => {
-                    if let Some(timer) = self.passed.timer(fence) {
+                    if let Some(timer) = self.leases.timer(fence) {
                         self.schedule_extension(&timer);
                     }
                 }
             }
         }
-        if !orders.is_empty() {
-            self.settles.push(orders, Instant::now() + self.client.timeout());
+        if !queue.is_empty() {
+            self.settles.push(queue, Instant::now() + self.client.timeout());
         }
     }
 
     fn next_settle(&mut self) -> Option<v1::SettleRequest> {
-        let (id, orders) = self.settles.next_unsent()?;
-        let settlements = orders.iter().map(|order| order.settlement.clone()).collect();
+        let (id, queue) = self.settles.next_unsent()?;
+        let settlements = queue.iter().map(|queued| queued.settlement.clone()).collect();
         Some(v1::SettleRequest {
             request_id: Some(id),
             settlements,
         })
     }
 
-    fn tell(&mut self, order: Order, result: Result<crate::settle::Settled>) {
+    fn tell(&mut self, queued: QueuedSettlement, result: Result<crate::settle::Settled>) {
         let certain = !matches!(&result, Err(error) if error.may_have_applied());
-        if !order.is_extend() {
-            self.passed.end(order.fence, certain);
-        } else if order.reply.is_none()
-            && let Some(timer) = self.passed.timer(order.fence)
+        if !queued.is_extend() {
+            self.leases.end(queued.fence, certain);
+        } else if queued.reply.is_none()
+            && let Some(timer) = self.leases.timer(queued.fence)
         {
             timer.end_extension(&result, Instant::now());
             self.schedule_extension(&timer);
         }
-        order.answer(result);
+        queued.answer(result);
     }
 
-    fn tell_all(&mut self, failed: impl IntoIterator<Item = (Vec<Order>, Error)>) {
-        for (orders, error) in failed {
-            for order in orders {
-                self.tell(order, Err(error.clone()));
+    fn tell_all(&mut self, failed: impl IntoIterator<Item = (Vec<QueuedSettlement>, Error)>) {
+        for (queue, error) in failed {
+            for queued in queue {
+                self.tell(queued, Err(error.clone()));
             }
         }
     }
@@ -551,7 +551,7 @@ impl Session {
 
     fn forget_leases(&mut self) {
         self.epoch.fetch_add(1, Ordering::AcqRel);
-        self.passed = Leases::default();
+        self.leases = Leases::default();
     }
 }
 

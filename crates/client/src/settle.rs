@@ -230,7 +230,7 @@ pub(crate) fn error_of(detail: v1::ErrorDetail, action: &'static str) -> Error {
         Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
             refusal.into()
         }
-        Failure::Again(again) => Error::Unknown {
+        Failure::RetryHint(again) => Error::Unknown {
             action,
             cause: again.cause,
             request_id: None,
@@ -271,7 +271,7 @@ pub(crate) fn unknown(cause: String) -> Error {
 
 /// A queued settlement and the channel for its result.
 #[derive(Debug)]
-pub(crate) struct Order {
+pub(crate) struct QueuedSettlement {
     pub(crate) settlement: v1::Settlement,
     /// See [`Delivery::fence`](crate::Delivery::fence): identifies the lease.
     pub(crate) fence: u64,
@@ -279,7 +279,7 @@ pub(crate) struct Order {
     pub(crate) reply: Option<oneshot::Sender<Result<Settled>>>,
 }
 
-impl Order {
+impl QueuedSettlement {
     pub(crate) fn answer(self, result: Result<Settled>) {
         if let Some(reply) = self.reply {
             // The receiver may have been dropped.
@@ -296,42 +296,42 @@ impl Order {
 /// Batches the settlements of pulled deliveries into unary requests. Its task starts with the first
 /// settlement and ends when the last handle is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct SettleDesk {
+pub(crate) struct SettleBatcher {
     /// An unbounded channel, limited in practice by the leases that this process holds: each has one
     /// settlement, and an extend waits for its response.
-    orders: Mutex<Option<mpsc::UnboundedSender<Order>>>,
+    queue: Mutex<Option<mpsc::UnboundedSender<QueuedSettlement>>>,
 }
 
-impl SettleDesk {
-    pub(crate) fn place(&self, client: &Client, order: Order) {
-        let mut orders = self.orders.lock().unwrap_or_else(PoisonError::into_inner);
-        let order = match &*orders {
-            None => order,
-            Some(sender) => match sender.send(order) {
+impl SettleBatcher {
+    pub(crate) fn place(&self, client: &Client, queued: QueuedSettlement) {
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let queued = match &*queue {
+            None => queued,
+            Some(sender) => match sender.send(queued) {
                 Ok(()) => return,
-                Err(mpsc::error::SendError(order)) => order,
+                Err(mpsc::error::SendError(queued)) => queued,
             },
         };
         let (sender, receiver) = mpsc::unbounded_channel();
-        let _ = sender.send(order);
-        *orders = Some(sender);
-        tokio::spawn(carry_out(client.without_desk(), receiver));
+        let _ = sender.send(queued);
+        *queue = Some(sender);
+        tokio::spawn(carry_out(client.without_batcher(), receiver));
     }
 }
 
-async fn carry_out(client: Client, mut receiver: mpsc::UnboundedReceiver<Order>) {
-    let mut orders = Vec::new();
-    while receiver.recv_many(&mut orders, SETTLE_MAX).await > 0 {
-        let settlements = orders.iter().map(|order| order.settlement.clone()).collect();
+async fn carry_out(client: Client, mut receiver: mpsc::UnboundedReceiver<QueuedSettlement>) {
+    let mut queue = Vec::new();
+    while receiver.recv_many(&mut queue, SETTLE_MAX).await > 0 {
+        let settlements = queue.iter().map(|queued| queued.settlement.clone()).collect();
         match client.settle_wire(settlements).await {
             Ok(results) => {
-                for (order, result) in orders.drain(..).zip(results) {
-                    order.answer(result);
+                for (queued, result) in queue.drain(..).zip(results) {
+                    queued.answer(result);
                 }
             }
             Err(error) => {
-                for order in orders.drain(..) {
-                    order.answer(Err(error.clone()));
+                for queued in queue.drain(..) {
+                    queued.answer(Err(error.clone()));
                 }
             }
         }

@@ -7,12 +7,12 @@ use quorate_proto::v1;
 use quorate_proto::v1::trace_request::Message as WireTraced;
 
 use crate::client::Client;
-use crate::error::{Error, Result, Sought};
+use crate::error::{CallTarget, Error, Result};
 use crate::message::{given, nonzero};
 
 /// Selects the messages to trace. A string converts to a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Traced {
+pub enum TraceQuery {
     /// The message with this id.
     MessageId(String),
     /// Every message that was published with this dedup id.
@@ -117,7 +117,7 @@ pub struct TraceEvent {
 }
 
 /// One node's trace response.
-struct Told {
+struct NodeTrace {
     address: String,
     answer: v1::TraceResponse,
 }
@@ -138,7 +138,7 @@ impl Client {
     ///
     /// Fails with the first node's error if no node returns a trace: [`Refused`](crate::Error::Refused) with
     /// `INVALID_ARGUMENT`, or [`Unreachable`](crate::Error::Unreachable).
-    pub async fn trace(&self, traced: impl Into<Traced>) -> Result<Trace> {
+    pub async fn trace(&self, traced: impl Into<TraceQuery>) -> Result<Trace> {
         let traced = traced.into();
         let (addresses, mut failed) = self.nodes_apart().await;
         let asking = addresses.into_iter().map(|address| {
@@ -148,25 +148,25 @@ impl Client {
                 (address, answer)
             }
         });
-        let mut told = Vec::new();
+        let mut node_traces = Vec::new();
         for (address, answer) in join_all(asking).await {
             match answer {
-                Ok(answer) => told.push(Told { address, answer }),
+                Ok(answer) => node_traces.push(NodeTrace { address, answer }),
                 Err(error) => failed.push((address, error)),
             }
         }
-        if told.is_empty() {
+        if node_traces.is_empty() {
             let error = failed.into_iter().map(|(_, error)| error).next();
             return Err(error.unwrap_or_else(|| Error::Unreachable {
-                who: Sought::Any,
+                who: CallTarget::Any,
                 cause: "no node is known".to_owned(),
                 request_id: None,
             }));
         }
-        if !matches!(traced, Traced::MessageId(_)) {
-            self.ask_by_id(&mut told, &mut failed).await;
+        if !matches!(traced, TraceQuery::MessageId(_)) {
+            self.ask_by_id(&mut node_traces, &mut failed).await;
         }
-        Ok(merge(told, failed))
+        Ok(merge(node_traces, failed))
     }
 
     /// Returns one address per responding node, and the errors of the other nodes.
@@ -185,18 +185,18 @@ impl Client {
 
     /// Queries each node by id for the messages that only other nodes found. A node whose journal starts
     /// after a message's publish can find that message only by id.
-    async fn ask_by_id(&self, told: &mut [Told], failed: &mut Vec<(String, Error)>) {
-        let found: BTreeSet<String> = told.iter().flat_map(Told::messages).collect();
-        let asking = told.iter_mut().map(|told| {
+    async fn ask_by_id(&self, node_traces: &mut [NodeTrace], failed: &mut Vec<(String, Error)>) {
+        let found: BTreeSet<String> = node_traces.iter().flat_map(NodeTrace::messages).collect();
+        let asking = node_traces.iter_mut().map(|node_trace| {
             let found = &found;
             async move {
-                let known: BTreeSet<String> = told.messages().collect();
+                let known: BTreeSet<String> = node_trace.messages().collect();
                 for id in found.difference(&known) {
-                    let request = Traced::MessageId(id.clone()).request();
-                    let answer = self.trace_at(&told.address, request).await;
-                    let answer = answer.map_err(|error| (told.address.clone(), error))?;
-                    told.answer.events.extend(answer.events);
-                    told.answer.truncated |= answer.truncated;
+                    let request = TraceQuery::MessageId(id.clone()).request();
+                    let answer = self.trace_at(&node_trace.address, request).await;
+                    let answer = answer.map_err(|error| (node_trace.address.clone(), error))?;
+                    node_trace.answer.events.extend(answer.events);
+                    node_trace.answer.truncated |= answer.truncated;
                 }
                 Ok(())
             }
@@ -210,7 +210,7 @@ impl Client {
     }
 }
 
-impl Told {
+impl NodeTrace {
     fn messages(&self) -> impl Iterator<Item = String> {
         self.answer.events.iter().map(|event| event.message_id.clone())
     }
@@ -237,12 +237,12 @@ impl Told {
     }
 }
 
-fn merge(told: Vec<Told>, failed: Vec<(String, Error)>) -> Trace {
-    let gaps = gaps(told.iter().flat_map(Told::has).collect());
+fn merge(node_traces: Vec<NodeTrace>, failed: Vec<(String, Error)>) -> Trace {
+    let gaps = gaps(node_traces.iter().flat_map(NodeTrace::has).collect());
     let mut events = BTreeMap::new();
     let mut nodes = Vec::new();
     let mut truncated = false;
-    for Told { address, answer } in told {
+    for NodeTrace { address, answer } in node_traces {
         truncated |= answer.truncated;
         nodes.push(TracedNode {
             address,
@@ -284,7 +284,7 @@ fn gaps(mut spans: Vec<(u64, u64)>) -> Vec<JournalGap> {
     gaps
 }
 
-impl Traced {
+impl TraceQuery {
     /// Selects by message id.
     pub fn message_id(id: impl Into<String>) -> Self {
         Self::MessageId(id.into())
@@ -315,19 +315,19 @@ impl Traced {
     }
 }
 
-impl From<String> for Traced {
+impl From<String> for TraceQuery {
     fn from(message_id: String) -> Self {
         Self::MessageId(message_id)
     }
 }
 
-impl From<&str> for Traced {
+impl From<&str> for TraceQuery {
     fn from(message_id: &str) -> Self {
         Self::message_id(message_id)
     }
 }
 
-impl From<&String> for Traced {
+impl From<&String> for TraceQuery {
     fn from(message_id: &String) -> Self {
         Self::message_id(message_id)
     }
@@ -365,9 +365,9 @@ impl From<v1::TraceEvent> for TraceEvent {
 mod tests {
     use super::*;
 
-    fn told(begins: u64, read: u64, gaps: &[(u64, u64)]) -> Told {
+    fn node_trace(begins: u64, read: u64, gaps: &[(u64, u64)]) -> NodeTrace {
         let gaps = gaps.iter().map(|&(from, to)| v1::JournalGap { from, to });
-        Told {
+        NodeTrace {
             address: String::new(),
             answer: v1::TraceResponse {
                 begins_at_index: begins,
@@ -378,31 +378,36 @@ mod tests {
         }
     }
 
-    fn merged_gaps(told: Vec<Told>) -> Vec<(u64, u64)> {
-        let trace = merge(told, Vec::new());
+    fn merged_gaps(node_traces: Vec<NodeTrace>) -> Vec<(u64, u64)> {
+        let trace = merge(node_traces, Vec::new());
         trace.gaps.iter().map(|gap| (gap.from, gap.to)).collect()
     }
 
     #[test]
     fn a_gap_that_another_node_fills_is_none() {
-        assert_eq!(merged_gaps(vec![told(10, 90, &[(20, 40)])]), [(20, 40)]);
-        let both = || vec![told(10, 90, &[(20, 40), (60, 70)]), told(30, 80, &[(65, 80)])];
+        assert_eq!(merged_gaps(vec![node_trace(10, 90, &[(20, 40)])]), [(20, 40)]);
+        let both = || {
+            vec![
+                node_trace(10, 90, &[(20, 40), (60, 70)]),
+                node_trace(30, 80, &[(65, 80)]),
+            ]
+        };
         assert_eq!(merged_gaps(both()), [(20, 29), (65, 70)]);
         let mut without = both();
-        without.push(told(0, 0, &[]));
+        without.push(node_trace(0, 0, &[]));
         assert_eq!(
             merged_gaps(without),
             [(20, 29), (65, 70)],
             "a node without a journal has no part in it"
         );
         let mut three = both();
-        three.push(told(15, 100, &[]));
+        three.push(node_trace(15, 100, &[]));
         assert_eq!(merged_gaps(three), []);
     }
 
     #[test]
     fn a_journal_that_is_all_gap_has_nothing() {
-        assert_eq!(told(10, 20, &[(5, 30)]).has(), []);
-        assert_eq!(told(10, 20, &[(10, 12), (20, u64::MAX)]).has(), [(13, 19)]);
+        assert_eq!(node_trace(10, 20, &[(5, 30)]).has(), []);
+        assert_eq!(node_trace(10, 20, &[(10, 12), (20, u64::MAX)]).has(), [(13, 19)]);
     }
 }

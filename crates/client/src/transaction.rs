@@ -54,7 +54,7 @@ pub struct Transaction<'a> {
 
 /// A reference to a lease in a [`Transaction`]: the delivery or its token.
 #[derive(Debug)]
-pub enum Held<'a> {
+pub enum LeaseRef<'a> {
     /// A delivery, which is marked as settled when the transaction commits.
     Delivery(&'a mut Delivery),
     /// A [token](Delivery::token).
@@ -96,7 +96,7 @@ impl Delivery {
 
 impl<'a> Transaction<'a> {
     /// Adds an ack, which removes the message from its queue.
-    pub fn ack(self, lease: impl Into<Held<'a>>) -> Self {
+    pub fn ack(self, lease: impl Into<LeaseRef<'a>>) -> Self {
         self.settle(lease, Verdict::Ack)
     }
 
@@ -104,7 +104,7 @@ impl<'a> Transaction<'a> {
     /// it is `None`. The reason is limited to 1,024 bytes.
     pub fn nack(
         self,
-        lease: impl Into<Held<'a>>,
+        lease: impl Into<LeaseRef<'a>>,
         delay: Option<Duration>,
         reason: impl Into<String>,
     ) -> Self {
@@ -113,27 +113,27 @@ impl<'a> Transaction<'a> {
     }
 
     /// Adds a release, which returns the message to its queue without counting an attempt.
-    pub fn release(self, lease: impl Into<Held<'a>>) -> Self {
+    pub fn release(self, lease: impl Into<LeaseRef<'a>>) -> Self {
         self.settle(lease, Verdict::Release)
     }
 
     /// Adds a settlement that moves the message to its queue's dead-letter target or dead set.
-    pub fn dead_letter(self, lease: impl Into<Held<'a>>, reason: impl Into<String>) -> Self {
+    pub fn dead_letter(self, lease: impl Into<LeaseRef<'a>>, reason: impl Into<String>) -> Self {
         let reason = reason.into();
         self.settle(lease, Verdict::DeadLetter { reason })
     }
 
     /// Adds an extension. The lease ends `lease_time` from now, or after its queue's default duration if it
     /// is `None`.
-    pub fn extend(self, lease: impl Into<Held<'a>>, lease_time: Option<Duration>) -> Self {
+    pub fn extend(self, lease: impl Into<LeaseRef<'a>>, lease_time: Option<Duration>) -> Self {
         self.settle(lease, Verdict::Extend { lease: lease_time })
     }
 
     /// Adds a settlement. A lease may appear only once in a transaction.
-    pub fn settle(mut self, lease: impl Into<Held<'a>>, verdict: Verdict) -> Self {
+    pub fn settle(mut self, lease: impl Into<LeaseRef<'a>>, verdict: Verdict) -> Self {
         let token = match lease.into() {
-            Held::Token(token) => token,
-            Held::Delivery(delivery) => {
+            LeaseRef::Token(token) => token,
+            LeaseRef::Delivery(delivery) => {
                 let token = delivery.token().to_owned();
                 self.deliveries.push((self.settlements.len(), delivery));
                 token
@@ -212,27 +212,27 @@ impl<'a> Transaction<'a> {
     }
 }
 
-impl<'a> From<&'a mut Delivery> for Held<'a> {
+impl<'a> From<&'a mut Delivery> for LeaseRef<'a> {
     fn from(delivery: &'a mut Delivery) -> Self {
-        Held::Delivery(delivery)
+        LeaseRef::Delivery(delivery)
     }
 }
 
-impl From<String> for Held<'_> {
+impl From<String> for LeaseRef<'_> {
     fn from(token: String) -> Self {
-        Held::Token(token)
+        LeaseRef::Token(token)
     }
 }
 
-impl From<&str> for Held<'_> {
+impl From<&str> for LeaseRef<'_> {
     fn from(token: &str) -> Self {
-        Held::Token(token.to_owned())
+        LeaseRef::Token(token.to_owned())
     }
 }
 
-impl From<&String> for Held<'_> {
+impl From<&String> for LeaseRef<'_> {
     fn from(token: &String) -> Self {
-        Held::Token(token.clone())
+        LeaseRef::Token(token.clone())
     }
 }
 

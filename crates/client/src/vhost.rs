@@ -10,7 +10,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
 
 use crate::failure::status_with;
-use crate::links::Link;
+use crate::pool::Link;
 
 pub(crate) const DEFAULT_VHOST: &str = "/";
 

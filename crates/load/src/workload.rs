@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
-use quorate_client::{Client, Confirm, Consumer, Error, Settling};
+use quorate_client::{Client, Confirm, Consumer, Error, SettleFuture};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -443,7 +443,7 @@ async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>)
 /// An ack in flight. `message` is the publisher and number, or `None` for another run's message.
 struct Acking {
     message: Option<(u64, u64)>,
-    settling: Settling,
+    settling: SettleFuture,
 }
 
 async fn consume(shared: Arc<Shared>, index: usize, mut stop: watch::Receiver<Stop>) {

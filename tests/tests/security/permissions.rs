@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt as _;
-use quorate_client::{Message, Reason, Role, Traced, Verdict};
+use quorate_client::{Message, Reason, Role, TraceQuery, Verdict};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::raw;
@@ -58,7 +58,7 @@ async fn lists_traces_and_redrives_stay_within_a_users_patterns() -> Result<()> 
         .remove(0)
         .dead_letter("unreadable")
         .await?;
-    let trace = ann.trace(Traced::DedupId("may".to_owned())).await?;
+    let trace = ann.trace(TraceQuery::DedupId("may".to_owned())).await?;
     assert!(
         !trace.events.is_empty() && trace.events.iter().all(|event| event.queue == "ann.failed"),
         "{trace:?}"

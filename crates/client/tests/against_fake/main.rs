@@ -3,6 +3,7 @@
 
 mod calls;
 mod consuming;
+mod deprecated_names;
 mod extending;
 mod fake;
 mod idempotence;

@@ -1,4 +1,4 @@
-use quorate_client::{Error, JournalGap, Reason, Traced};
+use quorate_client::{Error, JournalGap, Reason, TraceQuery};
 use quorate_proto::v1;
 use quorate_proto::v1::trace_request::Message as WireTraced;
 
@@ -59,7 +59,7 @@ async fn a_journal_that_does_not_reach_the_publish_is_asked_by_id() {
     rest.truncated = true;
     b.will_answer(rest);
     let client = client(&[&a.address, &b.address]);
-    let trace = client.trace(Traced::dedup_id("order-9")).await.unwrap();
+    let trace = client.trace(TraceQuery::dedup_id("order-9")).await.unwrap();
     let changes: Vec<_> = trace.events.iter().map(|event| event.change.as_str()).collect();
     assert_eq!(changes, ["published", "acked"]);
     assert!(trace.gaps.is_empty() && trace.truncated);

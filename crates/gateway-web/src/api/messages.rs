@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Path;
 use quorate_client::{
-    Browse, GetMessage, MessageFilter, MessageState, Operated, Redrive, Schedule, Selector, Traced,
+    Browse, GetMessage, MessageFilter, MessageState, OperateResponse, Redrive, Schedule, Selector, TraceQuery,
 };
 use serde::Deserialize;
 use serde_json::json;
@@ -271,15 +271,17 @@ async fn undo_redrive(Caller(client): Caller, Path(queue): Path<String>, Input(u
 #[utoipa::path(get, path = "/api/v1/trace", params(TraceInput))]
 async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer {
     let traced = match (input.message_id, input.dedup_id, input.header) {
-        (Some(id), None, None) => Traced::MessageId(id),
-        (None, Some(id), None) => Traced::DedupId(id),
-        (None, None, Some(pair)) => header_pair(&pair).map(|(name, value)| Traced::Header { name, value })?,
+        (Some(id), None, None) => TraceQuery::MessageId(id),
+        (None, Some(id), None) => TraceQuery::DedupId(id),
+        (None, None, Some(pair)) => {
+            header_pair(&pair).map(|(name, value)| TraceQuery::Header { name, value })?
+        }
         _ => return Err(Problem::invalid("give one of message_id, dedup_id and header")),
     };
     Ok(Json(quorate_json::trace(&client.trace(traced).await?)))
 }
 
-fn results(operated: &Operated, done: &str) -> Answer {
+fn results(operated: &OperateResponse, done: &str) -> Answer {
     listed(
         "results",
         operated

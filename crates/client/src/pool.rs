@@ -18,7 +18,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{Config, bare};
-use crate::error::{Error, Reason, Refusal, Sought};
+use crate::error::{CallTarget, Error, Reason, Refusal};
 use crate::failure::{Failure, describe};
 use crate::vhost::Vhost;
 
@@ -36,7 +36,7 @@ const LEARNED_MAX: usize = 64;
 const STREAMS_MAX: usize = 500;
 
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct Pool {
     config: Config,
     state: Mutex<State>,
     /// Held during discovery, so that concurrent callers share the result. Stores the start time and result
@@ -70,7 +70,7 @@ pub(crate) struct Link {
     pub(crate) authorization: Option<AsciiMetadataValue>,
 }
 
-impl Links {
+impl Pool {
     pub(crate) fn new(config: Config) -> Self {
         Self {
             config,
@@ -137,7 +137,7 @@ impl Links {
     /// Requests a node's status.
     pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, Error> {
         let unreachable = |cause| Error::Unreachable {
-            who: Sought::Node(address.to_owned()),
+            who: CallTarget::Node(address.to_owned()),
             cause,
             request_id: None,
         };
@@ -348,10 +348,10 @@ mod tests {
             std::future::pending::<std::io::Result<tokio::net::TcpStream>>()
         });
         let client = client.connect_lazy().unwrap();
-        let links = &client.caller.links;
-        join_all((0..10).map(|_| links.rediscover())).await;
+        let pool = &client.caller.pool;
+        join_all((0..10).map(|_| pool.rediscover())).await;
         assert!(dials.swap(0, Ordering::Relaxed) <= 2);
-        links.rediscover().await.unwrap_err();
+        pool.rediscover().await.unwrap_err();
         assert_eq!(dials.load(Ordering::Relaxed), 1, "an old answer does not count");
     }
 }

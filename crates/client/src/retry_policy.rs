@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use crate::backoff::Backoff;
 use crate::config::Config;
-use crate::failure::Again;
-use crate::links::Links;
+use crate::failure::RetryHint;
+use crate::pool::Pool;
 
 /// Maximum consecutive redirects followed without delay. More suggest a redirect loop, so the next attempt
 /// backs off and probes all nodes.
@@ -15,12 +15,12 @@ const REDIRECTS_MAX: u32 = 3;
 
 /// Backoff and redirect state across attempts.
 #[derive(Debug)]
-pub(crate) struct Steering {
+pub(crate) struct RetryPolicy {
     backoff: Backoff,
     redirects: u32,
 }
 
-impl Steering {
+impl RetryPolicy {
     pub(crate) fn new(config: &Config) -> Self {
         Self {
             backoff: Backoff::new(config),
@@ -30,16 +30,16 @@ impl Steering {
 
     /// Handles a failed attempt at `address`: switches to another node if needed, and returns the delay
     /// before the next attempt.
-    pub(crate) fn turn(&mut self, links: &Links, address: &str, again: &Again) -> Duration {
+    pub(crate) fn turn(&mut self, pool: &Pool, address: &str, again: &RetryHint) -> Duration {
         if again.moved {
-            links.lost(address);
+            pool.lost(address);
         }
         if let Some(leader) = &again.leader
             && leader != address
             && self.redirects < REDIRECTS_MAX
         {
             self.redirects += 1;
-            links.follow(leader);
+            pool.follow(leader);
             return Duration::ZERO;
         }
         self.redirects = 0;
@@ -80,11 +80,11 @@ impl Stall {
 
     /// Returns whether the stream to `address` has stalled and another node is the leader. If the same node
     /// is still the leader, it is only slow, and the stall timeout doubles.
-    pub(crate) async fn is_elsewhere(&mut self, links: &Links, address: &str) -> bool {
+    pub(crate) async fn is_elsewhere(&mut self, pool: &Pool, address: &str) -> bool {
         if self.heard.elapsed() < self.patience {
             return false;
         }
-        let elsewhere = links.rediscover().await.is_ok_and(|leader| leader != address);
+        let elsewhere = pool.rediscover().await.is_ok_and(|leader| leader != address);
         self.patience *= 2;
         self.heard();
         elsewhere
