@@ -14,14 +14,14 @@ use jepsen_lite_processes::containers::engine::Engine;
 use jepsen_lite_processes::containers::{self, Containers, image};
 use jepsen_lite_processes::machines::{Machines, Plan};
 use jepsen_lite_sim::fleet;
-use jepsen_lite_sim::run::Order;
+use jepsen_lite_sim::run::RunSpec;
 use jepsen_lite_workload::access::Access;
 use jepsen_lite_workload::generate::Layer;
 use jepsen_lite_workload::recorder::Recorder;
 use jepsen_lite_workload::{repeat, trial};
 use tokio::runtime::Runtime;
 
-use crate::voice::Voice;
+use crate::output::OutputStream;
 use crate::{folder, live};
 
 /// Real time that one simulated run may take: it takes a second or two, and much more in a debug build.
@@ -81,24 +81,26 @@ impl Ground {
         &self,
         schedule: &Schedule,
         folder: &Path,
-        voice: Option<Voice>,
+        output_stream: Option<OutputStream>,
     ) -> Result<Results> {
         let (mut run, layer) = match self {
             Self::Simulation => {
-                let order = Order {
+                let order = RunSpec {
                     folder: Some(folder.to_owned()),
-                    ..Order::new(schedule.clone())
+                    ..RunSpec::new(schedule.clone())
                 };
                 let results = fleet::in_a_process(&order, SIMULATION_LIMIT)?.results;
                 folder::pages(folder, &Run::read(folder)?, &results)?;
                 return Ok(results);
             }
             Self::Processes { runtime, binary } => {
-                let run = runtime.block_on(Box::pin(on_processes(schedule, folder, binary, voice)))?;
+                let run =
+                    runtime.block_on(Box::pin(on_processes(schedule, folder, binary, output_stream)))?;
                 (run, Layer::Processes)
             }
             Self::Containers { runtime, engine } => {
-                let run = runtime.block_on(Box::pin(in_containers(schedule, folder, engine, voice)))?;
+                let run =
+                    runtime.block_on(Box::pin(in_containers(schedule, folder, engine, output_stream)))?;
                 (run, Layer::Containers)
             }
         };
@@ -113,7 +115,7 @@ async fn on_processes(
     schedule: &Schedule,
     folder: &Path,
     binary: &Path,
-    voice: Option<Voice>,
+    output_stream: Option<OutputStream>,
 ) -> Result<Run> {
     let upgrades = schedule.steps.iter().any(|step| step.fault == Fault::Upgrade);
     let plan = Plan {
@@ -128,7 +130,7 @@ async fn on_processes(
     };
     let mut machines = Machines::start(&plan).await.context("start a cluster")?;
     let access = Access::tcp(machines.endpoints()).with_amqp(machines.amqp_endpoints());
-    let mut run = Box::pin(conduct(schedule, &mut machines, &access, voice)).await?;
+    let mut run = Box::pin(conduct(schedule, &mut machines, &access, output_stream)).await?;
     machines.complete(&mut run).await?;
     Ok(run)
 }
@@ -137,7 +139,7 @@ async fn in_containers(
     schedule: &Schedule,
     folder: &Path,
     engine: &Engine,
-    voice: Option<Voice>,
+    output_stream: Option<OutputStream>,
 ) -> Result<Run> {
     let mut settings = schedule.settings.clone();
     settings.insert("audit-file".to_owned(), "/var/lib/quorate/audit.jsonl".to_owned());
@@ -154,7 +156,7 @@ async fn in_containers(
     let access = Access::tcp(cluster.endpoints());
     // Processes end with this one; containers would go on.
     let run = tokio::select! {
-        run = Box::pin(conduct(schedule, &mut cluster, &access, voice)) => Some(run?),
+        run = Box::pin(conduct(schedule, &mut cluster, &access, output_stream)) => Some(run?),
         _ = tokio::signal::ctrl_c() => None,
     };
     let Some(mut run) = run else {
@@ -171,12 +173,12 @@ async fn conduct<C: Cluster>(
     schedule: &Schedule,
     cluster: &mut C,
     access: &Access,
-    voice: Option<Voice>,
+    output_stream: Option<OutputStream>,
 ) -> Result<Run> {
     let recorder = Recorder::default();
     let tell = async {
-        match voice {
-            Some(voice) => live::tell(schedule, &recorder, access, voice).await,
+        match output_stream {
+            Some(output_stream) => live::tell(schedule, &recorder, access, output_stream).await,
             None => std::future::pending().await,
         }
     };

@@ -8,7 +8,7 @@ use jepsen_lite_workload::recorder::Recorder;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::arguments::millis;
-use crate::voice::Voice;
+use crate::output::OutputStream;
 
 /// Between two lines.
 const BETWEEN: Duration = Duration::from_secs(1);
@@ -16,7 +16,12 @@ const BETWEEN: Duration = Duration::from_secs(1);
 const ASK_LIMIT: Duration = Duration::from_millis(900);
 
 /// Tells how a run goes, until it is dropped.
-pub(crate) async fn tell(schedule: &Schedule, recorder: &Recorder, access: &Access, voice: Voice) {
+pub(crate) async fn tell(
+    schedule: &Schedule,
+    recorder: &Recorder,
+    access: &Access,
+    output_stream: OutputStream,
+) {
     let client = access.client(ASK_LIMIT);
     let mut ticks = interval(BETWEEN);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -32,7 +37,7 @@ pub(crate) async fn tell(schedule: &Schedule, recorder: &Recorder, access: &Acce
             format!("node {node} leads in term {}", status.term)
         });
         let now = recorder.now();
-        voice.say(format!(
+        output_stream.say(format!(
             "  {:>4} s  {leader:<26} {:>7} confirmed  {}",
             now.as_secs(),
             recorder.progress().confirmed,

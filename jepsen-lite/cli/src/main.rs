@@ -18,6 +18,7 @@ mod folder;
 mod layer;
 mod list;
 mod live;
+mod output;
 mod replay;
 mod report;
 mod run;
@@ -26,7 +27,6 @@ mod shrink;
 mod sim;
 mod soak;
 mod table;
-mod voice;
 
 use std::process::ExitCode;
 

@@ -9,9 +9,9 @@ use jepsen_lite_core::verdict::Verdict;
 
 use crate::arguments::{Layer, LogEngine};
 use crate::layer::Ground;
+use crate::output::OutputStream;
 use crate::run::once;
 use crate::table::Sum;
-use crate::voice::Voice;
 use crate::{folder, schedules};
 
 #[derive(Args, Clone, Debug)]
@@ -50,8 +50,8 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
             ..schedule.clone()
         };
         println!("{} of {}: seed {}", time + 1, options.times, schedule.seed);
-        let voice = Some(Voice::Person);
-        let ended = once(&ground, &schedule, &options.folder, options.keep, voice)?;
+        let output_stream = Some(OutputStream::Person);
+        let ended = once(&ground, &schedule, &options.folder, options.keep, output_stream)?;
         sum.add_result(&ended.results);
     }
     println!(

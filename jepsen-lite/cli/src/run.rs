@@ -11,8 +11,8 @@ use jepsen_lite_workload::generate;
 
 use crate::arguments::{Layer, LogEngine, duration, millis};
 use crate::layer::{self, Ground};
+use crate::output::OutputStream;
 use crate::table::{self, Sum};
-use crate::voice::Voice;
 use crate::{folder, schedules};
 
 /// The length of a load that the seed draws.
@@ -61,7 +61,7 @@ pub(crate) struct Ended {
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
-    let voice = Voice::of(options.json);
+    let output_stream = OutputStream::of(options.json);
     let layer = options.layer.into();
     let scenarios: Vec<Option<Schedule>> = if options.scenario.is_empty() {
         vec![None]
@@ -79,7 +79,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
         let scenario = scenario.as_ref();
         let schedule = |seed| options.schedule(scenario, seed);
         let ended = with_another_try(options.first_seed(scenario), &schedule, |schedule| {
-            voice.say(format!(
+            output_stream.say(format!(
                 "{}, seed {}: {} on {} nodes for {} s",
                 schedule.name,
                 schedule.seed,
@@ -87,7 +87,13 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
                 schedule.nodes,
                 schedule.load_ms / 1_000
             ));
-            once(&ground, schedule, &options.folder, options.keep, Some(voice))
+            once(
+                &ground,
+                schedule,
+                &options.folder,
+                options.keep,
+                Some(output_stream),
+            )
         })?;
         sum.add_result(&ended.results);
         if let (true, Ok(results)) = (options.json, &ended.results) {
@@ -95,8 +101,8 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
         }
     }
     if scenarios.len() > 1 {
-        voice.say(sum.table());
-        voice.say(format!("{} runs: {}", sum.runs(), sum.verdicts()));
+        output_stream.say(sum.table());
+        output_stream.say(format!("{} runs: {}", sum.runs(), sum.verdicts()));
     }
     Ok(sum.gravest())
 }
@@ -159,17 +165,17 @@ pub(crate) fn once(
     schedule: &Schedule,
     parent: &Path,
     keep: bool,
-    voice: Option<Voice>,
+    output_stream: Option<OutputStream>,
 ) -> Result<Ended> {
     let folder = folder::create(parent, schedule)?;
     let began = Instant::now();
-    let results = ground.carry_out(schedule, &folder, voice);
+    let results = ground.carry_out(schedule, &folder, output_stream);
     let is_valid = matches!(&results, Ok(results) if results.verdict == Verdict::Valid);
     let kept = keep || !is_valid;
-    if let Some(voice) = voice {
-        tell(voice, schedule, &results, began.elapsed());
+    if let Some(output_stream) = output_stream {
+        tell(output_stream, schedule, &results, began.elapsed());
         if kept {
-            voice.say(format!("  kept: {}", folder.display()));
+            output_stream.say(format!("  kept: {}", folder.display()));
         }
     }
     if !kept {
@@ -181,15 +187,15 @@ pub(crate) fn once(
     })
 }
 
-fn tell(voice: Voice, schedule: &Schedule, results: &Result<Results>, took: Duration) {
+fn tell(output_stream: OutputStream, schedule: &Schedule, results: &Result<Results>, took: Duration) {
     let (name, took) = (&schedule.name, took.as_secs());
     match results {
         Ok(results) => {
-            voice.say(table::findings(results));
-            voice.say(format!("  again: {}", results.repeat));
-            voice.say(format!("{name}: {} after {took} s", results.verdict));
+            output_stream.say(table::findings(results));
+            output_stream.say(format!("  again: {}", results.repeat));
+            output_stream.say(format!("{name}: {} after {took} s", results.verdict));
         }
-        Err(error) => voice.say(format!("{name}: the harness failed after {took} s: {error:#}")),
+        Err(error) => output_stream.say(format!("{name}: the harness failed after {took} s: {error:#}")),
     }
 }
 

@@ -10,7 +10,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::shrink::{Shrunk, shrink};
 use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_sim::fleet;
-use jepsen_lite_sim::run::Order;
+use jepsen_lite_sim::run::RunSpec;
 
 use crate::arguments::Layer;
 use crate::layer::{self, Ground, SIMULATION_LIMIT};
@@ -167,9 +167,9 @@ impl Trials<'_> {
 
     fn carry_out(&self, candidate: &Schedule) -> Result<Results> {
         if self.options.layer == Layer::Sim {
-            let order = Order {
+            let order = RunSpec {
                 restore_leader: self.options.restore_leader,
-                ..Order::new(candidate.clone())
+                ..RunSpec::new(candidate.clone())
             };
             return Ok(fleet::in_a_process(&order, SIMULATION_LIMIT)?.results);
         }

@@ -9,14 +9,14 @@ use jepsen_lite_core::run::Run;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet::{self, Done, Fleet};
-use jepsen_lite_sim::run::{Order, Summary};
+use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::generate::{self, Layer};
 use jepsen_lite_workload::repeat;
 
 use crate::arguments::{Seeds, duration, millis};
 use crate::layer::SIMULATION_LIMIT;
+use crate::output::OutputStream;
 use crate::table::{Sum, counts, problems};
-use crate::voice::Voice;
 use crate::{folder, schedules};
 
 /// Seeds that are run if nobody says which.
@@ -65,13 +65,13 @@ pub(crate) struct Options {
 pub(crate) const LOAD: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
-    let voice = Voice::of(options.json);
+    let output_stream = OutputStream::of(options.json);
     let fleet = Fleet {
         processes: options.processes.unwrap_or_else(processors),
         limit: SIMULATION_LIMIT,
         time_box: options.time,
     };
-    let mut batch = Batch::new(Some(voice));
+    let mut batch = Batch::new(Some(output_stream));
     let began = Instant::now();
     // Orders are made as they are needed; the first that cannot be made ends all.
     let mut failure = None;
@@ -97,10 +97,10 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
     }
     let took = began.elapsed().as_secs_f64();
     let parent = options.folder.clone().unwrap_or_else(|| folder::RUNS.into());
-    batch.keep(&parent, voice)?;
+    batch.keep(&parent, output_stream)?;
     let sum = &batch.sum;
-    voice.say(format!("\n{}", sum.table()));
-    voice.say(format!(
+    output_stream.say(format!("\n{}", sum.table()));
+    output_stream.say(format!(
         "{} runs in {took:.1} s, {:.2} runs/s, {:.0} simulated seconds: {}",
         sum.runs(),
         sum.runs() as f64 / took,
@@ -111,7 +111,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
 }
 
 /// What is to be run.
-fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<Order>> + '_>> {
+fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> + '_>> {
     let scenario = options.scenario.as_deref().map(schedules::one).transpose()?;
     let own_seed = scenario.as_ref().map(|schedule| schedule.seed);
     let seeds = match (options.seed, options.seeds, options.time) {
@@ -145,13 +145,13 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<Order>> + 
             None => generate::schedule(seed, Layer::Simulation, load_ms),
         };
         let parent = keeps.as_deref();
-        Ok(Order {
+        Ok(RunSpec {
             folder: parent
                 .map(|parent| folder::create(parent, &schedule))
                 .transpose()?,
             trace: options.trace,
             restore_leader: options.restore_leader,
-            ..Order::new(schedule)
+            ..RunSpec::new(schedule)
         })
     })))
 }
@@ -159,7 +159,7 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<Order>> + 
 /// Simulated runs, told of and summed up.
 pub(crate) struct Batch {
     /// `None` = nothing is said of each.
-    voice: Option<Voice>,
+    output_stream: Option<OutputStream>,
     pub(crate) sum: Sum,
     pub(crate) virtual_ms: u64,
     /// Those that were not valid, and what is to be said of them.
@@ -167,15 +167,15 @@ pub(crate) struct Batch {
 }
 
 struct Bad {
-    order: Order,
+    order: RunSpec,
     verdict: Verdict,
     problems: Vec<String>,
 }
 
 impl Batch {
-    pub(crate) fn new(voice: Option<Voice>) -> Self {
+    pub(crate) fn new(output_stream: Option<OutputStream>) -> Self {
         Self {
-            voice,
+            output_stream,
             sum: Sum::default(),
             virtual_ms: 0,
             bad: Vec::new(),
@@ -186,8 +186,8 @@ impl Batch {
     pub(crate) fn add(&mut self, done: Done) {
         let Done { order, summary, took } = done;
         self.virtual_ms += summary.as_ref().map_or(0, |summary| summary.virtual_ms);
-        if let Some(voice) = self.voice {
-            voice.say(line(&order.schedule, &summary, took));
+        if let Some(output_stream) = self.output_stream {
+            output_stream.say(line(&order.schedule, &summary, took));
         }
         let results = summary.map(|summary| summary.results);
         self.sum.add_result(&results);
@@ -214,23 +214,23 @@ impl Batch {
     /// # Errors
     ///
     /// When there can be no folder.
-    pub(crate) fn keep(&mut self, parent: &Path, voice: Voice) -> Result<()> {
+    pub(crate) fn keep(&mut self, parent: &Path, output_stream: OutputStream) -> Result<()> {
         self.bad.sort_by_key(|bad| std::cmp::Reverse(bad.verdict));
         for bad in self.bad.drain(..).take(KEPT_MAX) {
             let schedule = &bad.order.schedule;
-            voice.say(format!(
+            output_stream.say(format!(
                 "\n{}, seed {}: {}",
                 schedule.name, schedule.seed, bad.verdict
             ));
             for problem in &bad.problems {
-                voice.say(format!("  ! {problem}"));
+                output_stream.say(format!("  ! {problem}"));
             }
             let folder = match &bad.order.folder {
                 Some(folder) => folder.clone(),
                 None => {
                     let folder = folder::create(parent, schedule)?;
                     if let Err(error) = once_more(&bad.order, &folder) {
-                        voice.say(format!("  ! not whole: {error:#}"));
+                        output_stream.say(format!("  ! not whole: {error:#}"));
                     }
                     folder
                 }
@@ -239,15 +239,15 @@ impl Batch {
             if bad.order.restore_leader {
                 again.push_str(" --restore-leader");
             }
-            voice.say(format!("  kept:  {}\n  again: {again}", folder.display()));
+            output_stream.say(format!("  kept:  {}\n  again: {again}", folder.display()));
         }
         Ok(())
     }
 }
 
 /// Carries out an order again, and keeps the run in a folder.
-fn once_more(order: &Order, folder: &Path) -> Result<()> {
-    let order = Order {
+fn once_more(order: &RunSpec, folder: &Path) -> Result<()> {
+    let order = RunSpec {
         folder: Some(folder.to_owned()),
         ..order.clone()
     };

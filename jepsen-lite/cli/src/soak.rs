@@ -8,17 +8,17 @@ use clap::Args;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet::Fleet;
-use jepsen_lite_sim::run::Order;
+use jepsen_lite_sim::run::RunSpec;
 use jepsen_lite_workload::generate::{self, Layer};
 use jepsen_lite_workload::scenarios;
 
 use crate::arguments::{LogEngine, duration, millis};
 use crate::folder;
 use crate::layer::{Ground, SIMULATION_LIMIT};
+use crate::output::OutputStream;
 use crate::run::{Ended, once, with_another_try};
 use crate::sim::{Batch, LOAD, processors};
 use crate::table::{Sum, counts, problems};
-use crate::voice::Voice;
 
 /// Real time of one batch of simulated seeds.
 const BATCH: Duration = Duration::from_secs(30);
@@ -115,7 +115,7 @@ impl Soak<'_> {
         };
         let first = self.seed;
         let orders =
-            (first..).map(|seed| Order::new(generate::schedule(seed, Layer::Simulation, millis(LOAD))));
+            (first..).map(|seed| RunSpec::new(generate::schedule(seed, Layer::Simulation, millis(LOAD))));
         let mut batch = Batch::new(None);
         fleet.run(orders, |done| {
             batch.add(done);
@@ -128,7 +128,7 @@ impl Soak<'_> {
             batch.sum.verdicts(),
             batch.sum.seen.get("confirmed").copied().unwrap_or(0)
         ));
-        batch.keep(&self.options.folder, Voice::Person)?;
+        batch.keep(&self.options.folder, OutputStream::Person)?;
         self.sum.add_all(&batch.sum);
         Ok(())
     }

@@ -77,7 +77,7 @@ pub struct Request {
     /// Of an operator: `delete`, `move`, `reschedule`, `redrive`, `undo-redrive`.
     pub operation: String,
     /// Messages that an operator names.
-    pub operated: Vec<Asked>,
+    pub operated: Vec<PublishOptions>,
     /// Session of a consumer.
     pub session: Option<u64>,
     /// Number of a consumer in its session.
@@ -101,7 +101,7 @@ pub struct Publish {
     /// How many.
     pub count: u32,
     /// What is asked of each; empty if nothing is asked of any.
-    pub messages: Vec<Asked>,
+    pub messages: Vec<PublishOptions>,
     /// The id of the first; the others have the numbers after it. Absent if it was refused.
     pub first: Option<MessageId>,
     /// Those that were not taken because their dedup id was known.
@@ -113,7 +113,7 @@ pub struct Publish {
 /// What is asked of one message, or with one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Asked {
+pub struct PublishOptions {
     /// The group that it belongs to; empty = none.
     pub group: String,
     /// Its dedup id; empty = none.
@@ -217,7 +217,7 @@ struct Line {
     queue: Option<String>,
     exchange: Option<String>,
     count: u32,
-    messages: Vec<Asked>,
+    messages: Vec<PublishOptions>,
     first: Option<MessageId>,
     duplicates: Vec<Duplicate>,
     unroutable: Vec<u32>,

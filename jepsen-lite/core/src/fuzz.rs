@@ -21,7 +21,7 @@ pub struct Anomaly {
     pub name: &'static str,
     /// What must come of it.
     pub expected: Expected,
-    inject: fn(&mut Run, &mut Dice) -> Option<()>,
+    inject: fn(&mut Run, &mut Rng) -> Option<()>,
 }
 
 /// What a judge must say.
@@ -151,7 +151,7 @@ pub const ANOMALIES: [Anomaly; 37] = [
 
 const fn violated(
     name: &'static str,
-    inject: fn(&mut Run, &mut Dice) -> Option<()>,
+    inject: fn(&mut Run, &mut Rng) -> Option<()>,
     all: &'static [&'static str],
     may: &'static [&'static str],
 ) -> Anomaly {
@@ -162,7 +162,7 @@ const fn violated(
     }
 }
 
-const fn not(name: &'static str, inject: fn(&mut Run, &mut Dice) -> Option<()>, verdict: Verdict) -> Anomaly {
+const fn not(name: &'static str, inject: fn(&mut Run, &mut Rng) -> Option<()>, verdict: Verdict) -> Anomaly {
     Anomaly {
         name,
         expected: Expected::Not(verdict),
@@ -175,7 +175,7 @@ impl Anomaly {
     /// it was.
     pub fn inject(&self, run: &mut Run, seed: u64) -> bool {
         let before = run.clone();
-        let done = (self.inject)(run, &mut Dice(seed)).is_some();
+        let done = (self.inject)(run, &mut Rng(seed)).is_some();
         if !done {
             *run = before;
         }
@@ -222,9 +222,9 @@ impl Anomaly {
 
 /// Numbers that follow from a seed: splitmix64.
 #[derive(Clone, Copy, Debug)]
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn number(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

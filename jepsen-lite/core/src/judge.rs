@@ -140,13 +140,13 @@ fn of_the_log(run: &Run, history: &History, resolved: &History) -> Vec<Finding> 
         // That nothing came after the barrier was looked at too.
         findings.push(finding("I18", "late effects", later.max(1), late));
     }
-    let bereft = check::sessions_of_the_dead(history, audit, &run.effects);
-    if !bereft.is_empty() {
-        let given = check::nothing_goes_to_the_dead(audit, &bereft);
+    let dead_sessions = check::sessions_of_the_dead(history, audit, &run.effects);
+    if !dead_sessions.is_empty() {
+        let given = check::nothing_goes_to_the_dead(audit, &dead_sessions);
         findings.push(finding(
             "I24",
             "nothing goes to the dead",
-            bereft.len() as u64,
+            dead_sessions.len() as u64,
             given,
         ));
     }

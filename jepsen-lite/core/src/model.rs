@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::ops::Range;
 
-use crate::audit::{Asked, Audit, Change, Entry, Publish, Request, Settings, Settlement};
+use crate::audit::{Audit, Change, Entry, Publish, PublishOptions, Request, Settings, Settlement};
 use crate::ids::{MessageId, Token};
 
 /// All that happened, step by step.
@@ -168,7 +168,7 @@ pub struct Stay<'a> {
     /// It came by a publish, and not from another queue.
     pub is_published: bool,
     /// What its publisher asked; None if no publish in the log has it.
-    pub asked: Option<&'a Asked>,
+    pub asked: Option<&'a PublishOptions>,
 }
 
 /// A queue. One that comes after another of the same name is a queue of its own.
@@ -191,13 +191,13 @@ pub struct Queue<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
     /// What is asked of this message.
-    pub asked: &'a Asked,
+    pub asked: &'a PublishOptions,
     /// It went to an exchange.
     pub by_exchange: bool,
 }
 
 /// What is asked of a message of which nothing is asked.
-static NOTHING: Asked = Asked {
+static NOTHING: PublishOptions = PublishOptions {
     group: String::new(),
     dedup_id: String::new(),
     priority: 0,

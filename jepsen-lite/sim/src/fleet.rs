@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use quorate_disk_shim::simulation;
 
-use crate::run::{self, Order, Summary};
+use crate::run::{self, RunSpec, Summary};
 
 /// Stands in a child's arguments, so that people who see its process know what it is.
 const ARGUMENT: &str = "simulate";
@@ -33,7 +33,7 @@ pub struct Fleet {
 #[derive(Debug)]
 pub struct Done {
     /// What was to be run.
-    pub order: Order,
+    pub order: RunSpec,
     /// What came of it; an error is one of the harness.
     pub summary: Result<Summary>,
     /// Real time that it took.
@@ -60,7 +60,7 @@ fn serve_one() -> Result<()> {
     std::io::stdin()
         .read_to_string(&mut text)
         .context("read the order")?;
-    let order: Order = serde_json::from_str(&text).context("understand the order")?;
+    let order: RunSpec = serde_json::from_str(&text).context("understand the order")?;
     let summary = run::run(&order)?;
     let line = serde_json::to_string(&summary).context("write down what came of it")?;
     writeln!(std::io::stdout(), "{line}").context("tell what came of it")
@@ -73,7 +73,11 @@ impl Fleet {
     /// # Errors
     ///
     /// When a process cannot be started.
-    pub fn run(&self, orders: impl Iterator<Item = Order>, mut tell: impl FnMut(Done) -> bool) -> Result<()> {
+    pub fn run(
+        &self,
+        orders: impl Iterator<Item = RunSpec>,
+        mut tell: impl FnMut(Done) -> bool,
+    ) -> Result<()> {
         let began = Instant::now();
         let mut orders = orders.fuse();
         let (done, doing) = mpsc::channel();
@@ -113,7 +117,7 @@ impl Fleet {
 /// # Errors
 ///
 /// When the process cannot be started, fails, or takes longer.
-pub fn in_a_process(order: &Order, limit: Duration) -> Result<Summary> {
+pub fn in_a_process(order: &RunSpec, limit: Duration) -> Result<Summary> {
     let itself = std::env::current_exe().context("find this program")?;
     let mut child = Command::new(itself)
         .arg(ARGUMENT)

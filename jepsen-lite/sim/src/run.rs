@@ -37,7 +37,7 @@ static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// What is to be run, and what is wanted of it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct RunSpec {
     /// What happens.
     pub schedule: Schedule,
     /// Where the files of the run go; `None` = nothing is kept.
@@ -66,7 +66,7 @@ pub struct Summary {
     pub virtual_ms: u64,
 }
 
-impl Order {
+impl RunSpec {
     /// Of a schedule, with nothing kept.
     #[must_use]
     pub fn new(schedule: Schedule) -> Self {
@@ -84,7 +84,7 @@ impl Order {
 /// # Errors
 ///
 /// When the harness failed: the order makes no sense, the load could not be started, a file not be written.
-pub fn run(order: &Order) -> Result<Summary> {
+pub fn run(order: &RunSpec) -> Result<Summary> {
     ensure!(simulation::is_simulated(), "this process lives in the real world");
     note_panics();
     let schedule = &order.schedule;
@@ -168,7 +168,7 @@ fn hung(schedule: &Schedule) -> Run {
 }
 
 /// Adds what only the world can tell: what the replicas wrote down, and what was seen of them as they ran.
-fn complete(run: &mut Run, world: &mut World, order: &Order) -> Result<()> {
+fn complete(run: &mut Run, world: &mut World, order: &RunSpec) -> Result<()> {
     let watch = world.watch();
     for (place, lines) in watch.audit_lines() {
         run.audit

@@ -96,12 +96,12 @@ pub struct Place {
 }
 
 /// What somebody wants done.
-type Order = Box<dyn FnOnce(&mut World) + Send>;
+type RunSpec = Box<dyn FnOnce(&mut World) + Send>;
 
 /// The way to the world from inside of it. Clones are the same way.
 #[derive(Clone, Default)]
 pub struct Orders {
-    queue: Arc<Mutex<VecDeque<Order>>>,
+    queue: Arc<Mutex<VecDeque<RunSpec>>>,
     running: Arc<Mutex<Vec<bool>>>,
 }
 

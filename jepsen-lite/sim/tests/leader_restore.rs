@@ -10,7 +10,7 @@ use std::time::Duration;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_sim::fleet::{self, Fleet};
-use jepsen_lite_sim::run::Order;
+use jepsen_lite_sim::run::RunSpec;
 
 /// Most seeds until it must have been found.
 const SEEDS_MAX: u64 = 200;
@@ -54,9 +54,9 @@ fn run(
     restore_leader: bool,
     mut tell: impl FnMut(u64, &Results) -> bool,
 ) {
-    let orders = seeds.map(|seed| Order {
+    let orders = seeds.map(|seed| RunSpec {
         restore_leader,
-        ..Order::new(Schedule {
+        ..RunSpec::new(Schedule {
             seed,
             ..schedule.clone()
         })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jepsen_lite_core::verdict::Verdict;
 use jepsen_lite_sim::fleet::{self, Fleet};
-use jepsen_lite_sim::run::{Order, Summary};
+use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::generate::{self, Layer};
 
 const SEEDS: u64 = 20;
@@ -52,7 +52,7 @@ fn run(seeds: Vec<u64>) -> BTreeMap<u64, Summary> {
     };
     let orders = seeds
         .into_iter()
-        .map(|seed| Order::new(generate::schedule(seed, Layer::Simulation, LOAD_MS)));
+        .map(|seed| RunSpec::new(generate::schedule(seed, Layer::Simulation, LOAD_MS)));
     let mut summaries = BTreeMap::new();
     let ran = fleet.run(orders, |done| {
         let seed = done.order.schedule.seed;

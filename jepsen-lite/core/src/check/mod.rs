@@ -15,8 +15,9 @@ use anyhow::{Result, ensure};
 use crate::history::{Delivery, History, MessageId, NEVER, Outcome, Publish, Settle, Wish};
 use crate::view::Counts;
 
-mod bereft;
 mod by_key;
+mod dead_sessions;
+mod delivery_match;
 mod due;
 mod exclusive;
 mod held;
@@ -28,11 +29,11 @@ mod once;
 mod register;
 pub mod replay;
 mod served;
-mod told;
 mod wgl;
 
-pub use bereft::{Bereft, nothing_goes_to_the_dead, sessions_of_the_dead};
 pub use by_key::{each_key_is_enqueued_once, keys_are_in_order, no_key_is_lost};
+pub use dead_sessions::{DeadSession, nothing_goes_to_the_dead, sessions_of_the_dead};
+pub use delivery_match::what_is_delivered_is_in_the_log;
 pub use due::messages_come_in_their_time;
 pub use exclusive::{a_group_has_one_lease, activity_passes_on, groups_are_in_order, one_consumer_is_active};
 pub use held::nothing_is_forgotten;
@@ -46,7 +47,6 @@ pub use log::{
 pub use once::each_exactly_once;
 pub use register::a_fence_guards_a_register;
 pub use served::{a_minority_stops_nobody, times_without_a_minority};
-pub use told::what_is_delivered_is_in_the_log;
 pub use wgl::{Searched, a_message_is_linearizable, a_small_queue_is_linearizable};
 
 /// What the broker said at the end, after the drain.

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Dice;
+use super::Rng;
 use crate::audit::{Change, Entry};
 use crate::cluster::{Done, Effect};
 use crate::history::{
@@ -21,8 +21,8 @@ use crate::view::Settings;
 const LATER: Duration = Duration::from_secs(1_000_000);
 
 /// All trace of a confirmed message is gone, as if nobody had ever got it.
-pub(super) fn lost_publish(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let message = dice.pick(plain_messages(run))?;
+pub(super) fn lost_publish(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let message = rng.pick(plain_messages(run))?;
     let history = &mut run.history;
     let of_message = history
         .deliveries
@@ -35,9 +35,9 @@ pub(super) fn lost_publish(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A message comes with the body of a key that nobody has published.
-pub(super) fn phantom(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn phantom(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let unknown = run.history.publishes.iter().map(|publish| publish.key).max()? + 1;
-    let message = dice.pick(delivered(&run.history))?;
+    let message = rng.pick(delivered(&run.history))?;
     for delivery in run
         .history
         .deliveries
@@ -50,20 +50,20 @@ pub(super) fn phantom(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A delivery with a damaged body.
-pub(super) fn corrupted_body(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    dice.pick(&mut run.history.deliveries)?.key = None;
+pub(super) fn corrupted_body(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    rng.pick(&mut run.history.deliveries)?.key = None;
     Some(())
 }
 
 /// A message comes from another queue than the one that it was published to.
-pub(super) fn wrong_queue(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn wrong_queue(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let queues: BTreeSet<String> = run
         .history
         .publishes
         .iter()
         .map(|one| one.queue.clone())
         .collect();
-    let message = dice.pick(delivered(&run.history))?;
+    let message = rng.pick(delivered(&run.history))?;
     let of_message = run
         .history
         .deliveries
@@ -71,7 +71,7 @@ pub(super) fn wrong_queue(run: &mut Run, dice: &mut Dice) -> Option<()> {
         .filter(|one| one.message == message);
     let deliveries: Vec<&mut Delivery> = of_message.collect();
     let from = deliveries.first()?.queue.clone();
-    let to = dice.pick(queues.into_iter().filter(|queue| *queue != from))?;
+    let to = rng.pick(queues.into_iter().filter(|queue| *queue != from))?;
     for delivery in deliveries {
         delivery.queue.clone_from(&to);
     }
@@ -79,9 +79,9 @@ pub(super) fn wrong_queue(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// Somebody else gets a message while its holder, who acks it later, has it.
-pub(super) fn second_lease(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn second_lease(run: &mut Run, rng: &mut Rng) -> Option<()> {
     unmoved(run).then_some(())?;
-    let (lease, ack) = dice.pick(single_acked(&run.history))?;
+    let (lease, ack) = rng.pick(single_acked(&run.history))?;
     let moment = Duration::from_nanos(1);
     (ack.answered > lease.received + 2 * moment && lease.granted_at_ms() < ack.place?.time_ms)
         .then_some(())?;
@@ -103,8 +103,8 @@ pub(super) fn second_lease(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// One lease is given to two.
-pub(super) fn one_fence_twice(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (lease, ack) = dice.pick(single_acked(&run.history))?;
+pub(super) fn one_fence_twice(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (lease, ack) = rng.pick(single_acked(&run.history))?;
     run.history.deliveries.push(Delivery {
         process: lease.process.wrapping_add(1),
         received: ack.invoked,
@@ -114,9 +114,9 @@ pub(super) fn one_fence_twice(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A message comes again after its ack was acknowledged.
-pub(super) fn ack_not_final(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn ack_not_final(run: &mut Run, rng: &mut Rng) -> Option<()> {
     unmoved(run).then_some(())?;
-    let (lease, ack) = dice.pick(single_acked(&run.history))?;
+    let (lease, ack) = rng.pick(single_acked(&run.history))?;
     let again = Delivery {
         received: ack.answered + Duration::from_millis(1),
         ..next_lease(
@@ -130,20 +130,20 @@ pub(super) fn ack_not_final(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// The first attempt is called the second one.
-pub(super) fn attempt_skipped(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn attempt_skipped(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let unmoved = unmoved(run);
     let single: BTreeSet<u64> = single_acked(&run.history)
         .iter()
         .map(|(lease, _)| lease.fence)
         .collect();
     let of_single = |one: &&mut Delivery| unmoved && single.contains(&one.fence) && !one.redelivered;
-    dice.pick(run.history.deliveries.iter_mut().filter(of_single))?
+    rng.pick(run.history.deliveries.iter_mut().filter(of_single))?
         .attempt = 2;
     Some(())
 }
 
 /// There is one attempt more than there may be.
-pub(super) fn attempt_over_limit(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn attempt_over_limit(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let limits = &run.facts.queues;
     let max = |queue: &str| {
         limits
@@ -158,13 +158,13 @@ pub(super) fn attempt_over_limit(run: &mut Run, dice: &mut Dice) -> Option<()> {
         .filter_map(|leases| leases.last().map(|lease| lease.fence))
         .collect();
     let limited = |one: &&mut Delivery| last.contains(&one.fence) && max(&one.queue).is_some();
-    let delivery = dice.pick(run.history.deliveries.iter_mut().filter(limited))?;
+    let delivery = rng.pick(run.history.deliveries.iter_mut().filter(limited))?;
     delivery.attempt = max(&delivery.queue)? + 1;
     Some(())
 }
 
 /// Two messages of a queue are first delivered in the wrong order.
-pub(super) fn first_deliveries_swapped(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn first_deliveries_swapped(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let delayed = run
         .history
         .publishes
@@ -184,9 +184,9 @@ pub(super) fn first_deliveries_swapped(run: &mut Run, dice: &mut Dice) -> Option
             queues.entry(queue).or_default().push(lease);
         }
     }
-    let of_queue = dice.pick(queues.into_values().filter(|leases| leases.len() > 1))?;
-    let first = dice.pick(of_queue.clone())?;
-    let second = dice.pick(
+    let of_queue = rng.pick(queues.into_values().filter(|leases| leases.len() > 1))?;
+    let first = rng.pick(of_queue.clone())?;
+    let second = rng.pick(
         of_queue
             .into_iter()
             .filter(|lease| lease.message != first.message),
@@ -202,15 +202,15 @@ pub(super) fn first_deliveries_swapped(run: &mut Run, dice: &mut Dice) -> Option
 }
 
 /// What a publisher sent first stands in the log last.
-pub(super) fn publisher_overtakes_itself(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn publisher_overtakes_itself(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let plain = |one: &&Publish| {
         one.transaction.is_none() && one.dedup_id.is_none() && one.outcome.is_done() && !one.exchange
     };
     let publishes: Vec<Publish> = run.history.publishes.iter().filter(plain).cloned().collect();
-    let one = dice.pick(publishes.clone())?;
+    let one = rng.pick(publishes.clone())?;
     let same =
         |other: &Publish| other.process == one.process && other.queue == one.queue && other.key != one.key;
-    let other = dice.pick(publishes.into_iter().filter(same))?;
+    let other = rng.pick(publishes.into_iter().filter(same))?;
     // The keys change places, in the bodies too: so each message is still the one that its key says.
     let swapped = |key: u64| match key {
         key if key == one.key => other.key,
@@ -227,8 +227,8 @@ pub(super) fn publisher_overtakes_itself(run: &mut Run, dice: &mut Dice) -> Opti
 }
 
 /// One publish becomes two messages, and both are done.
-pub(super) fn duplicate_applied(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (lease, ack) = dice.pick(single_acked(&run.history))?;
+pub(super) fn duplicate_applied(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (lease, ack) = rng.pick(single_acked(&run.history))?;
     let latest = run
         .history
         .deliveries
@@ -258,15 +258,15 @@ pub(super) fn duplicate_applied(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// The parts of a transaction stand in different entries.
-pub(super) fn torn_transaction(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn torn_transaction(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let parts = run.history.settles.iter_mut();
-    let part = dice.pick(parts.filter(|one| one.transaction.is_some() && one.outcome.is_done()))?;
+    let part = rng.pick(parts.filter(|one| one.transaction.is_some() && one.outcome.is_done()))?;
     part.place.as_mut()?.index += 1;
     Some(())
 }
 
 /// A settlement that came too late was done, and everybody knew that it came too late.
-pub(super) fn stale_token_accepted(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn stale_token_accepted(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let settles = run.history.settles_by_token();
     let leases = run.history.leases_by_message();
     let known_to_be_over = |late: &Settle| {
@@ -289,43 +289,43 @@ pub(super) fn stale_token_accepted(run: &mut Run, dice: &mut Dice) -> Option<()>
         |one: &Settle| matches!(&one.outcome, Outcome::Refused(Some(reason)) if reason == STALE_LEASE);
     let all = run.history.settles.iter().enumerate();
     let places = all.filter(|(_, one)| stale(one) && known_to_be_over(one));
-    let place = dice.pick(places.map(|(place, _)| place).collect::<Vec<_>>())?;
+    let place = rng.pick(places.map(|(place, _)| place).collect::<Vec<_>>())?;
     run.history.settles[place].outcome = Outcome::Done(());
     Some(())
 }
 
 /// A replica comes to another state.
-pub(super) fn replica_diverges(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let entry = dice.pick(run.audit.entries())?;
+pub(super) fn replica_diverges(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let entry = rng.pick(run.audit.entries())?;
     let other =
         serde_json::json!({ "restored": { "index": entry.index, "hash": format!("{}!", entry.hash) } });
     run.audit.add("another", other.to_string().as_bytes()).ok()
 }
 
 /// A read shows a state of before something that had been answered.
-pub(super) fn stale_read(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn stale_read(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let answered = run.history.publishes.iter().filter(|one| one.outcome.is_done());
     let first = answered
         .filter_map(|one| Some((one.answered, one.place?.index)))
         .min()?;
     let reads = run.history.reads.iter_mut();
-    let read = dice.pick(reads.filter(|read| read.read_index.is_some() && read.invoked > first.0))?;
+    let read = rng.pick(reads.filter(|read| read.read_index.is_some() && read.invoked > first.0))?;
     read.read_index = Some(first.1 - 1);
     Some(())
 }
 
 /// What was answered before something else was asked for stands behind it in the log.
-pub(super) fn index_against_real_time(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn index_against_real_time(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let publishes = run.history.publishes.iter().enumerate();
     let placed = publishes.filter(|(_, one)| {
         one.outcome.is_done() && one.place.is_some() && one.transaction.is_none() && !one.duplicate
     });
     let placed: Vec<(usize, Publish)> = placed.map(|(place, one)| (place, one.clone())).collect();
-    let (first, one) = dice.pick(placed.clone())?;
+    let (first, one) = rng.pick(placed.clone())?;
     let after = placed
         .into_iter()
         .filter(|(_, other)| other.invoked > one.answered);
-    let (second, other) = dice.pick(after)?;
+    let (second, other) = rng.pick(after)?;
     // Their cluster times stay.
     let index = |of: &Publish| of.place.map(|place| place.index);
     run.history.publishes[first].place.as_mut()?.index = index(&other)?;
@@ -334,21 +334,21 @@ pub(super) fn index_against_real_time(run: &mut Run, dice: &mut Dice) -> Option<
 }
 
 /// The broker has counted an ack that there was not, and perhaps a message that there was not.
-pub(super) fn counts_wrong(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn counts_wrong(run: &mut Run, rng: &mut Rng) -> Option<()> {
     (unmoved(run) && !repeated(&run.history)).then_some(())?;
-    let counts = dice.pick(run.facts.counts.values_mut())?;
+    let counts = rng.pick(run.facts.counts.values_mut())?;
     counts.acked += 1;
-    counts.published += u64::from(dice.number().is_multiple_of(2));
+    counts.published += u64::from(rng.number().is_multiple_of(2));
     Some(())
 }
 
 /// Cluster time goes back by a millisecond.
-pub(super) fn time_goes_back(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn time_goes_back(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let entries: Vec<&Entry> = run.audit.entries().collect();
     let quiet = entries
         .windows(2)
         .filter(|pair| pair[1].events.is_empty() && pair[0].at_ms > 0);
-    let (index, at_ms) = dice.pick(
+    let (index, at_ms) = rng.pick(
         quiet
             .map(|pair| (pair[1].index, pair[0].at_ms - 1))
             .collect::<Vec<_>>(),
@@ -362,7 +362,7 @@ pub(super) fn time_goes_back(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A lease that nobody has settled is given to another before its time is up.
-pub(super) fn early_expiry(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn early_expiry(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let settles = run.history.settles_by_token();
     let mut pairs = Vec::new();
     for leases in run.history.leases_by_message().values() {
@@ -373,7 +373,7 @@ pub(super) fn early_expiry(run: &mut Run, dice: &mut Dice) -> Option<()> {
             }
         }
     }
-    let (lease, next) = dice.pick(pairs)?;
+    let (lease, next) = rng.pick(pairs)?;
     let mut nexts = run.history.deliveries.iter_mut();
     let next = nexts.find(|delivery| delivery.fence == next)?;
     next.leased_until_ms = lease.leased_until_ms - 1 + next.lease_ms;
@@ -381,28 +381,28 @@ pub(super) fn early_expiry(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A delayed message comes a millisecond too early.
-pub(super) fn early_delivery(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (fence, due_ms, _) = dice.pick(timed(&run.history, |publish| publish.delay_ms.is_some()))?;
+pub(super) fn early_delivery(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (fence, due_ms, _) = rng.pick(timed(&run.history, |publish| publish.delay_ms.is_some()))?;
     regrant(&mut run.history, fence, due_ms - 1);
     Some(())
 }
 
 /// A message comes when its life is over.
-pub(super) fn late_delivery(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (fence, due_ms, ttl_ms) = dice.pick(timed(&run.history, |publish| publish.ttl_ms.is_some()))?;
+pub(super) fn late_delivery(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (fence, due_ms, ttl_ms) = rng.pick(timed(&run.history, |publish| publish.ttl_ms.is_some()))?;
     regrant(&mut run.history, fence, due_ms + ttl_ms);
     Some(())
 }
 
 /// A publish that was refused is there.
-pub(super) fn refused_is_applied(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn refused_is_applied(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let delivered = delivered(&run.history);
     let mut attempts: BTreeMap<u64, u32> = BTreeMap::new();
     for publish in &run.history.publishes {
         *attempts.entry(publish.key).or_default() += 1;
     }
     let publishes = run.history.publishes.iter_mut();
-    let publish = dice.pick(publishes.filter(|one| {
+    let publish = rng.pick(publishes.filter(|one| {
         let there = one
             .outcome
             .done()
@@ -415,10 +415,10 @@ pub(super) fn refused_is_applied(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A request of the run is executed when the run is over.
-pub(super) fn late_effect(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn late_effect(run: &mut Run, rng: &mut Rng) -> Option<()> {
     run.facts.barrier?;
     let requests = run.history.settles.iter().filter_map(|settle| settle.request);
-    let id = dice.pick(requests)?;
+    let id = rng.pick(requests)?;
     let last = run.audit.entries().last()?;
     let late = serde_json::json!({ "entry": {
         "index": last.index + 1, "term": last.term, "at_ms": last.at_ms, "hash": last.hash,
@@ -428,21 +428,21 @@ pub(super) fn late_effect(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A message was confirmed, and no entry brought it.
-pub(super) fn confirmed_not_in_log(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn confirmed_not_in_log(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let confirmed = run.history.publishes.iter().filter(|one| !one.duplicate);
-    let message = *dice.pick(confirmed.filter_map(|one| one.outcome.done()))?;
+    let message = *rng.pick(confirmed.filter_map(|one| one.outcome.done()))?;
     remove(run, message, "published")
 }
 
 /// An ack was acknowledged, and no entry did it.
-pub(super) fn ack_not_in_log(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (lease, _) = dice.pick(single_acked(&run.history))?;
+pub(super) fn ack_not_in_log(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (lease, _) = rng.pick(single_acked(&run.history))?;
     remove(run, lease.message, "acked")
 }
 
 /// The log leases a message twice.
-pub(super) fn leased_while_leased(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (lease, _) = dice.pick(single_acked(&run.history))?;
+pub(super) fn leased_while_leased(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (lease, _) = rng.pick(single_acked(&run.history))?;
     let fence = highest_fence(&run.history) + 1;
     insert_after(run, lease.message, "leased", |event| Change {
         fence: Some(fence),
@@ -451,8 +451,8 @@ pub(super) fn leased_while_leased(run: &mut Run, dice: &mut Dice) -> Option<()> 
 }
 
 /// The log leases a message that it has acked.
-pub(super) fn leased_after_ack(run: &mut Run, dice: &mut Dice) -> Option<()> {
-    let (lease, _) = dice.pick(single_acked(&run.history))?;
+pub(super) fn leased_after_ack(run: &mut Run, rng: &mut Rng) -> Option<()> {
+    let (lease, _) = rng.pick(single_acked(&run.history))?;
     let fence = highest_fence(&run.history) + 1;
     insert_after(run, lease.message, "acked", |event| Change {
         change: "leased".to_owned(),
@@ -464,7 +464,7 @@ pub(super) fn leased_after_ack(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// The cluster does not come back.
-pub(super) fn stuck_after_heal(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn stuck_after_heal(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.facts
         .overdue
         .push("not whole after 30s: nobody leads".to_owned());
@@ -473,7 +473,7 @@ pub(super) fn stuck_after_heal(run: &mut Run, _: &mut Dice) -> Option<()> {
 
 /// A worker is killed, and long after that its consumer gets a message: at the place in the log of something that was asked
 /// for later still, which therefore contradicts the order of the answers too.
-pub(super) fn given_to_the_dead(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn given_to_the_dead(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let of_consumers: BTreeMap<u64, u64> = run
         .audit
         .entries()
@@ -483,7 +483,7 @@ pub(super) fn given_to_the_dead(run: &mut Run, dice: &mut Dice) -> Option<()> {
         .collect();
     let deliveries = run.history.deliveries.iter();
     let leases = deliveries.filter_map(|one| Some((one.process, *of_consumers.get(&one.fence)?)));
-    let (process, index) = dice.pick(leases)?;
+    let (process, index) = rng.pick(leases)?;
     run.history.kills.push(Kill { process, at: LATER });
     run.history.operations.push(Operation {
         invoked: 2 * LATER,
@@ -500,13 +500,13 @@ pub(super) fn given_to_the_dead(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// A node panics.
-pub(super) fn crash(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn crash(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.facts.crashes.push("node 1 panicked".to_owned());
     Some(())
 }
 
 /// A fault does nothing.
-pub(super) fn idle_fault(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn idle_fault(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.effects.push(Effect {
         from_ms: 1,
         until_ms: Some(2),
@@ -519,7 +519,7 @@ pub(super) fn idle_fault(run: &mut Run, _: &mut Dice) -> Option<()> {
 }
 
 /// Less was seen than the schedule wants.
-pub(super) fn thin_evidence(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn thin_evidence(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let evidence = &mut run.schedule.evidence;
     let wanted = [
         &mut evidence.confirmed,
@@ -530,12 +530,12 @@ pub(super) fn thin_evidence(run: &mut Run, dice: &mut Dice) -> Option<()> {
         &mut evidence.dead_lettered,
         &mut evidence.stale_tokens,
     ];
-    *dice.pick(wanted)? = 100_000;
+    *rng.pick(wanted)? = 100_000;
     Some(())
 }
 
 /// Nobody was told what became of what he asked for, and there is no log.
-pub(super) fn nothing_is_known(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn nothing_is_known(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.audit = crate::audit::Audit::default();
     for publish in &mut run.history.publishes {
         publish.outcome = Outcome::Unknown;
@@ -549,24 +549,24 @@ pub(super) fn nothing_is_known(run: &mut Run, _: &mut Dice) -> Option<()> {
 }
 
 /// The harness fails.
-pub(super) fn harness_failure(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn harness_failure(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.facts.failures.push("heal: no such process".to_owned());
     Some(())
 }
 
 /// A client was not told what became of its request: no fault of anybody.
-pub(super) fn answer_lost(run: &mut Run, dice: &mut Dice) -> Option<()> {
+pub(super) fn answer_lost(run: &mut Run, rng: &mut Rng) -> Option<()> {
     let named =
         |request: Option<RequestId>, transaction: Option<u64>| request.is_some() && transaction.is_none();
-    if dice.number().is_multiple_of(2) {
+    if rng.number().is_multiple_of(2) {
         let settles = run.history.settles.iter_mut();
-        let settle = dice.pick(settles.filter(|one| named(one.request, one.transaction)))?;
+        let settle = rng.pick(settles.filter(|one| named(one.request, one.transaction)))?;
         settle.outcome = Outcome::Unknown;
         settle.place = None;
     } else {
         let publishes = run.history.publishes.iter_mut();
         let publish =
-            dice.pick(publishes.filter(|one| named(one.request, one.transaction) && one.batch.is_none()))?;
+            rng.pick(publishes.filter(|one| named(one.request, one.transaction) && one.batch.is_none()))?;
         publish.outcome = Outcome::Unknown;
         publish.place = None;
     }
@@ -574,7 +574,7 @@ pub(super) fn answer_lost(run: &mut Run, dice: &mut Dice) -> Option<()> {
 }
 
 /// The replicas were not asked to write down what they apply.
-pub(super) fn log_lost(run: &mut Run, _: &mut Dice) -> Option<()> {
+pub(super) fn log_lost(run: &mut Run, _: &mut Rng) -> Option<()> {
     run.audit = crate::audit::Audit::default();
     (run.schedule.evidence.dead_lettered == 0).then_some(())
 }

@@ -16,7 +16,7 @@ use crate::model::{Lease, Place, Replay, Step};
 pub fn leases_last(replay: &Replay<'_>, _: &History) -> Looked {
     let mut looked = Looked::default();
     let mut leases: BTreeSet<(u64, u64, MessageId, usize)> = BTreeSet::new();
-    let mut asked = Asked::default();
+    let mut asked = PublishOptions::default();
     let (mut before, mut before_ms) = (0, 0);
     for (entry, steps) in replay.entries() {
         if entry.at_ms < before_ms {
@@ -125,7 +125,7 @@ fn outage_is_added(
 
 /// The leases that were asked for, in milliseconds; None = that of the queue.
 #[derive(Default)]
-struct Asked {
+struct PublishOptions {
     /// By session and consumer. None: it asked again, for another one, and which of them counts from when on is not
     /// decided.
     consumers: HashMap<(u64, u32), Option<Option<u64>>>,
@@ -133,7 +133,7 @@ struct Asked {
     pulled: HashMap<u64, Option<u64>>,
 }
 
-impl Asked {
+impl PublishOptions {
     fn follow(&mut self, request: &Request) {
         let lease_ms = request.lease_ms;
         if let ("consume", Some(session), Some(consumer)) =
@@ -162,7 +162,7 @@ impl Asked {
 }
 
 /// What is wrong with the end of a lease.
-fn length(replay: &Replay<'_>, step: &Step<'_>, asked: &Asked, checked: &mut u64) -> Option<String> {
+fn length(replay: &Replay<'_>, step: &Step<'_>, asked: &PublishOptions, checked: &mut u64) -> Option<String> {
     let of_queue = || replay.settings(step).map(|settings| settings.lease_ms);
     match (step.change.change.as_str(), step.before.place, step.after.place) {
         ("lease-expired", Place::Leased(lease), _) => {

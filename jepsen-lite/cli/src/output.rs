@@ -2,14 +2,14 @@
 
 /// To whom a command talks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Voice {
+pub(crate) enum OutputStream {
     /// To a person.
     Person,
     /// To a program, which wants results on the standard output and nothing else: lines go to standard error.
     Program,
 }
 
-impl Voice {
+impl OutputStream {
     /// Of a command with or without `--json`.
     pub(crate) fn of(json: bool) -> Self {
         if json { Self::Program } else { Self::Person }

@@ -23,7 +23,7 @@ const ALLOWANCE: Duration = Duration::from_secs(5);
 
 /// A session whose process was killed, long before the end of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bereft {
+pub struct DeadSession {
     /// Which session.
     pub session: u64,
     /// Whose it was.
@@ -37,14 +37,14 @@ pub struct Bereft {
 /// The sessions of killed processes that must be over before the end of the run: when nothing else was wrong for as long
 /// as sessions are kept and their last lease ran, and a bit more.
 #[must_use]
-pub fn sessions_of_the_dead(history: &History, audit: &Audit, effects: &[Effect]) -> Vec<Bereft> {
+pub fn sessions_of_the_dead(history: &History, audit: &Audit, effects: &[Effect]) -> Vec<DeadSession> {
     let killed: BTreeMap<u32, Duration> = history.kills.iter().map(|kill| (kill.process, kill.at)).collect();
     if killed.is_empty() {
         return Vec::new();
     }
     let disturbed = disturbed(history, effects);
     let placed = placed(history);
-    let mut bereft = Vec::new();
+    let mut dead_sessions = Vec::new();
     for (session, deliveries) in by_session(history, audit) {
         let processes: BTreeSet<u32> = deliveries.iter().map(|delivery| delivery.process).collect();
         let mut processes = processes.into_iter();
@@ -58,7 +58,7 @@ pub fn sessions_of_the_dead(history: &History, audit: &Audit, effects: &[Effect]
             && let Some(over) = quiet_for(span, killed, &disturbed)
             && let Some(from) = first_after(over, &placed)
         {
-            bereft.push(Bereft {
+            dead_sessions.push(DeadSession {
                 session,
                 process,
                 killed,
@@ -66,23 +66,24 @@ pub fn sessions_of_the_dead(history: &History, audit: &Audit, effects: &[Effect]
             });
         }
     }
-    bereft
+    dead_sessions
 }
 
 /// None of these sessions is given anything after it must be over.
 #[must_use]
-pub fn nothing_goes_to_the_dead(audit: &Audit, bereft: &[Bereft]) -> Vec<Violation> {
+pub fn nothing_goes_to_the_dead(audit: &Audit, dead_sessions: &[DeadSession]) -> Vec<Violation> {
     let mut finding = Finding::new("nothing is given to the dead");
-    let bereft: BTreeMap<u64, &Bereft> = bereft.iter().map(|one| (one.session, one)).collect();
+    let dead_sessions: BTreeMap<u64, &DeadSession> =
+        dead_sessions.iter().map(|one| (one.session, one)).collect();
     let mut grants: BTreeMap<u64, Vec<(u64, &Change)>> = BTreeMap::new();
     for (index, change) in leased(audit) {
-        let one = change.session.and_then(|session| bereft.get(&session));
+        let one = change.session.and_then(|session| dead_sessions.get(&session));
         if let Some(one) = one.filter(|one| index >= one.from) {
             grants.entry(one.session).or_default().push((index, change));
         }
     }
     for (session, grants) in grants {
-        let Bereft { process, killed, .. } = bereft[&session];
+        let DeadSession { process, killed, .. } = dead_sessions[&session];
         let (index, first) = grants[0];
         finding.add(format!(
             "process {process} was killed at {killed:?}, and its session {session} is still given messages: {} of them from \
@@ -236,8 +237,11 @@ mod tests {
     /// How many sessions are looked at, and how many of them are given something.
     fn look(history: &History, log: &str, effects: &[Effect]) -> (usize, usize) {
         let audit = audit(log);
-        let bereft = sessions_of_the_dead(history, &audit, effects);
-        (bereft.len(), nothing_goes_to_the_dead(&audit, &bereft).len())
+        let dead_sessions = sessions_of_the_dead(history, &audit, effects);
+        (
+            dead_sessions.len(),
+            nothing_goes_to_the_dead(&audit, &dead_sessions).len(),
+        )
     }
 
     fn bad() -> String {
