@@ -9,7 +9,7 @@ use jepsen_lite_workload::mix::Mix;
 use jepsen_lite_workload::queue::QUEUE;
 use quorate_client::{Delivery, Message};
 use quorate_test_cluster::Cluster;
-use quorate_tests::history::{History, Wish};
+use quorate_tests::history::{History, SettleKind};
 use quorate_tests::trial::{Trial, small_snapshots};
 use quorate_tests::{harm, rounds, seed};
 use rand::rngs::StdRng;
@@ -95,7 +95,7 @@ fn groups_done(history: &History) -> u64 {
         let of_lease = settles.get(lease.token.as_str()).map_or(&[][..], Vec::as_slice);
         let done = of_lease
             .iter()
-            .any(|settle| settle.wish == Wish::Ack && settle.outcome.done().is_some());
+            .any(|settle| settle.wish == SettleKind::Ack && settle.outcome.done().is_some());
         if let Some(group) = lease.group.as_ref().filter(|_| done) {
             *acked.entry(group).or_default() += 1;
         }

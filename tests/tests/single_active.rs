@@ -13,7 +13,7 @@ use jepsen_lite_workload::recorder::Recorder;
 use quorate_client::Client;
 use quorate_test_cluster::Cluster;
 use quorate_tests::checker::{self, activity_passes_on, one_consumer_is_active, verdict};
-use quorate_tests::history::{History, Wish};
+use quorate_tests::history::{History, SettleKind};
 use quorate_tests::worker::Worker;
 use quorate_tests::{harm, rounds, seed};
 use rand::rngs::StdRng;
@@ -216,7 +216,7 @@ async fn work(
             kept.push(held);
             continue;
         }
-        me.settle(&mut held, Settlement::of(Wish::Ack)).await;
+        me.settle(&mut held, Settlement::of(SettleKind::Ack)).await;
     }
     consumer.close().await;
     Ok(count)

@@ -34,7 +34,7 @@ const MEMORY: &str = "1g";
 
 /// A layer on which schedules can be carried out.
 #[derive(Debug)]
-pub(crate) enum Ground {
+pub(crate) enum Backend {
     /// Simulated worlds, each in a process of its own.
     Simulation,
     /// Processes of this binary.
@@ -43,7 +43,7 @@ pub(crate) enum Ground {
     Containers { runtime: Runtime, engine: Engine },
 }
 
-impl Ground {
+impl Backend {
     /// Makes ready what a layer needs: the server is built if it has to be, and its image.
     ///
     /// # Errors

@@ -8,7 +8,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::Verdict;
 
 use crate::arguments::{Layer, LogEngine};
-use crate::layer::Ground;
+use crate::layer::Backend;
 use crate::output::OutputStream;
 use crate::run::once;
 use crate::table::Sum;
@@ -38,7 +38,7 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
     let schedule = options.engine.apply(schedules::read(&options.schedule)?);
     schedules::fits(&schedule, options.layer.into())?;
-    let ground = Ground::prepare(options.layer.into())?;
+    let backend = Backend::prepare(options.layer.into())?;
     let mut sum = Sum::default();
     for time in 0..options.times {
         let further = match options.layer {
@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
         };
         println!("{} of {}: seed {}", time + 1, options.times, schedule.seed);
         let output_stream = Some(OutputStream::Person);
-        let ended = once(&ground, &schedule, &options.folder, options.keep, output_stream)?;
+        let ended = once(&backend, &schedule, &options.folder, options.keep, output_stream)?;
         sum.add_result(&ended.results);
     }
     println!(

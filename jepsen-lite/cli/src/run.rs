@@ -10,7 +10,7 @@ use jepsen_lite_core::verdict::{Results, Verdict};
 use jepsen_lite_workload::generate;
 
 use crate::arguments::{Layer, LogEngine, duration, millis};
-use crate::layer::{self, Ground};
+use crate::layer::{self, Backend};
 use crate::output::OutputStream;
 use crate::table::{self, Sum};
 use crate::{folder, schedules};
@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
     for scenario in &scenarios {
         options.schedule(scenario.as_ref(), options.first_seed(scenario.as_ref()))?;
     }
-    let ground = Ground::prepare(layer)?;
+    let backend = Backend::prepare(layer)?;
     let mut sum = Sum::default();
     for scenario in &scenarios {
         let scenario = scenario.as_ref();
@@ -88,7 +88,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
                 schedule.load_ms / 1_000
             ));
             once(
-                &ground,
+                &backend,
                 schedule,
                 &options.folder,
                 options.keep,
@@ -161,7 +161,7 @@ pub(crate) fn with_another_try(
 ///
 /// When there can be no folder for it.
 pub(crate) fn once(
-    ground: &Ground,
+    backend: &Backend,
     schedule: &Schedule,
     parent: &Path,
     keep: bool,
@@ -169,7 +169,7 @@ pub(crate) fn once(
 ) -> Result<Ended> {
     let folder = folder::create(parent, schedule)?;
     let began = Instant::now();
-    let results = ground.carry_out(schedule, &folder, output_stream);
+    let results = backend.carry_out(schedule, &folder, output_stream);
     let is_valid = matches!(&results, Ok(results) if results.verdict == Verdict::Valid);
     let kept = keep || !is_valid;
     if let Some(output_stream) = output_stream {

@@ -13,7 +13,7 @@ use jepsen_lite_sim::fleet;
 use jepsen_lite_sim::run::RunSpec;
 
 use crate::arguments::Layer;
-use crate::layer::{self, Ground, SIMULATION_LIMIT};
+use crate::layer::{self, Backend, SIMULATION_LIMIT};
 use crate::{folder, schedules};
 
 #[derive(Args, Clone, Debug)]
@@ -57,7 +57,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
     ensure!(!file.exists(), "{} is there already", file.display());
     let mut trials = Trials {
         options,
-        ground: Ground::prepare(options.layer.into())?,
+        backend: Backend::prepare(options.layer.into())?,
         broken: broken_before(&options.schedule),
         count: 0,
     };
@@ -113,7 +113,7 @@ fn write(file: &Path, schedule: &Schedule) -> Result<()> {
 /// Schedules that are tried out.
 struct Trials<'a> {
     options: &'a Options,
-    ground: Ground,
+    backend: Backend,
     /// One of these promises must be broken again; empty until that is known.
     broken: BTreeSet<String>,
     count: u32,
@@ -174,7 +174,7 @@ impl Trials<'_> {
             return Ok(fleet::in_a_process(&order, SIMULATION_LIMIT)?.results);
         }
         let folder = folder::create(Path::new(folder::RUNS), candidate)?;
-        let results = self.ground.carry_out(candidate, &folder, None);
+        let results = self.backend.carry_out(candidate, &folder, None);
         layer::forget(&folder)?;
         results
     }

@@ -14,7 +14,7 @@ use jepsen_lite_workload::scenarios;
 
 use crate::arguments::{LogEngine, duration, millis};
 use crate::folder;
-use crate::layer::{Ground, SIMULATION_LIMIT};
+use crate::layer::{Backend, SIMULATION_LIMIT};
 use crate::output::OutputStream;
 use crate::run::{Ended, once, with_another_try};
 use crate::sim::{Batch, LOAD, processors};
@@ -43,7 +43,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
-    let ground = Ground::prepare(Layer::Processes)?;
+    let backend = Backend::prepare(Layer::Processes)?;
     let base = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     println!(
         "soak for {:?}: the same seeds again with --seed {base}",
@@ -51,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
     );
     let mut soak = Soak {
         options,
-        ground,
+        backend,
         began: Instant::now(),
         seed: base,
         sum: Sum::default(),
@@ -86,7 +86,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
 
 struct Soak<'a> {
     options: &'a Options,
-    ground: Ground,
+    backend: Backend,
     began: Instant,
     /// The next that nobody has had.
     seed: u64,
@@ -138,7 +138,7 @@ impl Soak<'_> {
         let first = self.seed;
         let ended = with_another_try(first, schedule, |schedule| {
             self.seed = schedule.seed + 1;
-            let ended = once(&self.ground, schedule, &self.options.folder, false, None)?;
+            let ended = once(&self.backend, schedule, &self.options.folder, false, None)?;
             self.tell(schedule, &ended);
             Ok(ended)
         })?;

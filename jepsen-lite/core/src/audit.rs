@@ -303,7 +303,7 @@ fn decimal<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> 
 /// One line of a log: an entry, a snapshot that took the place of entries, or nothing of interest.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Told {
+struct ParsedLine {
     entry: Option<Entry>,
     restored: Option<Restored>,
 }
@@ -325,7 +325,7 @@ impl Audit {
     pub fn add(&mut self, node: &str, from: impl BufRead) -> Result<()> {
         for line in from.split(b'\n') {
             let line = line.with_context(|| format!("read the audit log of {node}"))?;
-            let Ok(line) = serde_json::from_slice::<Told>(&line) else {
+            let Ok(line) = serde_json::from_slice::<ParsedLine>(&line) else {
                 continue;
             };
             if let Some(entry) = line.entry {

@@ -305,7 +305,7 @@ mod tests {
     use super::*;
     use crate::audit::Audit;
     use crate::cluster::Effect;
-    use crate::history::{Delivery, History, Mark, MessageId, Outcome, Publish, Settle, Wish};
+    use crate::history::{Delivery, History, Mark, MessageId, Outcome, Publish, Settle, SettleKind};
     use crate::run::Facts;
     use crate::schedule::{Evidence, Fault, Schedule, Workload};
 
@@ -377,7 +377,7 @@ mod tests {
             invoked: Duration::from_nanos(25),
             answered: Duration::from_nanos(50),
             token: "t".to_owned(),
-            wish: Wish::DeadLetter,
+            wish: SettleKind::DeadLetter,
             ..Settle::default()
         });
         history.marks.push(Mark {

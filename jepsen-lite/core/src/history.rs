@@ -174,7 +174,7 @@ pub struct Delivery {
 /// The kind of a settlement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Wish {
+pub enum SettleKind {
     /// Processing succeeded.
     #[default]
     Ack,
@@ -212,7 +212,7 @@ pub struct Settle {
     /// The lease token.
     pub token: String,
     /// The kind of settlement.
-    pub wish: Wish,
+    pub wish: SettleKind,
     /// For a nack: the delay before the message is ready again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_ms: Option<u64>,
@@ -476,7 +476,7 @@ impl<T> Outcome<T> {
     }
 }
 
-impl Wish {
+impl SettleKind {
     /// Whether it ends the lease.
     #[must_use]
     pub fn is_final(self) -> bool {

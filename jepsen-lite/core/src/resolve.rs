@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::audit::{Audit, Entry, Request};
-use crate::history::{History, MessageId, NEVER, Outcome, Place, Publish, RequestId, Settle, Wish};
+use crate::history::{History, MessageId, NEVER, Outcome, Place, Publish, RequestId, Settle, SettleKind};
 
 /// A history of which more is known than its clients were told.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -263,7 +263,7 @@ fn give_back(history: &mut History, audit: &Audit) -> u64 {
     let released = history
         .settles
         .iter()
-        .filter(|settle| settle.wish == Wish::Release);
+        .filter(|settle| settle.wish == SettleKind::Release);
     let released: BTreeSet<&str> = released.map(|settle| settle.token.as_str()).collect();
     let mut count = 0;
     for delivery in &mut history.deliveries {
@@ -428,8 +428,8 @@ mod tests {
         };
         for (change, wish, by_time) in [
             ("released", None, [false, true]),
-            ("released", Some(Wish::Release), [true, true]),
-            ("released", Some(Wish::Nack), [false, true]),
+            ("released", Some(SettleKind::Release), [true, true]),
+            ("released", Some(SettleKind::Nack), [false, true]),
             ("session-ended", None, [false, true]),
             ("lease-expired", None, [true, true]),
         ] {

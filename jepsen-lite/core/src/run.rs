@@ -52,7 +52,7 @@ pub struct Run {
     /// What else is known.
     pub facts: Facts,
     /// What nodes said of themselves, by time.
-    pub sights: Vec<Sight>,
+    pub sights: Vec<StatusSample>,
 }
 
 /// How a run ended, and what its layer has seen by itself.
@@ -88,7 +88,7 @@ pub struct Facts {
 /// What one node said of itself at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Sight {
+pub struct StatusSample {
     /// When, in milliseconds since the start of the history.
     pub at_ms: u64,
     /// Which, counted from 0.

@@ -23,7 +23,7 @@ const PIECES_KEPT: usize = 256;
 
 /// How a link behaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Conduct {
+pub struct LinkBehaviour {
     /// Nothing arrives. What was sent is kept, and arrives when this ends.
     pub stalled: bool,
     /// Everything takes this much longer, up to twice, in the order it was sent.
@@ -34,7 +34,7 @@ pub struct Conduct {
     pub lost_percent: u8,
 }
 
-impl Conduct {
+impl LinkBehaviour {
     /// This on top of another.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
@@ -79,7 +79,7 @@ impl Tally {
 /// One direction between two ends. All switches start off.
 #[derive(Debug)]
 pub struct Link {
-    conduct: watch::Sender<Conduct>,
+    conduct: watch::Sender<LinkBehaviour>,
     /// When what is passing now will have passed, if there is a limit.
     busy_until: Mutex<Instant>,
     /// Bytes that may still pass before the connection breaks.
@@ -138,13 +138,13 @@ pub(crate) fn keep() -> (mpsc::Sender<Piece>, mpsc::Receiver<Piece>) {
 
 impl Link {
     /// Behaves like this from now on, also towards what was sent before.
-    pub fn set(&self, conduct: Conduct) {
+    pub fn set(&self, conduct: LinkBehaviour) {
         self.conduct.send_replace(conduct);
     }
 
     /// How it behaves.
     #[must_use]
-    pub fn conduct(&self) -> Conduct {
+    pub fn conduct(&self) -> LinkBehaviour {
         *self.conduct.borrow()
     }
 

@@ -17,7 +17,7 @@ use quorate_test_cluster::{Ports, free_port};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::link::{Conduct, Link, Tally};
+use crate::link::{Link, LinkBehaviour, Tally};
 use crate::proxy::Proxy;
 
 /// Most nodes that a cluster can ever have.
@@ -50,7 +50,7 @@ struct Active {
     fault: Fault,
     nodes: Vec<usize>,
     directions: Vec<(End, End)>,
-    conduct: Conduct,
+    conduct: LinkBehaviour,
     /// Nobody listens behind the proxies of these directions.
     refuses: bool,
     /// Undone, connections break instead of going on where they were.
@@ -157,20 +157,20 @@ impl Network {
         }
         let mut rng = StdRng::seed_from_u64(seed);
         let one_way = matches!(fault, Fault::Deaf | Fault::Mute);
-        let cut = |conduct| Conduct {
+        let cut = |conduct| LinkBehaviour {
             stalled: true,
             ..conduct
         };
-        let none = Conduct::default();
+        let none = LinkBehaviour::default();
         let (conduct, refuses, breaks) = match *fault {
             Fault::Delay { ms } => {
                 let delay = Duration::from_millis(ms);
-                (Conduct { delay, ..none }, false, false)
+                (LinkBehaviour { delay, ..none }, false, false)
             }
             Fault::Throttle { bytes_per_second } => {
                 let bytes_per_second = Some(bytes_per_second);
                 (
-                    Conduct {
+                    LinkBehaviour {
                         bytes_per_second,
                         ..none
                     },
@@ -180,7 +180,7 @@ impl Network {
             }
             Fault::Lossy { percent } => {
                 let lost_percent = percent.min(100);
-                (Conduct { lost_percent, ..none }, false, false)
+                (LinkBehaviour { lost_percent, ..none }, false, false)
             }
             _ => match rng.random_range(0..4) {
                 0 if !one_way => (none, true, false),
@@ -259,7 +259,7 @@ impl Network {
                 .faults
                 .iter()
                 .filter(|active| active.directions.contains(pair));
-            let conduct = here.fold(Conduct::default(), |sum, active| sum.and(active.conduct));
+            let conduct = here.fold(LinkBehaviour::default(), |sum, active| sum.and(active.conduct));
             if link.conduct() != conduct {
                 link.set(conduct);
             }

@@ -16,7 +16,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use crate::link::{Conduct, Ending, Link, Piece, keep};
+use crate::link::{Ending, Link, LinkBehaviour, Piece, keep};
 
 /// Between two attempts to listen again on a port of ours.
 const LISTEN_AGAIN: Duration = Duration::from_millis(20);
@@ -89,7 +89,7 @@ impl Proxy {
             resets: 0,
         }));
         let counters = Arc::new(Counters::default());
-        let door = Door {
+        let acceptor = Acceptor {
             address,
             target,
             requests: Arc::clone(&requests),
@@ -98,7 +98,7 @@ impl Proxy {
             gate: gate.subscribe(),
         };
         let mut task = JoinSet::new();
-        task.spawn(door.run(listener));
+        task.spawn(acceptor.run(listener));
         Ok(Self {
             address,
             requests,
@@ -117,7 +117,7 @@ impl Proxy {
 
     /// From now on the client hears nothing, while the server hears everything.
     pub fn hold_answers(&self) {
-        self.answers.set(Conduct {
+        self.answers.set(LinkBehaviour {
             stalled: true,
             ..self.answers.conduct()
         });
@@ -162,7 +162,7 @@ impl Proxy {
 
 /// The side of a proxy that listens.
 #[derive(Clone)]
-struct Door {
+struct Acceptor {
     address: SocketAddr,
     target: SocketAddr,
     requests: Arc<Link>,
@@ -171,7 +171,7 @@ struct Door {
     gate: watch::Receiver<Gate>,
 }
 
-impl Door {
+impl Acceptor {
     async fn run(self, listener: TcpListener) {
         let mut listener = Some(listener);
         let mut gate = self.gate.clone();

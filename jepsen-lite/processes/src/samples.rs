@@ -28,9 +28,9 @@ const ANSWER_LIMIT: Duration = Duration::from_millis(500);
 
 /// Who runs: process id and client address of each node. Clones are the same roll.
 #[derive(Clone, Debug, Default)]
-pub struct Roll(Arc<Mutex<BTreeMap<usize, (u32, String)>>>);
+pub struct RunningNodes(Arc<Mutex<BTreeMap<usize, (u32, String)>>>);
 
-impl Roll {
+impl RunningNodes {
     /// These run, and nobody else.
     pub fn set(&self, running: impl Iterator<Item = (usize, (u32, String))>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = running.collect();
@@ -54,7 +54,7 @@ impl Samples {
     /// # Errors
     ///
     /// When it cannot be written there.
-    pub fn start(roll: Roll, folder: &Path) -> Result<Self> {
+    pub fn start(roll: RunningNodes, folder: &Path) -> Result<Self> {
         let probe = folder.join("node-0.jsonl");
         open(&probe)?;
         let (end, ended) = watch::channel(false);
@@ -75,7 +75,11 @@ impl Samples {
     }
 }
 
-async fn take(roll: Roll, folder: PathBuf, mut ended: watch::Receiver<bool>) -> BTreeMap<usize, Usage> {
+async fn take(
+    roll: RunningNodes,
+    folder: PathBuf,
+    mut ended: watch::Receiver<bool>,
+) -> BTreeMap<usize, Usage> {
     let began = Instant::now();
     let mut ticks = interval(BETWEEN);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -164,14 +164,14 @@ fn client(calls: &[&Call], time: Time) -> String {
 
 /// A time in which a node said the same of itself.
 #[derive(Clone, Debug, PartialEq)]
-struct Stay {
+struct StatusSpan {
     from_ms: f64,
     until_ms: f64,
     role: Role,
     term: u64,
 }
 
-impl Stay {
+impl StatusSpan {
     fn class(&self) -> String {
         match self.role {
             // Four colours, so that neighbours in time differ.
@@ -202,10 +202,10 @@ impl Stay {
 }
 
 /// What a node said it was, from each answer to the next.
-fn stays(statuses: &[Status], node: usize, time: Time) -> Vec<Stay> {
+fn stays(statuses: &[Status], node: usize, time: Time) -> Vec<StatusSpan> {
     let mut of_node: Vec<&Status> = statuses.iter().filter(|status| status.node == node).collect();
     of_node.sort_by_key(|status| status.at_ms);
-    let mut stays: Vec<Stay> = Vec::new();
+    let mut stays: Vec<StatusSpan> = Vec::new();
     for status in of_node {
         let at_ms = status.at_ms as f64;
         if let Some(last) = stays.last_mut() {
@@ -215,7 +215,7 @@ fn stays(statuses: &[Status], node: usize, time: Time) -> Vec<Stay> {
                 continue;
             }
         }
-        stays.push(Stay {
+        stays.push(StatusSpan {
             from_ms: at_ms,
             until_ms: time.until_ms(),
             role: status.role,

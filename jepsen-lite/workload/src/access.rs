@@ -39,15 +39,15 @@ pub struct Access {
     attempt: Option<Duration>,
     /// Clients that were made so far, since no two may have one seed.
     clients: Arc<AtomicU64>,
-    lifeline: Arc<Switch>,
+    kill_switch: Arc<Switch>,
 }
 
 /// What all connections of a process hang on.
 #[derive(Debug)]
-pub(crate) struct Lifeline(Arc<Switch>);
+pub(crate) struct KillSwitch(Arc<Switch>);
 
 /// A connection that breaks when its lifeline is cut.
-struct Hanging {
+struct KillableStream {
     /// `None` = it is broken.
     connection: Option<Connection>,
     cut: BoxFuture<'static, ()>,
@@ -87,7 +87,7 @@ impl Access {
             seed: None,
             attempt: None,
             clients: Arc::default(),
-            lifeline: Arc::default(),
+            kill_switch: Arc::default(),
         }
     }
 
@@ -133,11 +133,11 @@ impl Access {
     }
 
     fn builder(&self, timeout: Duration) -> Builder {
-        let (dial, lifeline) = (Arc::clone(&self.dial), Arc::clone(&self.lifeline));
+        let (dial, kill_switch) = (Arc::clone(&self.dial), Arc::clone(&self.kill_switch));
         let builder = Client::builder()
             .endpoints(self.endpoints.clone())
             .timeout(timeout)
-            .connector(move |node| hang(dial(node), Arc::clone(&lifeline)));
+            .connector(move |node| hang(dial(node), Arc::clone(&kill_switch)));
         let builder = match self.attempt {
             Some(attempt) => builder.attempt_timeout(attempt),
             None => builder,
@@ -157,13 +157,13 @@ impl Access {
     }
 
     /// The same way for one process alone, which can be cut.
-    pub(crate) fn of_one_process(&self) -> (Self, Lifeline) {
-        let lifeline = Arc::default();
+    pub(crate) fn of_one_process(&self) -> (Self, KillSwitch) {
+        let kill_switch = Arc::default();
         let access = Self {
-            lifeline: Arc::clone(&lifeline),
+            kill_switch: Arc::clone(&kill_switch),
             ..self.clone()
         };
-        (access, Lifeline(lifeline))
+        (access, KillSwitch(kill_switch))
     }
 }
 
@@ -176,15 +176,15 @@ fn lazy(builder: Builder) -> Client {
 /// A connection in the making, on a lifeline.
 async fn hang(
     connecting: BoxFuture<'static, io::Result<Connection>>,
-    lifeline: Arc<Switch>,
-) -> io::Result<Hanging> {
+    kill_switch: Arc<Switch>,
+) -> io::Result<KillableStream> {
     tokio::select! {
         biased;
-        () = lifeline.wait(true) => Err(broken()),
+        () = kill_switch.wait(true) => Err(broken()),
         connection = connecting => {
             let connection = Some(connection?);
-            let cut = Box::pin(async move { lifeline.wait(true).await });
-            Ok(Hanging { connection, cut })
+            let cut = Box::pin(async move { kill_switch.wait(true).await });
+            Ok(KillableStream { connection, cut })
         }
     }
 }
@@ -193,14 +193,14 @@ fn broken() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "the process is gone")
 }
 
-impl Lifeline {
+impl KillSwitch {
     /// Breaks all connections, and keeps others from being made.
     pub(crate) fn cut(&self) {
         self.0.set(true);
     }
 }
 
-impl Hanging {
+impl KillableStream {
     /// The connection, or that there is none any more.
     fn connection(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Connection>> {
         if self.connection.is_some() && self.cut.as_mut().poll(context).is_ready() {
@@ -210,7 +210,7 @@ impl Hanging {
     }
 }
 
-impl AsyncRead for Hanging {
+impl AsyncRead for KillableStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -220,7 +220,7 @@ impl AsyncRead for Hanging {
     }
 }
 
-impl AsyncWrite for Hanging {
+impl AsyncWrite for KillableStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -264,13 +264,18 @@ mod tests {
             kept.lock().expect("no panic").push(there);
             async { Ok(here) }
         });
-        let (one, lifeline) = access.of_one_process();
+        let (one, kill_switch) = access.of_one_process();
         let (other, _kept) = access.of_one_process();
-        let dial = |access: &Access| hang((access.dial)("node:1".to_owned()), Arc::clone(&access.lifeline));
+        let dial = |access: &Access| {
+            hang(
+                (access.dial)("node:1".to_owned()),
+                Arc::clone(&access.kill_switch),
+            )
+        };
         let mut held = dial(&one).await.expect("it connects");
         let reading = tokio::spawn(async move { held.read_u8().await.map_err(|error| error.kind()) });
         tokio::task::yield_now().await;
-        lifeline.cut();
+        kill_switch.cut();
         assert_eq!(
             reading.await.expect("no panic"),
             Err(io::ErrorKind::ConnectionAborted)

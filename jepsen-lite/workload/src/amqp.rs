@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use jepsen_lite_core::body;
-use jepsen_lite_core::history::{self, MessageId, Outcome, Wish};
+use jepsen_lite_core::history::{self, MessageId, Outcome, SettleKind};
 use lapin::options::{BasicAckOptions, BasicNackOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Acker, Channel, Connection, ConnectionProperties, PublisherConfirm};
@@ -223,11 +223,11 @@ impl Protocol for Amqp {
         };
         let settled = async {
             match settlement.wish {
-                Wish::Ack => acker.ack(BasicAckOptions::default()).await,
+                SettleKind::Ack => acker.ack(BasicAckOptions::default()).await,
                 wish => {
                     acker
                         .nack(BasicNackOptions {
-                            requeue: wish != Wish::DeadLetter,
+                            requeue: wish != SettleKind::DeadLetter,
                             multiple: false,
                         })
                         .await

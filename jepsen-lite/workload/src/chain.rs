@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
-use jepsen_lite_core::history::Wish;
+use jepsen_lite_core::history::SettleKind;
 use jepsen_lite_core::view::Settings;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -179,7 +179,7 @@ impl Actor {
         self.me.go_on().await;
         let drawn = self.rng.random_range(0..100);
         if self.me.nacks() || drawn < 4 {
-            self.me.settle(&mut held, Settlement::of(Wish::Nack)).await;
+            self.me.settle(&mut held, Settlement::of(SettleKind::Nack)).await;
             return;
         }
         if drawn < 7 {
@@ -187,7 +187,7 @@ impl Actor {
             return;
         }
         let Some(to) = QUEUES.get(self.me.post().part + 1) else {
-            self.me.settle(&mut held, Settlement::of(Wish::Ack)).await;
+            self.me.settle(&mut held, Settlement::of(SettleKind::Ack)).await;
             return;
         };
         let letter = self.letter();

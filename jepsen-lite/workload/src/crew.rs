@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::access::{Access, Lifeline};
+use crate::access::{Access, KillSwitch};
 use crate::participant::Participant;
 use crate::recorder::Recorder;
 use crate::signal::Switch;
@@ -53,7 +53,7 @@ pub struct Crew(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    hiring: Option<Hiring>,
+    factory: Option<ParticipantFactory>,
     signals: Arc<Signals>,
     publishers: Mutex<Vec<Member>>,
     workers: Mutex<Vec<Member>>,
@@ -61,7 +61,7 @@ struct Shared {
 
 /// What it takes to bring in one more participant.
 #[derive(Debug)]
-struct Hiring {
+struct ParticipantFactory {
     workload: Arc<dyn Workload>,
     access: Access,
     seed: u64,
@@ -88,7 +88,7 @@ struct Member {
     process: u32,
     /// Leases in hand.
     hands: Arc<AtomicU64>,
-    lifeline: Lifeline,
+    kill_switch: KillSwitch,
     task: JoinHandle<()>,
 }
 
@@ -102,7 +102,7 @@ impl Crew {
     ) -> Self {
         let posts = workload.posts();
         let crew = Self(Arc::new(Shared {
-            hiring: Some(Hiring {
+            factory: Some(ParticipantFactory {
                 workload,
                 access: access.clone(),
                 seed,
@@ -130,7 +130,7 @@ impl Crew {
     #[must_use]
     pub fn nobody() -> Self {
         Self(Arc::new(Shared {
-            hiring: None,
+            factory: None,
             signals: Arc::default(),
             publishers: Mutex::default(),
             workers: Mutex::default(),
@@ -208,33 +208,33 @@ impl Crew {
     }
 
     fn hire(&self, post: Post) -> Option<Member> {
-        let hiring = self.0.hiring.as_ref()?;
-        let process = hiring.processes.fetch_add(1, Ordering::Relaxed);
-        let (access, lifeline) = hiring.access.of_one_process();
+        let factory = self.0.factory.as_ref()?;
+        let process = factory.processes.fetch_add(1, Ordering::Relaxed);
+        let (access, kill_switch) = factory.access.of_one_process();
         let participant = Participant::new(
             process,
             post,
             access,
-            hiring.seed ^ (u64::from(process) << 32),
-            hiring.recorder.clone(),
+            factory.seed ^ (u64::from(process) << 32),
+            factory.recorder.clone(),
             Arc::clone(&self.0.signals),
         );
         Some(Member {
             post,
             process,
             hands: participant.hands(),
-            lifeline,
-            task: tokio::spawn(hiring.workload.work(participant)),
+            kill_switch,
+            task: tokio::spawn(factory.workload.work(participant)),
         })
     }
 
     async fn kill(&self, member: Member) {
-        member.lifeline.cut();
+        member.kill_switch.cut();
         member.task.abort();
         // Cancelled, or it had ended; if it panicked, so will the one in its place.
         let _ = member.task.await;
-        if let Some(hiring) = &self.0.hiring {
-            hiring.recorder.killed(member.process);
+        if let Some(factory) = &self.0.factory {
+            factory.recorder.killed(member.process);
         }
     }
 
@@ -255,7 +255,7 @@ async fn end(members: Vec<Member>) -> Result<()> {
         let ended = match timeout(END_LIMIT, &mut member.task).await {
             Ok(ended) => ended.with_context(|| format!("{name} panicked")),
             Err(_) => {
-                member.lifeline.cut();
+                member.kill_switch.cut();
                 member.task.abort();
                 Err(anyhow::anyhow!("{name} does not end within {END_LIMIT:?}"))
             }

@@ -14,7 +14,7 @@ use jepsen_lite_core::view::Settings;
 use rand::RngExt as _;
 
 use crate::crew::{Post, Side};
-use crate::mix::{Habits, Mix};
+use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::parameters::Parameters;
 use crate::participant::Participant;
@@ -49,7 +49,7 @@ impl DeadLetter {
             consumers: 2,
             pullers: 1,
             deliveries_max: 3,
-            habits: Habits {
+            habits: ActionWeights {
                 ack: 45,
                 nack: 25,
                 put_off: 5,
@@ -57,7 +57,7 @@ impl DeadLetter {
                 dead_letter: 15,
                 ack_late: 2,
                 forget: 3,
-                ..Habits::GOOD
+                ..ActionWeights::GOOD
             },
             ..Mix::default()
         }

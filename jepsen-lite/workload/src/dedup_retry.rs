@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::crew::{Post, Side};
 use crate::letter::Letter;
-use crate::mix::{Habits, Mix};
+use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::parameters::Parameters;
 use crate::participant::{Pace, Participant};
@@ -62,12 +62,12 @@ impl DedupRetry {
             consumers: 2,
             pullers: 1,
             deliveries_max: 0,
-            habits: Habits {
+            habits: ActionWeights {
                 ack: 90,
                 nack: 4,
                 release: 3,
                 forget: 3,
-                ..Habits::GOOD
+                ..ActionWeights::GOOD
             },
             ..Mix::default()
         }

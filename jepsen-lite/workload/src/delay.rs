@@ -16,7 +16,7 @@ use rand::RngExt as _;
 
 use crate::crew::{Post, Side};
 use crate::letter::Letter;
-use crate::mix::{Habits, Mix};
+use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::parameters::Parameters;
 use crate::participant::{Pace, Participant};
@@ -59,13 +59,13 @@ impl Delay {
             consumers: 2,
             pullers: 1,
             deliveries_max: 0,
-            habits: Habits {
+            habits: ActionWeights {
                 ack: 88,
                 nack: 3,
                 put_off: 3,
                 release: 3,
                 forget: 3,
-                ..Habits::GOOD
+                ..ActionWeights::GOOD
             },
             ..Mix::default()
         }

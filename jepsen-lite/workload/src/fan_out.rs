@@ -15,7 +15,7 @@ use rand::RngExt as _;
 
 use crate::crew::{Post, Side};
 use crate::letter::Letter;
-use crate::mix::{Habits, Mix};
+use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::participant::{Pace, Participant, published};
 use crate::queue::Queue;
@@ -51,9 +51,9 @@ impl FanOut {
             consumers: 1,
             pullers: 1,
             deliveries_max: 0,
-            habits: Habits {
+            habits: ActionWeights {
                 dead_letter: 0,
-                ..Habits::default()
+                ..ActionWeights::default()
             },
             ..Mix::default()
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use crate::mix::{Habits, Mix};
+use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::queue::Queue;
 
@@ -22,13 +22,13 @@ pub fn with_parameters(given: &BTreeMap<String, u64>) -> Result<Queue<Native>> {
         prefetch: 4,
         pull_max: 4,
         deliveries_max: 0,
-        habits: Habits {
+        habits: ActionWeights {
             ack: 88,
             nack: 4,
             release: 4,
             ack_twice: 2,
             forget: 2,
-            ..Habits::GOOD
+            ..ActionWeights::GOOD
         },
         ..Mix::default()
     };

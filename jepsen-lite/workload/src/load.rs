@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
-use jepsen_lite_core::history::Wish;
+use jepsen_lite_core::history::SettleKind;
 use jepsen_lite_core::view::{Counts, Settings};
 use tokio::time::{Instant, sleep};
 
@@ -137,7 +137,9 @@ impl Load {
                     self.caretaker.ack_and_publish(&mut held, to, &[letter]).await;
                 }
                 None => {
-                    self.caretaker.settle(&mut held, Settlement::of(Wish::Ack)).await;
+                    self.caretaker
+                        .settle(&mut held, Settlement::of(SettleKind::Ack))
+                        .await;
                 }
             }
         });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use jepsen_lite_core::history::Wish;
+use jepsen_lite_core::history::SettleKind;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 
@@ -48,13 +48,13 @@ pub struct Mix {
     /// An attempt may take this long before the request is sent again; 0 = as long as the client library waits.
     pub attempt: Duration,
     /// What workers do with what they get. No parameters of a schedule.
-    pub habits: Habits,
+    pub habits: ActionWeights,
 }
 
 /// How often workers do what with a delivery, in parts of the sum of all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)] // those of `Act`
-pub struct Habits {
+pub struct ActionWeights {
     pub ack: u32,
     pub work_then_ack: u32,
     pub nack: u32,
@@ -70,7 +70,7 @@ pub struct Habits {
 /// What a worker does with a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    Settle(Wish),
+    Settle(SettleKind),
     /// Nacked with a delay.
     PutOff,
     /// Acked when half of its lease is over.
@@ -101,12 +101,12 @@ impl Default for Mix {
             timeout: Duration::from_secs(20),
             timeout_impatient: Duration::from_millis(500),
             attempt: Duration::ZERO,
-            habits: Habits::default(),
+            habits: ActionWeights::default(),
         }
     }
 }
 
-impl Default for Habits {
+impl Default for ActionWeights {
     /// Mostly well, and a little of everything that goes wrong with users.
     fn default() -> Self {
         Self {
@@ -192,7 +192,7 @@ impl Mix {
     }
 }
 
-impl Habits {
+impl ActionWeights {
     /// Does it well, always.
     pub(crate) const GOOD: Self = Self {
         ack: 1,
@@ -210,12 +210,12 @@ impl Habits {
     /// One act of these.
     pub(crate) fn draw(&self, rng: &mut StdRng) -> Act {
         let acts = [
-            (self.ack, Act::Settle(Wish::Ack)),
+            (self.ack, Act::Settle(SettleKind::Ack)),
             (self.work_then_ack, Act::WorkThenAck),
-            (self.nack, Act::Settle(Wish::Nack)),
+            (self.nack, Act::Settle(SettleKind::Nack)),
             (self.put_off, Act::PutOff),
-            (self.release, Act::Settle(Wish::Release)),
-            (self.dead_letter, Act::Settle(Wish::DeadLetter)),
+            (self.release, Act::Settle(SettleKind::Release)),
+            (self.dead_letter, Act::Settle(SettleKind::DeadLetter)),
             (self.extend_then_ack, Act::ExtendThenAck),
             (self.ack_twice, Act::AckTwice),
             (self.ack_late, Act::AckLate),
@@ -229,6 +229,6 @@ impl Habits {
             }
             drawn -= parts;
         }
-        Act::Settle(Wish::Ack)
+        Act::Settle(SettleKind::Ack)
     }
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::BoxFuture;
-use jepsen_lite_core::history::{Wish, Write};
+use jepsen_lite_core::history::{SettleKind, Write};
 use jepsen_lite_core::view::Settings;
 use rand::RngExt as _;
 use tokio::time::sleep;
@@ -134,9 +134,9 @@ impl Mutex {
                     forgotten.push(held);
                     continue;
                 }
-                1 => Wish::Nack,
-                _ if me.nacks() => Wish::Nack,
-                _ => Wish::Release,
+                1 => SettleKind::Nack,
+                _ if me.nacks() => SettleKind::Nack,
+                _ => SettleKind::Release,
             };
             me.settle(&mut held, Settlement::of(wish)).await;
             me.rest(PAUSE).await;

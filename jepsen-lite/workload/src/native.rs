@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jepsen_lite_core::body;
-use jepsen_lite_core::history::{self, MessageId, Outcome, Place, RequestId, Wish};
+use jepsen_lite_core::history::{self, MessageId, Outcome, Place, RequestId, SettleKind};
 use jepsen_lite_core::view::{Counts, Obstacle, Seen, SeenLease};
 use quorate_client::{
     Client, Commit, Consumer, Delivery, Error, Explanation, Message, MessageInfo, Published, Publisher,
@@ -148,7 +148,7 @@ impl Leased for NativeLease {
 
     async fn settle(&mut self, settlement: Settlement) -> Answer<Option<u64>> {
         let span = settlement.span;
-        if settlement.wish == Wish::Extend {
+        if settlement.wish == SettleKind::Extend {
             let Some(delivery) = &mut self.delivery else {
                 return settled(Err(no_result()));
             };
@@ -160,11 +160,11 @@ impl Leased for NativeLease {
             return settled(Err(no_result()));
         };
         let settling = match (settlement.wish, span) {
-            (Wish::Ack | Wish::Extend, _) => delivery.ack(),
-            (Wish::Nack, Some(delay)) => delivery.nack_after(delay, REASON),
-            (Wish::Nack, None) => delivery.nack(REASON),
-            (Wish::Release, _) => delivery.release(),
-            (Wish::DeadLetter, _) => delivery.dead_letter(REASON),
+            (SettleKind::Ack | SettleKind::Extend, _) => delivery.ack(),
+            (SettleKind::Nack, Some(delay)) => delivery.nack_after(delay, REASON),
+            (SettleKind::Nack, None) => delivery.nack(REASON),
+            (SettleKind::Release, _) => delivery.release(),
+            (SettleKind::DeadLetter, _) => delivery.dead_letter(REASON),
         };
         settled(settling.await)
     }
@@ -263,14 +263,14 @@ fn no_result() -> Error {
 pub(crate) fn verdict(settlement: Settlement) -> Verdict {
     let reason = REASON.to_owned();
     match settlement.wish {
-        Wish::Ack => Verdict::Ack,
-        Wish::Nack => Verdict::Nack {
+        SettleKind::Ack => Verdict::Ack,
+        SettleKind::Nack => Verdict::Nack {
             delay: settlement.span,
             reason,
         },
-        Wish::Release => Verdict::Release,
-        Wish::DeadLetter => Verdict::DeadLetter { reason },
-        Wish::Extend => Verdict::Extend {
+        SettleKind::Release => Verdict::Release,
+        SettleKind::DeadLetter => Verdict::DeadLetter { reason },
+        SettleKind::Extend => Verdict::Extend {
             lease: settlement.span,
         },
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use jepsen_lite_core::history::{MessageId, Outcome, Place, Publish, Receive, Record, Settle, Wish};
+use jepsen_lite_core::history::{MessageId, Outcome, Place, Publish, Receive, Record, Settle, SettleKind};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep_until};
@@ -38,12 +38,12 @@ pub struct Participant {
 pub struct Held<L> {
     pub(crate) lease: L,
     pub(crate) token: String,
-    _hand: Hand,
+    _hand: InFlightGuard,
 }
 
 /// Counts as one message in hand.
 #[derive(Debug)]
-struct Hand(Arc<AtomicU64>);
+struct InFlightGuard(Arc<AtomicU64>);
 
 /// Keeps the beat of a publisher.
 #[derive(Debug)]
@@ -243,7 +243,7 @@ impl Participant {
         Held {
             lease,
             token,
-            _hand: Hand(Arc::clone(&self.hands)),
+            _hand: InFlightGuard(Arc::clone(&self.hands)),
         }
     }
 
@@ -293,7 +293,7 @@ impl Participant {
         letters: &[Letter],
     ) -> Outcome<Vec<Placed>> {
         let transaction = Some(self.recorder.number());
-        let ack = self.settle_record(&held.token, Settlement::of(Wish::Ack), transaction);
+        let ack = self.settle_record(&held.token, Settlement::of(SettleKind::Ack), transaction);
         let publishes = letters.iter().map(|letter| {
             Record::Publish(Publish {
                 transaction,
@@ -366,7 +366,7 @@ fn settled(asked: Pending, answer: &Answer<Option<u64>>) {
     });
 }
 
-impl Drop for Hand {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -10,7 +10,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use jepsen_lite_core::history::{Delivery, MessageId, Outcome, Place, RequestId, Wish};
+use jepsen_lite_core::history::{Delivery, MessageId, Outcome, Place, RequestId, SettleKind};
 
 use crate::access::Access;
 use crate::letter::Letter;
@@ -39,7 +39,7 @@ pub struct Placed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settlement {
     /// What.
-    pub wish: Wish,
+    pub wish: SettleKind,
     /// Of a nack: ready again after this. Of an extend: how long from now.
     pub span: Option<Duration>,
 }
@@ -141,7 +141,7 @@ impl<T> Answer<T> {
 impl Settlement {
     /// One without a time.
     #[must_use]
-    pub fn of(wish: Wish) -> Self {
+    pub fn of(wish: SettleKind) -> Self {
         Self { wish, span: None }
     }
 }

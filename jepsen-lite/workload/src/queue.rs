@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::Result;
 use futures_util::future::BoxFuture;
 use jepsen_lite_core::body;
-use jepsen_lite_core::history::Wish;
+use jepsen_lite_core::history::SettleKind;
 use jepsen_lite_core::view::Settings;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -297,7 +297,7 @@ impl<P: Protocol> Actor<P> {
         match act {
             _ if self.me.nacks() => {
                 let this = self.clone();
-                acts.spawn(async move { this.carry_out(Act::Settle(Wish::Nack), held).await });
+                acts.spawn(async move { this.carry_out(Act::Settle(SettleKind::Nack), held).await });
             }
             Act::Forget => forgotten.push(held),
             act => {
@@ -314,7 +314,7 @@ impl<P: Protocol> Actor<P> {
             Act::Settle(wish) => self.settle(&mut held, Settlement::of(wish)).await,
             Act::PutOff => {
                 let nack = Settlement {
-                    wish: Wish::Nack,
+                    wish: SettleKind::Nack,
                     span: Some(PUT_OFF),
                 };
                 self.settle(&mut held, nack).await;
@@ -326,7 +326,7 @@ impl<P: Protocol> Actor<P> {
             }
             Act::ExtendThenAck => {
                 let extend = Settlement {
-                    wish: Wish::Extend,
+                    wish: SettleKind::Extend,
                     span: Some(lease),
                 };
                 self.me.settle(&mut held, extend).await;
@@ -353,21 +353,21 @@ impl<P: Protocol> Actor<P> {
 
     /// Acks by a token that may be stale.
     async fn settle_token(&self, token: &str) {
-        let leaving = Leaving::of(Wish::Ack, &self.load.backlog);
+        let leaving = Leaving::of(SettleKind::Ack, &self.load.backlog);
         let answer = self.me.settle_token(&self.protocol, token, ACK).await;
         leaving.unless(answer.outcome.is_refused());
     }
 }
 
 const ACK: Settlement = Settlement {
-    wish: Wish::Ack,
+    wish: SettleKind::Ack,
     span: None,
 };
 
 impl<'a> Leaving<'a> {
     /// Messages leave by an ack, or for good; an answer that does not come means that it may have.
-    fn of(wish: Wish, backlog: &'a AtomicU64) -> Self {
-        Self(matches!(wish, Wish::Ack | Wish::DeadLetter).then_some(backlog))
+    fn of(wish: SettleKind, backlog: &'a AtomicU64) -> Self {
+        Self(matches!(wish, SettleKind::Ack | SettleKind::DeadLetter).then_some(backlog))
     }
 
     fn unless(mut self, stays: bool) {

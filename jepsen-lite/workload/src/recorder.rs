@@ -176,14 +176,14 @@ fn times(record: &mut Record) -> Option<(&mut Duration, &mut Duration)> {
 
 #[cfg(test)]
 mod tests {
-    use jepsen_lite_core::history::{Outcome, Settle, Wish};
+    use jepsen_lite_core::history::{Outcome, Settle, SettleKind};
 
     use super::*;
 
     fn ack(token: &str) -> Record {
         Record::Settle(Settle {
             token: token.to_owned(),
-            wish: Wish::Ack,
+            wish: SettleKind::Ack,
             ..Settle::default()
         })
     }

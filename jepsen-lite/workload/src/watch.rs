@@ -24,7 +24,7 @@ const LOOK_LIMIT: Duration = Duration::from_secs(2);
 
 /// What one node said at one moment.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Sight {
+pub struct StatusSample {
     /// Since the start of the history.
     pub at: Duration,
     /// Where it was asked: `host:port`.
@@ -36,7 +36,7 @@ pub struct Sight {
 /// Looks at a cluster again and again.
 #[derive(Debug)]
 pub struct Watch {
-    sights: Arc<Mutex<Vec<Sight>>>,
+    sights: Arc<Mutex<Vec<StatusSample>>>,
     end: Arc<Switch>,
     task: JoinHandle<()>,
 }
@@ -58,7 +58,10 @@ impl Watch {
     /// Begins to look. Times are counted from `start`.
     #[must_use]
     pub fn start(access: &Access, start: Instant) -> Self {
-        let (sights, end) = (Arc::<Mutex<Vec<Sight>>>::default(), Arc::<Switch>::default());
+        let (sights, end) = (
+            Arc::<Mutex<Vec<StatusSample>>>::default(),
+            Arc::<Switch>::default(),
+        );
         let client = access.client(LOOK_LIMIT);
         let (told, ended) = (Arc::clone(&sights), Arc::clone(&end));
         let task = tokio::spawn(async move {
@@ -78,7 +81,7 @@ impl Watch {
     }
 
     /// Ends, and gives what was seen, by time.
-    pub async fn stop(self) -> Vec<Sight> {
+    pub async fn stop(self) -> Vec<StatusSample> {
         self.end.set(true);
         // A panic of it would have been one of the client library; what it saw before stays seen.
         let _ = self.task.await;
@@ -87,10 +90,10 @@ impl Watch {
 }
 
 /// Asks all nodes.
-pub(crate) async fn look(client: &Client, start: Instant) -> Vec<Sight> {
+pub(crate) async fn look(client: &Client, start: Instant) -> Vec<StatusSample> {
     let told = client.cluster().status_all().await;
     let at = start.elapsed();
-    let sights = told.into_iter().map(|(endpoint, status)| Sight {
+    let sights = told.into_iter().map(|(endpoint, status)| StatusSample {
         at,
         endpoint,
         status: status.ok(),
@@ -99,7 +102,7 @@ pub(crate) async fn look(client: &Client, start: Instant) -> Vec<Sight> {
 }
 
 /// Of each sight what a stored run keeps. Nodes are counted in the order in which they were first asked.
-pub(crate) fn in_short(sights: &[Sight]) -> Vec<core::Sight> {
+pub(crate) fn in_short(sights: &[StatusSample]) -> Vec<core::StatusSample> {
     let mut nodes: Vec<&str> = Vec::new();
     let short = sights.iter().map(|sight| {
         let known = nodes.iter().position(|&node| node == sight.endpoint);
@@ -109,12 +112,12 @@ pub(crate) fn in_short(sights: &[Sight]) -> Vec<core::Sight> {
         });
         let at_ms = u64::try_from(sight.at.as_millis()).unwrap_or(u64::MAX);
         sight.status.as_ref().map_or_else(
-            || core::Sight {
+            || core::StatusSample {
                 at_ms,
                 node,
-                ..core::Sight::default()
+                ..core::StatusSample::default()
             },
-            |status| core::Sight {
+            |status| core::StatusSample {
                 at_ms,
                 node,
                 id: (status.node_id != 0).then_some(status.node_id),
@@ -143,7 +146,7 @@ impl Seen {
 
     /// What these looks showed; by time.
     #[must_use]
-    pub fn of(sights: &[Sight]) -> Self {
+    pub fn of(sights: &[StatusSample]) -> Self {
         let mut seen = Self::default();
         let mut states: BTreeMap<u64, BTreeSet<String>> = BTreeMap::new();
         let mut leader = (0, 0);
@@ -191,8 +194,8 @@ impl Seen {
 mod tests {
     use super::*;
 
-    fn says(at: u64, node_id: u64, role: &str, term: u64, last: u64, purged: u64) -> Sight {
-        Sight {
+    fn says(at: u64, node_id: u64, role: &str, term: u64, last: u64, purged: u64) -> StatusSample {
+        StatusSample {
             at: Duration::from_secs(at),
             endpoint: format!("node-{node_id}:1"),
             status: Some(NodeStatus {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Ends, Finding, Violation};
-use crate::history::{History, Wish};
+use crate::history::{History, SettleKind};
 
 /// Every key that was confirmed or delivered was acked in the end, by an ack that was sent.
 #[must_use]
@@ -12,7 +12,7 @@ pub fn no_key_is_lost(history: &History) -> Vec<Violation> {
     let acks = history
         .settles
         .iter()
-        .filter(|settle| settle.wish == Wish::Ack && !settle.outcome.is_refused());
+        .filter(|settle| settle.wish == SettleKind::Ack && !settle.outcome.is_refused());
     let acks: BTreeSet<&str> = acks.map(|settle| settle.token.as_str()).collect();
     let acked = history
         .deliveries

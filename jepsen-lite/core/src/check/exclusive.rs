@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Finding, Violation};
-use crate::history::{Delivery, History, Settle, Wish};
+use crate::history::{Delivery, History, Settle, SettleKind};
 
 /// No message of a group is leased before the one before it has left, and
 /// messages leave in their order. For queues with a group concurrency of one
@@ -24,7 +24,8 @@ pub fn groups_are_in_order(history: &History) -> Vec<Violation> {
                 ));
             }
             let done = |settle: &&Settle| {
-                matches!(settle.wish, Wish::Ack | Wish::DeadLetter) && !settle.outcome.is_refused()
+                matches!(settle.wish, SettleKind::Ack | SettleKind::DeadLetter)
+                    && !settle.outcome.is_refused()
             };
             let of_lease = settles.get(lease.token.as_str()).map_or(&[][..], Vec::as_slice);
             if next.message > lease.message && !of_lease.iter().any(done) {
@@ -163,7 +164,7 @@ mod tests {
         Story::default()
             .delivery(1, 1, of("a"))
             .delivery(2, 2, of("b"))
-            .settle(1, Wish::Nack, Outcome::Done(()))
+            .settle(1, SettleKind::Nack, Outcome::Done(()))
             .delivery(1, 3, of("a"))
             .ack(3)
             .delivery(3, 4, of("a"))
@@ -182,7 +183,7 @@ mod tests {
             .ack(1)
             .delivery(2, 2, of_process(1))
             .delivery(2, 3, of_process(2))
-            .settle(2, Wish::Ack, stale())
+            .settle(2, SettleKind::Ack, stale())
             .ack(3)
             .delivery(3, 4, of_process(2))
             .delivery(3, 5, of_process(1))
@@ -209,7 +210,7 @@ mod tests {
     fn a_group_that_skips_a_failed_message_is_out_of_order() {
         let story = Story::default()
             .delivery(1, 1, of("a"))
-            .settle(1, Wish::Nack, Outcome::Done(()))
+            .settle(1, SettleKind::Nack, Outcome::Done(()))
             .delivery(2, 2, of("a"))
             .ack(2);
         assert_eq!(groups_are_in_order(&story.history).len(), 1);
@@ -240,7 +241,7 @@ mod tests {
         let story = Story::default()
             .delivery(1, 1, of_process(1))
             .delivery(2, 2, of_process(2))
-            .settle(1, Wish::Release, Outcome::Done(()));
+            .settle(1, SettleKind::Release, Outcome::Done(()));
         assert_eq!(one_consumer_is_active(&story.history).len(), 1);
         let same = Story::default()
             .delivery(1, 1, of_process(1))
@@ -283,16 +284,16 @@ mod tests {
         let soon = |delivery: &mut Delivery| delivery.leased_until_ms = 10 * LEASE_MS + 1;
         let refused = pair(
             nothing,
-            |story| story.settle(1, Wish::Ack, stale()),
+            |story| story.settle(1, SettleKind::Ack, stale()),
             nothing,
             |story| story,
         );
-        let released = |story: Story| story.settle(1, Wish::Release, Outcome::Done(()));
+        let released = |story: Story| story.settle(1, SettleKind::Release, Outcome::Done(()));
         let released = pair(nothing, released, nothing, |story| story);
         for (way, history) in [("its ack was refused", refused), ("it was released", released)] {
             assert_eq!(groups_are_in_order(&history).len(), 1, "{way}");
         }
-        let extended = |story: Story| story.settle(1, Wish::Extend, Outcome::Done(()));
+        let extended = |story: Story| story.settle(1, SettleKind::Extend, Outcome::Done(()));
         let extended = pair(nothing, |story| story, nothing, extended);
         let early = pair(nothing, |story| story, soon, |story| story);
         for (way, history) in [("extended beside it", extended), ("a moment too early", early)] {

@@ -19,7 +19,7 @@ enum Place {
 
 /// What was told of a message in one queue.
 #[derive(Clone, Copy, Debug, Default)]
-struct Stay {
+struct QueueTrace {
     place: Place,
     /// Leases that ended in failure.
     failures: u32,
@@ -50,7 +50,7 @@ pub fn traces_are_lives(events: &[Event]) -> Vec<Violation> {
 
 /// One message, in all queues that it comes to.
 fn lives(events: &[&Event], finding: &mut Finding) {
-    let mut stays: BTreeMap<&str, Stay> = BTreeMap::new();
+    let mut stays: BTreeMap<&str, QueueTrace> = BTreeMap::new();
     let mut fence = 0;
     for event in events {
         let stay = stays.entry(&event.queue).or_default();
@@ -72,9 +72,9 @@ fn lives(events: &[&Event], finding: &mut Finding) {
 }
 
 /// What a change makes of a stay; None if it cannot be.
-fn next(stay: Stay, change: &str) -> Option<Stay> {
+fn next(stay: QueueTrace, change: &str) -> Option<QueueTrace> {
     use Place::{Absent, Dead, Leased, Waiting};
-    let Stay { place, failures } = stay;
+    let QueueTrace { place, failures } = stay;
     let (place, failures) = match (change, place) {
         ("published" | "arrived", Absent) => (Waiting, 0),
         ("duplicate", _) => (place, failures),
@@ -94,7 +94,7 @@ fn next(stay: Stay, change: &str) -> Option<Stay> {
         | ("deleted", Waiting | Leased | Dead) => (Absent, failures),
         _ => return None,
     };
-    Some(Stay { place, failures })
+    Some(QueueTrace { place, failures })
 }
 
 #[cfg(test)]

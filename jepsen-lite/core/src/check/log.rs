@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::{Finding, Violation};
 use crate::audit::{Audit, Request};
-use crate::history::{History, MessageId, Outcome, RequestId, Wish};
+use crate::history::{History, MessageId, Outcome, RequestId, SettleKind};
 
 /// Equal entries and equal state hashes at each index, on all replicas and in all their lives.
 #[must_use]
@@ -108,7 +108,7 @@ pub fn what_is_done_is_in_the_log(history: &History, audit: &Audit) -> Vec<Viola
     let acks = history
         .settles
         .iter()
-        .filter(|settle| settle.wish == Wish::Ack && settle.outcome.is_done());
+        .filter(|settle| settle.wish == SettleKind::Ack && settle.outcome.is_done());
     for settle in acks {
         if let (Some(place), Some(&message)) = (settle.place, leases.get(settle.token.as_str()))
             && !has(place.index, message, "acked")

@@ -12,7 +12,7 @@ use std::fmt;
 
 use anyhow::{Result, ensure};
 
-use crate::history::{Delivery, History, MessageId, NEVER, Outcome, Publish, Settle, Wish};
+use crate::history::{Delivery, History, MessageId, NEVER, Outcome, Publish, Settle, SettleKind};
 use crate::view::Counts;
 
 mod by_key;
@@ -122,7 +122,10 @@ pub fn nothing_is_lost(history: &History) -> Vec<Violation> {
         .iter()
         .filter(|delivery| {
             let settles = settles.get(delivery.token.as_str());
-            settles.is_some_and(|all| all.iter().any(|s| s.wish == Wish::Ack && !s.outcome.is_refused()))
+            settles.is_some_and(|all| {
+                all.iter()
+                    .any(|s| s.wish == SettleKind::Ack && !s.outcome.is_refused())
+            })
         })
         .map(|delivery| delivery.message)
         .collect();
@@ -233,7 +236,7 @@ pub fn an_ack_is_final(history: &History) -> Vec<Violation> {
     let acked: BTreeSet<&str> = history
         .settles
         .iter()
-        .filter(|settle| settle.wish == Wish::Ack && settle.outcome.done().is_some())
+        .filter(|settle| settle.wish == SettleKind::Ack && settle.outcome.done().is_some())
         .map(|settle| settle.token.as_str())
         .collect();
     let mut last: BTreeMap<MessageId, &Delivery> = BTreeMap::new();
@@ -391,7 +394,7 @@ pub fn attempts_count_failures(history: &History, deliveries_max: u32) -> Vec<Vi
         for pair in leases.windows(2) {
             let [lease, next] = pair else { continue };
             let of_lease = settles.get(lease.token.as_str()).map_or(&[][..], Vec::as_slice);
-            let mut nacks = of_lease.iter().filter(|settle| settle.wish == Wish::Nack);
+            let mut nacks = of_lease.iter().filter(|settle| settle.wish == SettleKind::Nack);
             let failed = nacks.clone().any(|settle| settle.outcome.done().is_some());
             let may_have_failed = nacks.any(|settle| !settle.outcome.is_refused());
             let passed = next.granted_at_ms().saturating_sub(lease.granted_at_ms());
@@ -510,7 +513,7 @@ pub fn counts_add_up(history: &History, ends: &Ends) -> Vec<Violation> {
             finding.add(format!("{queue} is not empty after the drain: {counts:?}"));
         }
         let acks = history.settles.iter().filter(|settle| {
-            settle.wish == Wish::Ack && queue_of.get(settle.token.as_str()) == Some(&queue.as_str())
+            settle.wish == SettleKind::Ack && queue_of.get(settle.token.as_str()) == Some(&queue.as_str())
         });
         let acked = acks
             .clone()

@@ -67,7 +67,7 @@ impl Story {
         })
     }
 
-    pub(super) fn settle(mut self, fence: u64, wish: Wish, outcome: Outcome<()>) -> Self {
+    pub(super) fn settle(mut self, fence: u64, wish: SettleKind, outcome: Outcome<()>) -> Self {
         let (invoked, answered) = (self.now(), self.now());
         self.history.settles.push(Settle {
             token: token(fence),
@@ -81,7 +81,7 @@ impl Story {
     }
 
     pub(super) fn ack(self, fence: u64) -> Self {
-        self.settle(fence, Wish::Ack, Outcome::Done(()))
+        self.settle(fence, SettleKind::Ack, Outcome::Done(()))
     }
 }
 
@@ -111,14 +111,14 @@ fn good() -> Story {
         .publish(4, Outcome::Unknown)
         .first(1, 1)
         .first(2, 2)
-        .settle(1, Wish::Nack, Outcome::Done(()))
+        .settle(1, SettleKind::Nack, Outcome::Done(()))
         .again(1, 3, 2)
         .again(1, 4, 3)
-        .settle(3, Wish::Ack, stale())
-        .settle(4, Wish::Extend, Outcome::Done(()))
+        .settle(3, SettleKind::Ack, stale())
+        .settle(4, SettleKind::Extend, Outcome::Done(()))
         .ack(4)
-        .settle(4, Wish::Ack, stale())
-        .settle(2, Wish::DeadLetter, Outcome::Done(()))
+        .settle(4, SettleKind::Ack, stale())
+        .settle(2, SettleKind::DeadLetter, Outcome::Done(()))
         .delivery(2, 5, dead)
         .ack(5)
 }
@@ -171,16 +171,20 @@ fn a_confirmed_message_that_never_comes_is_lost() {
 
 #[test]
 fn a_message_that_was_only_nacked_is_lost() {
-    let story = good()
-        .publish(9, Outcome::Unknown)
-        .first(9, 9)
-        .settle(9, Wish::Nack, Outcome::Done(()));
+    let story =
+        good()
+            .publish(9, Outcome::Unknown)
+            .first(9, 9)
+            .settle(9, SettleKind::Nack, Outcome::Done(()));
     assert_broken("a confirmed message is delivered until it is acked", &story);
 }
 
 #[test]
 fn a_refused_ack_that_removed_the_message_is_a_loss() {
-    let story = good().confirmed(9).first(9, 9).settle(9, Wish::Ack, stale());
+    let story = good()
+        .confirmed(9)
+        .first(9, 9)
+        .settle(9, SettleKind::Ack, stale());
     assert_broken("a confirmed message is delivered until it is acked", &story);
 }
 
@@ -189,7 +193,7 @@ fn an_ack_of_unknown_outcome_may_have_been_the_last() {
     let story = good()
         .confirmed(9)
         .first(9, 9)
-        .settle(9, Wish::Ack, Outcome::Unknown);
+        .settle(9, SettleKind::Ack, Outcome::Unknown);
     assert_eq!(nothing_is_lost(&story.history), []);
 }
 
@@ -231,12 +235,13 @@ fn a_publish_that_becomes_two_messages_was_applied_twice() {
 
 #[test]
 fn a_lease_after_the_ack_breaks_it() {
-    let story = good()
-        .confirmed(9)
-        .first(9, 9)
-        .ack(9)
-        .again(9, 10, 1)
-        .settle(10, Wish::Release, stale());
+    let story =
+        good()
+            .confirmed(9)
+            .first(9, 9)
+            .ack(9)
+            .again(9, 10, 1)
+            .settle(10, SettleKind::Release, stale());
     assert_broken("an acknowledged ack is final", &story);
 }
 
@@ -244,7 +249,7 @@ fn a_lease_after_the_ack_breaks_it() {
 fn a_token_that_settles_twice_is_not_refused() {
     assert_broken(
         "a stale token is refused",
-        &good().settle(4, Wish::Release, Outcome::Done(())),
+        &good().settle(4, SettleKind::Release, Outcome::Done(())),
     );
 }
 
@@ -252,7 +257,7 @@ fn a_token_that_settles_twice_is_not_refused() {
 fn a_token_that_extends_after_its_end_is_not_refused() {
     assert_broken(
         "a stale token is refused",
-        &good().settle(4, Wish::Extend, Outcome::Done(())),
+        &good().settle(4, SettleKind::Extend, Outcome::Done(())),
     );
 }
 
@@ -262,7 +267,7 @@ fn a_token_that_works_when_others_hold_the_message_is_not_refused() {
         .confirmed(9)
         .first(9, 9)
         .again(9, 10, 2)
-        .settle(9, Wish::Extend, Outcome::Done(()))
+        .settle(9, SettleKind::Extend, Outcome::Done(()))
         .ack(10);
     assert_broken("a stale token is refused", &story);
 }
@@ -279,7 +284,7 @@ fn a_lease_comes_again_to_a_holder_that_does_not_know_what_became_of_it() {
     let story = good()
         .confirmed(9)
         .first(9, 9)
-        .settle(9, Wish::Ack, Outcome::Unknown);
+        .settle(9, SettleKind::Ack, Outcome::Unknown);
     let mut twice = story.first(9, 9).ack(9);
     assert_eq!(check(&twice.history, &NO_COUNTS), []);
     // Nor did it know if only the log says, afterwards, that nothing became of it.
@@ -333,7 +338,7 @@ fn a_nack_that_does_not_count_breaks_attempts() {
     let story = good()
         .confirmed(9)
         .first(9, 9)
-        .settle(9, Wish::Nack, Outcome::Done(()))
+        .settle(9, SettleKind::Nack, Outcome::Done(()))
         .again(9, 10, 1)
         .ack(10);
     assert_broken("attempts count failed leases", &story);
@@ -453,7 +458,7 @@ fn there_are_other_ways_to_break_a_promise() {
                 .first(9, 9)
                 .again(9, 10, 2)
                 .ack(9)
-                .settle(10, Wish::Nack, stale()),
+                .settle(10, SettleKind::Nack, stale()),
         ),
         (
             exclusive,

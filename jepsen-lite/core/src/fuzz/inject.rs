@@ -11,7 +11,7 @@ use crate::audit::{Change, Entry};
 use crate::cluster::{Done, Effect};
 use crate::history::{
     Act, Delivery, History, Kill, Mark, MessageId, Operation, Outcome, Place, Publish, RequestId,
-    STALE_LEASE, Settle, Wish,
+    STALE_LEASE, Settle, SettleKind,
 };
 use crate::run::Run;
 use crate::schedule::Fault;
@@ -637,7 +637,7 @@ fn single_acked(history: &History) -> Vec<(Delivery, Settle)> {
         let Some([settle]) = settles.get(lease.token.as_str()).map(Vec::as_slice) else {
             continue;
         };
-        if settle.wish == Wish::Ack && settle.outcome.is_done() {
+        if settle.wish == SettleKind::Ack && settle.outcome.is_done() {
             single.push((lease.clone(), (*settle).clone()));
         }
     }

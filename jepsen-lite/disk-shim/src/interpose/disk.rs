@@ -49,10 +49,10 @@ pub(super) struct Inner {
     /// How many of them a descriptor was told of. A descriptor that was never synced knows of all.
     told: BTreeMap<(RawFd, FileId), u64>,
     /// What was removed, by the folder whose sync makes the removal durable.
-    graves: BTreeMap<FileId, Vec<Grave>>,
+    graves: BTreeMap<FileId, Vec<DeletedFile>>,
 }
 
-pub(super) struct Grave {
+pub(super) struct DeletedFile {
     /// Name of its link in the graveyard; 0 for a folder, which has none.
     link: u64,
     file: FileId,
@@ -305,7 +305,7 @@ impl Disk {
         kind: Kind,
         folder: FileId,
         other: FileId,
-        grave: Option<Grave>,
+        grave: Option<DeletedFile>,
         paths: &[&[u8]],
     ) {
         inner.record.clear();
@@ -324,7 +324,7 @@ impl Disk {
                 c: other.born_ns,
             },
         );
-        let folder_gone = (kind == Kind::RemoveFolder).then_some(Grave { link: 0, file: other });
+        let folder_gone = (kind == Kind::RemoveFolder).then_some(DeletedFile { link: 0, file: other });
         if let Some(grave) = grave.or(folder_gone) {
             inner.graves.entry(folder).or_default().push(grave);
         }
@@ -333,13 +333,13 @@ impl Disk {
 
     /// Keeps a file that is about to lose a name, so that the loss can be
     /// undone. `None` if it is not a file, or cannot be linked.
-    pub(super) fn bury(&self, inner: &Inner, folder: RawFd, path: &CStr) -> Option<Grave> {
+    pub(super) fn bury(&self, inner: &Inner, folder: RawFd, path: &CStr) -> Option<DeletedFile> {
         let stat = sys::stat_at(folder, path)?;
         if !stat.is_file() {
             return None;
         }
         // No two links are made at one length of the journal, but for one whose removal failed.
-        let grave = Grave {
+        let grave = DeletedFile {
             link: inner.journal_bytes + 1,
             file: stat.id,
         };
@@ -353,7 +353,7 @@ impl Disk {
         .then_some(grave)
     }
 
-    pub(super) fn exhume(&self, grave: &Grave) {
+    pub(super) fn exhume(&self, grave: &DeletedFile) {
         if grave.link == 0 {
             return;
         }

@@ -33,7 +33,7 @@ pub struct Exit {
 
 /// What was odd about the processes of a run, for invariant I25.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Oddities {
+pub struct ProcessAnomalies {
     /// All ends of processes that nobody had killed.
     pub exits: Vec<Exit>,
     /// Lines of logs that tell of a panic, with their node.
@@ -49,7 +49,7 @@ const USAGE_MAX: Usage = Usage {
     threads: 300,
 };
 
-impl Oddities {
+impl ProcessAnomalies {
     /// What no run may bring, in words: panics, ends that nothing explains, use that has no bound.
     #[must_use]
     pub fn crashes(&self) -> Vec<String> {
@@ -110,12 +110,12 @@ pub(super) fn oddities(
     exits: Vec<Exit>,
     logs: impl Iterator<Item = (usize, PathBuf)>,
     peaks: BTreeMap<usize, Usage>,
-) -> Result<Oddities> {
+) -> Result<ProcessAnomalies> {
     let mut panics = Vec::new();
     for (node, path) in logs {
         let log = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
         let told = log.lines().filter(|line| line.contains("panicked at"));
         panics.extend(told.map(|line| (node, line.to_owned())));
     }
-    Ok(Oddities { exits, panics, peaks })
+    Ok(ProcessAnomalies { exits, panics, peaks })
 }

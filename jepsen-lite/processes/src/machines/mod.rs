@@ -35,14 +35,14 @@ use crate::damage;
 use crate::disks::Disks;
 use crate::network::{End, NODES_MAX, Network};
 use crate::process;
-use crate::samples::{Roll, Samples};
+use crate::samples::{RunningNodes, Samples};
 use crate::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
 mod exits;
 mod faults;
 mod members;
 
-pub use exits::{Exit, Oddities};
+pub use exits::{Exit, ProcessAnomalies};
 
 use faults::Open;
 
@@ -92,7 +92,7 @@ pub struct Machines {
     exits: Vec<Exit>,
     /// Nodes on whose disk something has failed in this run.
     failed_disks: BTreeSet<usize>,
-    roll: Roll,
+    roll: RunningNodes,
     samples: Samples,
     // Its library is mapped until the last process has ended.
     _library: WrongClock,
@@ -171,7 +171,7 @@ impl Machines {
         // The processes of nodes that come later get theirs too: the disks were made for all.
         let nodes = builder.start().await?;
         let old_machine_version = nodes.details(0).await?.machine_version_max;
-        let roll = Roll::default();
+        let roll = RunningNodes::default();
         let samples = Samples::start(roll.clone(), &below("nodes")?)?;
         let machines = Self {
             nodes,
@@ -253,7 +253,7 @@ impl Machines {
     /// # Errors
     ///
     /// When logs cannot be read.
-    pub async fn finish(mut self) -> Result<Oddities> {
+    pub async fn finish(mut self) -> Result<ProcessAnomalies> {
         self.note_exits();
         let peaks = self.samples.stop().await;
         let logs = (0..self.nodes.node_count()).map(|node| (node, self.nodes.log_file(node)));

@@ -47,9 +47,9 @@ async fn what_is_held_arrives_when_the_cut_heals() {
     let mut stream = connect(&proxy).await;
     assert_eq!(ask(&mut stream, b"before").await.expect("it passes"), b"before");
     for link in [&proxy.requests, &proxy.answers] {
-        link.set(Conduct {
+        link.set(LinkBehaviour {
             stalled: true,
-            ..Conduct::default()
+            ..LinkBehaviour::default()
         });
         let held = link.tally().bytes_held;
         let mut answer = [0; 6];
@@ -57,7 +57,7 @@ async fn what_is_held_arrives_when_the_cut_heals() {
         until(|| link.tally().bytes_held == held + 6).await;
         let early = tokio::time::timeout(Duration::from_millis(50), stream.read(&mut answer)).await;
         assert!(early.is_err(), "it passes a link that is cut");
-        link.set(Conduct::default());
+        link.set(LinkBehaviour::default());
         stream.read_exact(&mut answer).await.expect("it arrives late");
         assert_eq!(&answer, b"during");
     }
@@ -77,7 +77,7 @@ async fn behind_a_cut_a_dead_target_is_a_silent_one() {
         let seen = tokio::time::timeout(Duration::from_millis(50), stream.read(&mut buffer)).await;
         assert!(seen.is_err(), "it was told that the target is dead: {seen:?}");
     }
-    proxy.answers.set(Conduct::default());
+    proxy.answers.set(LinkBehaviour::default());
     for stream in [&mut stream, &mut late] {
         let seen = stream.read(&mut buffer).await;
         assert!(matches!(seen, Ok(0) | Err(_)), "{seen:?}");
@@ -130,17 +130,17 @@ async fn delay_and_limit_make_it_slow_and_change_nothing() {
     let (address, _echo) = echo().await;
     let proxy = Proxy::to(&address).await.expect("a proxy");
     let mut stream = connect(&proxy).await;
-    proxy.requests.set(Conduct {
+    proxy.requests.set(LinkBehaviour {
         delay: Duration::from_millis(60),
-        ..Conduct::default()
+        ..LinkBehaviour::default()
     });
     let began = Instant::now();
     ask(&mut stream, b"slow").await.expect("it passes");
     assert!(began.elapsed() >= Duration::from_millis(60));
-    proxy.requests.set(Conduct::default());
-    proxy.answers.set(Conduct {
+    proxy.requests.set(LinkBehaviour::default());
+    proxy.answers.set(LinkBehaviour {
         bytes_per_second: Some(100_000),
-        ..Conduct::default()
+        ..LinkBehaviour::default()
     });
     let text: Vec<u8> = (0..20_000_u32).map(|number| number.to_le_bytes()[0]).collect();
     let began = Instant::now();
@@ -157,9 +157,9 @@ async fn delay_and_limit_make_it_slow_and_change_nothing() {
 async fn a_loss_breaks_the_connection() {
     let (address, _echo) = echo().await;
     let proxy = Proxy::to(&address).await.expect("a proxy");
-    proxy.requests.set(Conduct {
+    proxy.requests.set(LinkBehaviour {
         lost_percent: 100,
-        ..Conduct::default()
+        ..LinkBehaviour::default()
     });
     let mut stream = connect(&proxy).await;
     ask(&mut stream, b"lost").await.expect_err("it is lost");

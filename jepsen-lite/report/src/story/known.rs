@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jepsen_lite_core::history::{Delivery, History, MessageId, Outcome, Publish};
-use jepsen_lite_core::run::Sight;
+use jepsen_lite_core::run::StatusSample;
 
 use super::clock::Clock;
 
@@ -26,7 +26,7 @@ pub(super) struct Known<'a> {
 }
 
 impl<'a> Known<'a> {
-    pub(super) fn of(history: &'a History, sights: &[Sight]) -> Self {
+    pub(super) fn of(history: &'a History, sights: &[StatusSample]) -> Self {
         let receivers = history.receives.iter().map(|receive| receive.process);
         let settlers = history.settles.iter().map(|settle| settle.process);
         let mut known = Self {

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use jepsen_lite_core::history::{Mark, MessageId};
-use jepsen_lite_core::run::{Run as Recorded, Sight};
+use jepsen_lite_core::run::{Run as Recorded, StatusSample};
 use jepsen_lite_core::verdict::Results;
 
 use crate::run::{Moment, Phase, Role, Run, Status};
@@ -71,7 +71,7 @@ fn phase(mark: &Mark) -> Phase {
     }
 }
 
-fn status(sight: &Sight) -> Status {
+fn status(sight: &StatusSample) -> Status {
     Status {
         at_ms: sight.at_ms,
         node: sight.node,
@@ -186,12 +186,12 @@ mod tests {
             audit,
             effects: Vec::new(),
             facts: Facts::default(),
-            sights: vec![Sight {
+            sights: vec![StatusSample {
                 node: 2,
                 id: Some(71),
                 role: "leader".to_owned(),
                 term: 1,
-                ..Sight::default()
+                ..StatusSample::default()
             }],
         };
         of(&run, &told.results)

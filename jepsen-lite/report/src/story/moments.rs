@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jepsen_lite_core::audit::Audit;
-use jepsen_lite_core::history::{Delivery, MessageId, Outcome, Place, Publish, Settle, Wish};
+use jepsen_lite_core::history::{Delivery, MessageId, Outcome, Place, Publish, Settle, SettleKind};
 use jepsen_lite_core::view::Event;
 
 use super::known::Known;
@@ -72,11 +72,11 @@ fn received(known: &Known<'_>, delivery: &Delivery) -> Moment {
 
 fn settle(known: &Known<'_>, settle: &Settle, lease: &Delivery) -> Moment {
     let what = match settle.wish {
-        Wish::Ack => "ack",
-        Wish::Nack => "nack",
-        Wish::Release => "release",
-        Wish::DeadLetter => "dead-letter",
-        Wish::Extend => "extend",
+        SettleKind::Ack => "ack",
+        SettleKind::Nack => "nack",
+        SettleKind::Release => "release",
+        SettleKind::DeadLetter => "dead-letter",
+        SettleKind::Extend => "extend",
     };
     let (note, odd) = told(&settle.outcome, "done");
     Moment {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::Looked;
 use crate::audit::{Entry, Request, Settlement};
-use crate::history::{History, Outcome, STALE_LEASE, Wish};
+use crate::history::{History, Outcome, STALE_LEASE, SettleKind};
 use crate::ids::{MessageId, RequestId, Token};
 use crate::model::{Place, Replay, Step};
 
@@ -244,13 +244,13 @@ fn answers(replay: &Replay<'_>, history: &History, looked: &mut Looked) {
     }
 }
 
-fn word(wish: Wish) -> &'static str {
+fn word(wish: SettleKind) -> &'static str {
     match wish {
-        Wish::Ack => "ack",
-        Wish::Nack => "nack",
-        Wish::Release => "release",
-        Wish::DeadLetter => "dead-letter",
-        Wish::Extend => "extend",
+        SettleKind::Ack => "ack",
+        SettleKind::Nack => "nack",
+        SettleKind::Release => "release",
+        SettleKind::DeadLetter => "dead-letter",
+        SettleKind::Extend => "extend",
     }
 }
 
@@ -366,7 +366,7 @@ mod tests {
             ..done.clone()
         };
         let other_verdict = Settle {
-            wish: Wish::Nack,
+            wish: SettleKind::Nack,
             ..done.clone()
         };
         let other_token = Settle {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::super::Finding;
 use super::{Call, Decision, Searched, search};
-use crate::history::{Delivery, History, MessageId, Outcome, Publish, STALE_LEASE, Settle, Wish};
+use crate::history::{Delivery, History, MessageId, Outcome, Publish, STALE_LEASE, Settle, SettleKind};
 
 /// What happens to a message.
 #[derive(Clone, Debug)]
@@ -117,16 +117,16 @@ pub(super) fn step<'a>(state: &State<'a>, op: &Op<'a>) -> Option<(State<'a>, u64
             if *token == settle.token =>
         {
             match settle.wish {
-                Wish::Ack | Wish::DeadLetter => State::Gone,
-                Wish::Nack => State::Waiting {
+                SettleKind::Ack | SettleKind::DeadLetter => State::Gone,
+                SettleKind::Nack => State::Waiting {
                     failures: failures + 1,
                     ready_at_ms: *ready_at_ms,
                 },
-                Wish::Release => State::Waiting {
+                SettleKind::Release => State::Waiting {
                     failures: *failures,
                     ready_at_ms: 0,
                 },
-                Wish::Extend => extended(state, settle),
+                SettleKind::Extend => extended(state, settle),
             }
         }
         (
@@ -266,7 +266,7 @@ pub(super) fn settled(settle: &Settle) -> Option<Call<Op<'_>>> {
             Op::Stale(settle)
         }
         Outcome::Refused(_) => return None,
-        Outcome::Unknown if settle.wish == Wish::Extend => return None,
+        Outcome::Unknown if settle.wish == SettleKind::Extend => return None,
         Outcome::Done(()) | Outcome::Unknown => Op::Settled {
             settle,
             ready_at_ms: at_ms.zip(settle.delay_ms).map_or(0, |(at, delay)| at + delay),

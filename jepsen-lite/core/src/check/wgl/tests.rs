@@ -6,7 +6,9 @@ use std::time::Instant;
 use proptest::prelude::*;
 
 use super::*;
-use crate::history::{Delivery, History, MessageId, Outcome, Place, Publish, STALE_LEASE, Settle, Wish};
+use crate::history::{
+    Delivery, History, MessageId, Outcome, Place, Publish, STALE_LEASE, Settle, SettleKind,
+};
 
 const LEASE_MS: u64 = 10;
 
@@ -30,7 +32,7 @@ enum Ask {
     Publish,
     Receive,
     /// The last lease but so many is settled so.
-    Settle(usize, Wish),
+    Settle(usize, SettleKind),
     /// So much time passes.
     Wait(u64),
 }
@@ -115,7 +117,7 @@ impl Reference {
         });
     }
 
-    fn settle(&mut self, back: usize, wish: Wish) {
+    fn settle(&mut self, back: usize, wish: SettleKind) {
         let deliveries = &self.history.deliveries;
         let Some(delivery) = deliveries
             .len()
@@ -138,10 +140,10 @@ impl Reference {
         if let Some(place) = self.messages.iter().position(current) {
             let (_, failures, lease) = &mut self.messages[place];
             match wish {
-                Wish::Ack | Wish::DeadLetter => drop(self.messages.remove(place)),
-                Wish::Nack => (*failures, *lease) = (*failures + 1, None),
-                Wish::Release => *lease = None,
-                Wish::Extend => {
+                SettleKind::Ack | SettleKind::DeadLetter => drop(self.messages.remove(place)),
+                SettleKind::Nack => (*failures, *lease) = (*failures + 1, None),
+                SettleKind::Release => *lease = None,
+                SettleKind::Extend => {
                     settle.leased_until_ms = Some(self.at_ms + LEASE_MS);
                     *lease = Some((fence, self.at_ms + LEASE_MS));
                 }
@@ -218,10 +220,10 @@ fn witness(history: &History) -> bool {
                     (true, Some(place)) => {
                         let (_, failures, _, held) = &mut queue[place];
                         match settle.wish {
-                            Wish::Ack | Wish::DeadLetter => drop(queue.remove(place)),
-                            Wish::Nack => (*failures, *held) = (*failures + 1, None),
-                            Wish::Release => *held = None,
-                            Wish::Extend => {
+                            SettleKind::Ack | SettleKind::DeadLetter => drop(queue.remove(place)),
+                            SettleKind::Nack => (*failures, *held) = (*failures + 1, None),
+                            SettleKind::Release => *held = None,
+                            SettleKind::Extend => {
                                 let until = settle.leased_until_ms.unwrap_or_default();
                                 ends.insert(&settle.token, (until, true));
                             }
@@ -276,14 +278,14 @@ fn explained(history: &History) -> bool {
 const LIFE: [Ask; 10] = [
     Ask::Publish,
     Ask::Receive,
-    Ask::Settle(0, Wish::Nack),
+    Ask::Settle(0, SettleKind::Nack),
     Ask::Receive,
-    Ask::Settle(0, Wish::Extend),
+    Ask::Settle(0, SettleKind::Extend),
     Ask::Wait(20),
-    Ask::Settle(0, Wish::Ack),
+    Ask::Settle(0, SettleKind::Ack),
     Ask::Receive,
-    Ask::Settle(1, Wish::Ack),
-    Ask::Settle(0, Wish::Ack),
+    Ask::Settle(1, SettleKind::Ack),
+    Ask::Settle(0, SettleKind::Ack),
 ];
 
 #[test]
@@ -314,7 +316,7 @@ fn one_event_that_cannot_be_is_seen() {
             history.deliveries[2].leased_until_ms -= 20;
         }),
         ("leased again after the ack", |history| {
-            history.settles[1].wish = Wish::Ack;
+            history.settles[1].wish = SettleKind::Ack;
         }),
         ("a nack is not counted", |history| {
             history.deliveries[1].attempt = 1;
@@ -428,7 +430,7 @@ fn too_much_that_is_unknown_is_undecided_and_counted() {
             token: history.deliveries[0].token.clone(),
             invoked: Duration::from_secs(1),
             leased_until_ms: Some(number),
-            wish: Wish::Release,
+            wish: SettleKind::Release,
             ..Settle::default()
         });
         let mut again = history.deliveries[0].clone();
@@ -440,7 +442,7 @@ fn too_much_that_is_unknown_is_undecided_and_counted() {
         history.settles.push(Settle {
             token: format!("lease {}", 100 + number),
             invoked: Duration::from_secs(1),
-            wish: Wish::Release,
+            wish: SettleKind::Release,
             ..Settle::default()
         });
     }
@@ -496,11 +498,11 @@ fn twenty_thousand_messages_are_decided_soon() {
 
 fn an_ask() -> impl Strategy<Value = Ask> {
     let wish = prop_oneof![
-        4 => Just(Wish::Ack),
-        2 => Just(Wish::Nack),
-        1 => Just(Wish::Release),
-        1 => Just(Wish::Extend),
-        1 => Just(Wish::DeadLetter),
+        4 => Just(SettleKind::Ack),
+        2 => Just(SettleKind::Nack),
+        1 => Just(SettleKind::Release),
+        1 => Just(SettleKind::Extend),
+        1 => Just(SettleKind::DeadLetter),
     ];
     prop_oneof![
         2 => Just(Ask::Publish),
@@ -528,7 +530,12 @@ fn mutate(history: &mut History, kind: u8, one: usize, other: usize) {
             settles[one % count].outcome = Outcome::Refused(Some(STALE_LEASE.to_owned()));
         }
         6 if count > 0 => {
-            settles[one % count].wish = [Wish::Ack, Wish::Nack, Wish::Release, Wish::DeadLetter][other % 4];
+            settles[one % count].wish = [
+                SettleKind::Ack,
+                SettleKind::Nack,
+                SettleKind::Release,
+                SettleKind::DeadLetter,
+            ][other % 4];
         }
         7 if count > 0 && leases > 0 => {
             settles[one % count]
