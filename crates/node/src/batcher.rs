@@ -38,14 +38,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::broker::Position;
 use crate::budget::{ByteBudget, Reservation};
 use crate::clock::ClusterClock;
 use crate::config::{Limits, PROPOSAL_BYTES_MAX, PROPOSAL_MESSAGES_MAX};
 use crate::consumer_bias::ConsumerBias;
+use crate::counters::Counters;
 use crate::error::BrokerError;
-use crate::metrics::Counters;
 use crate::mutant_replies;
+use crate::position::Position;
 use crate::{leadership, upgrade, work};
 
 /// One caller's requests, which go into a single entry in order.

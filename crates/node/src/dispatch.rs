@@ -8,7 +8,7 @@ use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::{ClientId, NodeId, RequestId, SessionId, Timestamp, Token};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
-use crate::broker::Position;
+use crate::position::Position;
 use crate::session::{Event, Outbox};
 
 /// A request that waits for leases.

@@ -13,6 +13,7 @@
 //! | [`access`] | authentication and authorization |
 //! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
 //! | `batcher` | merges the requests of all clients into log entries (group commit) |
+//! | `position`, `counters` | the log position of a request, and counts of proposed entries |
 //! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
 //! | `watermarks` | raises an alarm when disk or memory run short |
 //! | `stalls` | detects pauses of this process |
@@ -64,6 +65,7 @@ mod batcher;
 mod budget;
 mod clock;
 mod consumer_bias;
+mod counters;
 mod dispatch;
 mod forward;
 mod leadership;
@@ -73,6 +75,7 @@ mod mutant_replies;
 mod node;
 mod observers;
 mod pipeline;
+mod position;
 mod reason;
 mod stalls;
 mod ticker;

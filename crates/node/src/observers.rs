@@ -7,10 +7,10 @@ use quorate_core::ids::NodeId;
 use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
 
 use crate::audit::Audit;
-use crate::broker::Position;
 use crate::dispatch::Dispatch;
 use crate::journal::Journal;
 use crate::metrics::Flow;
+use crate::position::Position;
 use crate::pubsub::Subscriptions;
 
 /// Everything in a node that follows the log.

@@ -10,7 +10,8 @@ use quorate_core::ids::{ConsumerId, QueueName, SessionId, Timestamp};
 use quorate_mutants::mutant;
 use tokio::sync::Notify;
 
-use crate::broker::{Broker, Position};
+use crate::broker::Broker;
+use crate::position::Position;
 
 /// An event for a session's connection.
 #[derive(Clone, Debug)]

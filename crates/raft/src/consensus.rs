@@ -36,12 +36,13 @@ use crate::compaction;
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
 use crate::contents::Reader;
 use crate::divergence::Divergence;
+use crate::epoch::Epoch;
 use crate::error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
 use crate::failover::{self, Contact};
 use crate::identity::{ClusterId, Identity};
-use crate::leadership::{self, Epoch, Leadership, describe};
+use crate::leadership::{self, Leadership, describe};
 use crate::log_store::{Appended, LogStore, contents_of};
 use crate::long_apply::Watchdog;
 use crate::membership::Membership;

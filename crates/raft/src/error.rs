@@ -3,7 +3,7 @@
 use quorate_core::ids::MessageId;
 use quorate_core::{MachineVersion, UnsupportedVersion};
 
-use crate::leadership::LeaderInfo;
+use crate::epoch::LeaderInfo;
 
 /// The node cannot run.
 #[derive(Debug, thiserror::Error)]

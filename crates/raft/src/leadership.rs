@@ -3,19 +3,18 @@
 //! openraft reports state changes but not the expiry of a leader's lease, so a leader polls the age of its
 //! last quorum acknowledgement a few times per lease.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
-use openraft::vote::RaftLeaderId as _;
 use quorate_core::ids::NodeId;
 use tokio::sync::watch;
 
+use crate::epoch::{Epoch, LeaderInfo};
 use crate::state_machine::Shared;
-use crate::types::{LeaderId, Raft};
+use crate::types::Raft;
 
 /// What a node knows about the cluster's leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,51 +29,6 @@ pub struct Leadership {
     /// Identifies this leadership uniquely. A proposal carries it, and is appended under this leadership or
     /// not at all.
     pub epoch: Epoch,
-}
-
-/// One leadership of one node.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct Epoch {
-    term: u64,
-    node: u64,
-}
-
-impl Epoch {
-    /// The leadership of a node in a term.
-    #[must_use]
-    pub fn of(term: u64, node: NodeId) -> Self {
-        Self { term, node: node.0 }
-    }
-
-    pub(crate) fn leader_id(self) -> LeaderId {
-        LeaderId::new(self.term, self.node)
-    }
-}
-
-impl From<LeaderId> for Epoch {
-    fn from(id: LeaderId) -> Self {
-        Self {
-            term: id.term,
-            node: id.node_id,
-        }
-    }
-}
-
-impl fmt::Debug for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Epoch({}, {})", self.term, self.node)
-    }
-}
-
-/// Where to find a leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeaderInfo {
-    /// Its id.
-    pub node_id: NodeId,
-    /// Its address for clients.
-    pub client_address: String,
-    /// Its address for other nodes.
-    pub peer_address: String,
 }
 
 /// The leader as the membership describes it.

@@ -30,6 +30,7 @@
 //! | `bootstrap` | forms a cluster |
 //! | `membership` | adds and removes nodes |
 //! | `leadership` | reports the current leader |
+//! | `epoch` | identifies a leadership and its leader |
 //! | `failover` | starts an election early when the leader's process has died |
 //! | `compaction` | decides when to write a snapshot and how much log to purge |
 //! | `identity` | checks the cluster and node ids of every request |
@@ -83,6 +84,7 @@ mod consensus;
 mod contents;
 mod divergence;
 mod duty_cycle;
+mod epoch;
 mod error;
 mod failover;
 mod history;
@@ -112,11 +114,12 @@ pub use clock::Clock;
 pub use config::Config;
 pub use consensus::{Consensus, Proposed, SnapshotError};
 pub use divergence::Divergence;
+pub use epoch::{Epoch, LeaderInfo};
 pub use error::{
     ContentError, Failure, MembershipError, ProposeError, ReadError, StartError, UpgradeBlocked,
 };
 pub use identity::ClusterId;
-pub use leadership::{Epoch, LeaderInfo, Leadership};
+pub use leadership::Leadership;
 pub use log_store::Appended;
 pub use quorate_storage::{Coverage, DiskSpace, Journal, JournalStats, LogEngine, panic_is_caught};
 pub use recovery::Recovery;

@@ -28,7 +28,7 @@ use tokio::sync::{oneshot, watch};
 use crate::blocking;
 use crate::codec;
 use crate::config::APPEND_BYTES_MAX;
-use crate::leadership::Epoch;
+use crate::epoch::Epoch;
 use crate::types::{Batch, Entry, LogId, TypeConfig, Vote};
 
 /// Bytes read at a time when a long range is walked.

@@ -7,8 +7,8 @@ use quorate_core::MachineVersion;
 use quorate_core::ids::{NodeId, Timestamp};
 
 use crate::divergence::Divergence;
+use crate::epoch::LeaderInfo;
 use crate::identity::ClusterId;
-use crate::leadership::LeaderInfo;
 
 /// A node's status. The fields are read one after another, so they may be a few entries apart.
 #[derive(Clone, Debug)]

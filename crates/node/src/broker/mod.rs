@@ -32,7 +32,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::command::{Command, Request};
-use quorate_core::ids::{Incarnation, RequestId, Timestamp};
+use quorate_core::ids::{Incarnation, RequestId};
 use quorate_core::outcome::Reply;
 use quorate_core::{Broker as State, MachineVersion};
 use quorate_raft::{Consensus, ReadError};
@@ -56,14 +56,16 @@ use crate::budget::ByteBudget;
 use crate::clock::ClusterClock;
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};
 use crate::connection::Registry;
+use crate::counters::Counters;
 use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::forward;
 use crate::journal::Journal;
 use crate::lease_ids::LeaseIds;
-use crate::metrics::{Counters, Flow};
+use crate::metrics::Flow;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
+pub use crate::position::Position;
 use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;
 use crate::stalls::Stalls;
@@ -95,17 +97,6 @@ struct Inner {
     receiving: ByteBudget,
     /// Held while a backup is read.
     backup: Arc<tokio::sync::Mutex<()>>,
-}
-
-/// The log position at which a request was executed. For a retry, it is that of the original request.
-#[derive(Clone, Copy, Debug)]
-pub struct Position {
-    /// Index of the entry.
-    pub index: u64,
-    /// Term of the responding leader. It is the entry's term unless the request was a retry.
-    pub term: u64,
-    /// Cluster time of the entry.
-    pub at: Timestamp,
 }
 
 /// A result with its log position.

@@ -18,8 +18,6 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
 pub(crate) use self::flow::Flow;
 pub use self::histogram::Histogram;
 pub use self::process::Usage;
@@ -124,22 +122,5 @@ impl Broker {
         queues::collect(self, &mut families);
         families.0.retain(|family| !family.samples.is_empty());
         families.0
-    }
-}
-
-/// Counters of the entries that this node proposes.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    entries: AtomicU64,
-    requests: AtomicU64,
-    content_bytes: AtomicU64,
-}
-
-impl Counters {
-    pub(crate) fn entry(&self, requests: usize, content_bytes: usize) {
-        self.entries.fetch_add(1, Ordering::Relaxed);
-        self.requests.fetch_add(requests as u64, Ordering::Relaxed);
-        self.content_bytes
-            .fetch_add(content_bytes as u64, Ordering::Relaxed);
     }
 }
