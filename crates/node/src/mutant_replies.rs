@@ -4,10 +4,21 @@
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::MessageId;
 use quorate_core::outcome::{Outcome, Published, Reply, Settled};
-use quorate_raft::Proposed;
+use quorate_raft::{Consensus, Proposed};
+
+/// Fabricates the result of an entry that has not been proposed yet.
+pub(crate) fn before_commit(consensus: &Consensus, term: u64, requests: &[Request]) -> Option<Proposed> {
+    let index = consensus.status().last_log_index + 1;
+    Some(Proposed {
+        index,
+        term,
+        outcomes: outcomes(requests, index)?,
+        repeated: Vec::new(),
+    })
+}
 
 /// Fabricates outcomes for the entry at `index`. None if a request is neither a publish nor a settlement.
-pub(crate) fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>> {
+fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>> {
     let mut number = 0;
     let outcome = |request: &Request| match &request.command {
         Command::Publish(publish) => {
