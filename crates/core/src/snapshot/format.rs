@@ -1,0 +1,97 @@
+//! The frames of a snapshot's stream. They are a stored format.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::access::Access;
+use crate::assign::Waiter;
+use crate::codec::v1;
+use crate::command::Binding;
+use crate::dedup::DedupEntry;
+use crate::exchange::Head as ExchangeHead;
+use crate::history::History;
+use crate::ids::{ClientId, ConsumerId, Incarnation, NodeId, SessionId, Timestamp};
+use crate::leadership::LeadershipStart;
+use crate::pending_deletes::PendingDeleteHead;
+use crate::quantum::Quantum;
+use crate::queue::{GroupHead, Head, Page, Record};
+use crate::requests::{ClientHead, Executed};
+use crate::session::{Consumer, SessionHead};
+
+/// Maximum frame length in bytes. Real frames are far shorter, so a longer one is corrupt.
+pub(super) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The frames of a snapshot. Persisted: new kinds are added last, and any other change needs a new version.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Frame<'a> {
+    Root(Cow<'a, Root>),
+    QueueV1(v1::QueueHead),
+    /// Of the queue before it.
+    Groups {
+        number: u64,
+        page: Cow<'a, Page<GroupHead>>,
+    },
+    /// Records that belong to no queue any more.
+    PendingDelete(Cow<'a, PendingDeleteHead>),
+    /// A page of the records of the preceding queue or pending delete.
+    Page {
+        number: u64,
+        page: Cow<'a, Page<Record>>,
+    },
+    /// A page of the dedup ids of the queue or exchange before it.
+    Window {
+        number: u64,
+        page: Cow<'a, Page<DedupEntry>>,
+    },
+    Session {
+        id: SessionId,
+        head: SessionHead,
+        consumers: Cow<'a, [(ConsumerId, Consumer)]>,
+    },
+    /// After all queues.
+    ExchangeV1(v1::ExchangeHead),
+    /// After all exchanges.
+    Binding(Cow<'a, Binding>),
+    Waiter(Cow<'a, Waiter>),
+    Client {
+        id: ClientId,
+        head: ClientHead,
+    },
+    /// Of the client before it.
+    Outcome {
+        sequence: u64,
+        executed: Cow<'a, Executed>,
+    },
+    End {
+        checksum: u64,
+    },
+    /// Behind its session, unless it is that of a new consumer.
+    Quantum(SessionId, ConsumerId, Quantum),
+    /// In place of `QueueV1` from version 2 on.
+    Queue(Cow<'a, Head>),
+    /// In place of `ExchangeV1` from version 2 on.
+    Exchange(Cow<'a, ExchangeHead>),
+    /// The position of an isolated message of the queue before it.
+    Isolated(u64),
+    /// Oldest first.
+    Leadership(LeadershipStart),
+    /// Unless they are those of a new cluster.
+    Access(Cow<'a, Access>),
+    /// Of the message at a position of the queue before it.
+    History(u64, Cow<'a, History>),
+    /// Behind its session: a group and its credit.
+    SharedCredit(SessionId, u16, u32),
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Root {
+    pub(super) index: u64,
+    pub(super) now: Timestamp,
+    pub(super) hash: u128,
+    pub(super) grants: u64,
+    pub(super) epochs: u64,
+    pub(super) uses: u64,
+    pub(super) nodes: BTreeMap<NodeId, Incarnation>,
+}

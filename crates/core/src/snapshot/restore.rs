@@ -1,0 +1,543 @@
+//! Restores a broker from a snapshot's stream: reads the frames, rebuilds the indexes and checks the invariants.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, VecDeque};
+use std::error::Error;
+use std::sync::Arc;
+
+use quorate_mutants::mutant;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::format::{FRAME_BYTES_MAX, Frame, Root};
+use super::mutants::{forget_part, highest_live_grant};
+use crate::assign::{Waiter, Waiters};
+use crate::broker::Broker;
+use crate::command::Binding;
+use crate::dead_letter::RoutingInfo;
+use crate::deadlines::Due;
+use crate::dirty_queues::DirtyQueues;
+use crate::exchange::{Exchange, ExchangeId};
+use crate::hash::RollingHash;
+use crate::ids::{ClientId, MessageId, QueueId};
+use crate::invariants;
+use crate::outcome::Rejection;
+use crate::pending_deletes::PendingDelete;
+use crate::quantum::Quantum;
+use crate::queue::{Holder, Lease, Page, Pages, Queue, Recipient, Record, State, Turn};
+use crate::requests::{Client, Requests};
+use crate::session::Session;
+use crate::shared_credit::SharedCredit;
+use crate::version::{MachineVersion, UnsupportedVersion};
+
+/// Why a snapshot cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// Reading its bytes failed.
+    #[error("read the snapshot")]
+    Source(#[source] Box<dyn Error + Send + Sync>),
+    /// It was written by a version that this one does not know.
+    #[error(transparent)]
+    Version(#[from] UnsupportedVersion),
+    /// It is truncated.
+    #[error("the snapshot is cut short")]
+    Truncated,
+    /// Bytes are not what was written.
+    #[error("the snapshot is corrupt: {0}")]
+    Corrupt(String),
+    /// It decodes, but describes an inconsistent state.
+    #[error("the snapshot contradicts itself: {0}")]
+    Inconsistent(String),
+}
+
+impl Broker {
+    /// Restores a broker that behaves exactly like the one that the snapshot was taken of. Takes the bytes from
+    /// [`Snapshot::write`](super::Snapshot::write), in pieces of any size.
+    ///
+    /// # Errors
+    ///
+    /// If the bytes cannot be read, are corrupt, or describe an inconsistent state.
+    pub fn restore<B, E>(pieces: impl Iterator<Item = Result<B, E>>) -> Result<Self, RestoreError>
+    where
+        B: AsRef<[u8]>,
+        E: Into<Box<dyn Error + Send + Sync>>,
+    {
+        let mut reader = Reader {
+            pieces,
+            buffer: Vec::new(),
+            taken: 0,
+            hash: Xxh3::new(),
+        };
+        let mut restoring = Restoring::default();
+        restoring.broker.version = MachineVersion(reader.take(1)?[0]).supported()?;
+        loop {
+            let checksum = reader.hash.digest();
+            match reader.frame()? {
+                Frame::End { checksum: written } if written == checksum => break,
+                Frame::End { .. } if mutant!("checksum-not-verified") => break,
+                Frame::End { .. } => return Err(RestoreError::Corrupt("its checksum is another".to_owned())),
+                frame => restoring.take(frame)?,
+            }
+        }
+        reader.expect_end()?;
+        restoring.finish()
+    }
+}
+
+struct Reader<I> {
+    pieces: I,
+    buffer: Vec<u8>,
+    /// Bytes of the buffer that were taken.
+    taken: usize,
+    /// Over what was taken.
+    hash: Xxh3,
+}
+
+impl<I, B, E> Reader<I>
+where
+    I: Iterator<Item = Result<B, E>>,
+    B: AsRef<[u8]>,
+    E: Into<Box<dyn Error + Send + Sync>>,
+{
+    fn take(&mut self, count: usize) -> Result<&[u8], RestoreError> {
+        while self.buffer.len() - self.taken < count {
+            if !self.fill()? {
+                return Err(RestoreError::Truncated);
+            }
+        }
+        let taken = &self.buffer[self.taken..self.taken + count];
+        self.hash.update(taken);
+        self.taken += count;
+        Ok(taken)
+    }
+
+    fn fill(&mut self) -> Result<bool, RestoreError> {
+        let Some(piece) = self.pieces.next() else {
+            return Ok(false);
+        };
+        let piece = piece.map_err(|error| RestoreError::Source(error.into()))?;
+        self.buffer.drain(..self.taken);
+        self.taken = 0;
+        self.buffer.extend_from_slice(piece.as_ref());
+        Ok(true)
+    }
+
+    fn frame(&mut self) -> Result<Frame<'static>, RestoreError> {
+        let length = self.take(4)?;
+        let length = u32::from_le_bytes(length.try_into().expect("four bytes")) as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(RestoreError::Corrupt(format!("a frame of {length} bytes")));
+        }
+        match postcard::take_from_bytes(self.take(length)?) {
+            Ok((frame, [])) => Ok(frame),
+            Ok((_, rest)) => Err(RestoreError::Corrupt(format!(
+                "{} bytes after a frame",
+                rest.len()
+            ))),
+            Err(error) => Err(RestoreError::Corrupt(error.to_string())),
+        }
+    }
+
+    fn expect_end(&mut self) -> Result<(), RestoreError> {
+        while self.taken == self.buffer.len() {
+            if !self.fill()? {
+                return Ok(());
+            }
+        }
+        Err(RestoreError::Corrupt("bytes after the end".to_owned()))
+    }
+}
+
+/// The owner of the pages that follow.
+#[derive(Clone, Copy, Default)]
+enum Owner {
+    #[default]
+    None,
+    Queue(QueueId),
+    /// The last one.
+    PendingDelete,
+    Exchange(ExchangeId),
+}
+
+/// What was read so far.
+#[derive(Default)]
+struct Restoring {
+    broker: Broker,
+    root: Option<Root>,
+    clients: BTreeMap<ClientId, Arc<Client>>,
+    owner: Owner,
+    last_client: Option<ClientId>,
+    /// The routing information of messages with several copies, so that the copies share it again.
+    routing_infos: BTreeMap<MessageId, Arc<RoutingInfo>>,
+}
+
+impl Restoring {
+    fn take(&mut self, frame: Frame<'_>) -> Result<(), RestoreError> {
+        let fresh = match frame {
+            Frame::Root(root) => self.root.replace(root.into_owned()).is_none(),
+            Frame::QueueV1(head) => return self.take(Frame::Queue(Cow::Owned(head.into()))),
+            Frame::ExchangeV1(head) => return self.take(Frame::Exchange(Cow::Owned(head.into()))),
+            Frame::Queue(head) => {
+                let mut head = head.into_owned();
+                if mutant!("snapshot-without-backlog") {
+                    head.retry = None;
+                }
+                self.owner = Owner::Queue(head.id);
+                let named = self.broker.names.insert(head.name.clone(), head.id).is_none();
+                named & self.broker.queues.insert(head.id, Queue::new(head)).is_none()
+            }
+            Frame::PendingDelete(head) => {
+                self.owner = Owner::PendingDelete;
+                self.broker.pending_deletes.queue.push_back(PendingDelete {
+                    head: head.into_owned(),
+                    records: Pages::default(),
+                });
+                true
+            }
+            Frame::Groups { number, page } => {
+                let home = match self.owner {
+                    Owner::Queue(id) => Some(&mut self.broker.held_mut(id).groups),
+                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
+                };
+                home.is_some_and(|groups| groups.heads.restore(number, page.into_owned()))
+            }
+            Frame::Page { number, page } => {
+                let mut page = page.into_owned();
+                self.share_routing_info(&mut page);
+                page.items_mut().for_each(forget_part);
+                let pending_deletes = &mut self.broker.pending_deletes.queue;
+                let home = match self.owner {
+                    Owner::Queue(id) => {
+                        Some(&mut self.broker.queues.get_mut(&id).expect("it came before").records)
+                    }
+                    Owner::PendingDelete => pending_deletes
+                        .back_mut()
+                        .map(|pending_delete| &mut pending_delete.records),
+                    Owner::Exchange(_) | Owner::None => None,
+                };
+                home.is_some_and(|records| records.restore(number, page))
+            }
+            Frame::Window { number, page } => {
+                let home = match self.owner {
+                    Owner::Queue(id) => Some(&mut self.broker.held_mut(id).dedup),
+                    Owner::Exchange(id) => Some(&mut self.broker.exchanges.held_mut(id).dedup),
+                    Owner::PendingDelete | Owner::None => None,
+                };
+                home.is_some_and(|window| window.restore(number, page.into_owned()))
+            }
+            Frame::Session { id, head, consumers } => {
+                let mut session = Session::new(head);
+                session.consumers = consumers.into_owned().into_iter().collect();
+                self.broker.sessions.by_node.insert((head.node, id));
+                self.broker.sessions.by_id.insert(id, session).is_none()
+            }
+            Frame::Quantum(session, id, quantum) => {
+                let session = self.broker.sessions.by_id.get_mut(&session);
+                let consumer = session.and_then(|session| session.consumers.get_mut(&id));
+                consumer.is_some_and(|consumer| {
+                    std::mem::replace(&mut consumer.quantum, quantum) == Quantum::default()
+                })
+            }
+            Frame::Exchange(head) => {
+                self.owner = Owner::Exchange(head.id);
+                self.broker.exchanges.insert(Exchange::new(head.into_owned()))
+            }
+            Frame::Binding(binding) => self.bind(binding.into_owned())?,
+            Frame::Waiter(waiter) => {
+                let waiters: &mut Waiters = &mut self.broker.waiters;
+                let before = waiters.by_request.len();
+                waiters.insert(waiter.into_owned());
+                waiters.by_request.len() > before
+            }
+            Frame::Client { id, head } => {
+                self.last_client = Some(id);
+                let client = Client {
+                    head,
+                    outcomes: VecDeque::new(),
+                };
+                self.clients.insert(id, Arc::new(client)).is_none()
+            }
+            Frame::Outcome { sequence, executed } => {
+                let client = self.last_client.and_then(|id| self.clients.get_mut(&id));
+                client.is_some_and(|client| {
+                    let client = Arc::get_mut(client).expect("nobody else has it yet");
+                    client.remember(sequence, executed.into_owned())
+                })
+            }
+            Frame::Isolated(position) => match self.owner {
+                Owner::Queue(id) => self.broker.held_mut(id).isolated.insert(position),
+                Owner::PendingDelete | Owner::Exchange(_) | Owner::None => false,
+            },
+            Frame::Access(access) => {
+                self.broker.access = access.into_owned();
+                true
+            }
+            Frame::History(position, history) => {
+                let record = match self.owner {
+                    Owner::Queue(id) => self.broker.held_mut(id).records.get_mut(position),
+                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
+                };
+                let history = Box::new(history.into_owned());
+                record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
+            }
+            Frame::SharedCredit(session, group, credit) => {
+                let session = self.broker.sessions.by_id.get_mut(&session);
+                let shared = SharedCredit { credit, in_flight: 0 };
+                session.is_some_and(|session| session.shared_credits.insert(group, shared).is_none())
+            }
+            Frame::Leadership(start) => {
+                self.broker.leaderships.push_back(start);
+                true
+            }
+            Frame::End { .. } => unreachable!("the caller takes the end"),
+        };
+        if fresh {
+            return Ok(());
+        }
+        Err(RestoreError::Inconsistent(
+            "something comes twice, or out of order".to_owned(),
+        ))
+    }
+
+    /// Each copy of a message was written with its own routing information; this shares it again.
+    fn share_routing_info(&mut self, page: &mut Page<Record>) {
+        for record in page.items_mut().filter(|record| record.shared) {
+            let id = record.id;
+            if let Some(routing_info) = record.routing_info_mut() {
+                let first = self
+                    .routing_infos
+                    .entry(id)
+                    .or_insert_with(|| routing_info.clone());
+                if first == routing_info {
+                    routing_info.clone_from(first);
+                }
+            }
+        }
+    }
+
+    fn bind(&mut self, binding: Binding) -> Result<bool, RestoreError> {
+        let inconsistent = |missing: Rejection| RestoreError::Inconsistent(format!("a binding: {missing}"));
+        let source = self.broker.exchanges.id(&binding.source).map_err(inconsistent)?;
+        let node = self.broker.node(&binding.destination).map_err(inconsistent)?;
+        Ok(self.broker.exchanges.bind(source, node, Arc::new(binding)))
+    }
+
+    /// Builds the indexes and checks the whole.
+    fn finish(self) -> Result<Broker, RestoreError> {
+        let Self {
+            mut broker,
+            root,
+            clients,
+            ..
+        } = self;
+        let root = root.ok_or_else(|| RestoreError::Inconsistent("it has no root".to_owned()))?;
+        broker.index = root.index;
+        broker.now = root.now;
+        broker.hash = RollingHash::new(root.hash);
+        broker.grants = match root.grants {
+            _ if mutant!("token-reused") => highest_live_grant(&broker),
+            grants => grants,
+        };
+        broker.epochs = root.epochs;
+        broker.nodes = root.nodes;
+        broker.requests = Requests::restore(root.uses, clients);
+        check_references(&broker)?;
+        build_indexes(&mut broker);
+        match invariants::check(&broker).first() {
+            None => Ok(broker),
+            Some(violation) => Err(RestoreError::Inconsistent(violation.to_string())),
+        }
+    }
+}
+
+/// Checks that every referenced id exists, so that the indexes can be built.
+fn check_references(broker: &Broker) -> Result<(), RestoreError> {
+    let dangling = |what: String| Err(RestoreError::Inconsistent(format!("{what} is not there")));
+    for (id, session) in broker.sessions.by_id.iter() {
+        for consumer in session.consumers.values() {
+            if !broker.queues.contains_key(&consumer.queue) {
+                return dangling(format!("queue {} of session {}", consumer.queue.0, id.0));
+            }
+        }
+    }
+    for waiter in broker.waiters.by_request.values() {
+        if !broker.queues.contains_key(&waiter.queue) {
+            return dangling(format!("queue {} of a lease that waits", waiter.queue.0));
+        }
+    }
+    for queue in broker.queues.values() {
+        let active = queue.head.active.filter(|(session, consumer)| {
+            let session = broker.sessions.by_id.get(session);
+            !session.is_some_and(|session| session.consumers.contains_key(consumer))
+        });
+        if let Some((session, consumer)) = active {
+            return dangling(format!("active consumer {}.{}", session.0, consumer.0));
+        }
+        for (position, record) in queue.records.iter() {
+            if !queue.groups.knows(record.group) {
+                return dangling(format!("group {} of message {position}", record.group));
+            }
+            let State::Leased(Lease { holder, .. }) = record.state else {
+                continue;
+            };
+            let Holder::Consumer { session, .. } = holder else {
+                continue;
+            };
+            if !broker.sessions.by_id.contains_key(&session) {
+                return dangling(format!("session {} that holds message {position}", session.0));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn build_indexes(broker: &mut Broker) {
+    for (client, sequence) in broker.waiters.by_request.keys().copied().collect::<Vec<_>>() {
+        let Waiter {
+            queue, turn, until, ..
+        } = broker.waiters.by_request[&(client, sequence)];
+        broker
+            .held_mut(queue)
+            .recipients
+            .insert(Turn::unranked(turn), Recipient::Waiter(client, sequence));
+        broker.deadlines.insert(until, Due::Waiter { client, sequence });
+    }
+    for id in broker.sessions.by_id.keys().copied().collect::<Vec<_>>() {
+        let session = &broker.sessions.by_id[&id];
+        if let Some(at) = session.head.orphaned_until {
+            broker.deadlines.insert(at, Due::Orphan { session: id });
+        }
+        let consumers = session
+            .consumers
+            .iter()
+            .map(|(consumer, held)| (*consumer, held.queue));
+        for (consumer, queue) in consumers.collect::<Vec<_>>() {
+            broker.held_mut(queue).consumers.insert((id, consumer));
+            broker.refresh_recipient(id, consumer);
+        }
+    }
+    for id in broker.queues.keys().copied().collect::<Vec<_>>() {
+        if let Some(retry) = broker.held(id).head.retry {
+            broker.deadlines.insert(retry.at, Due::Backlog { queue: id });
+        }
+        let head = &broker.queues[&id].head;
+        broker
+            .deadlines
+            .change(Due::Queue { queue: id }, None, head.expires_at);
+        if let Some(owner) = head
+            .settings
+            .owner
+            .and_then(|owner| broker.sessions.by_id.get_mut(&owner))
+        {
+            owner.owned.insert(id);
+        }
+        if let Some(at) = broker.held(id).window_end() {
+            broker.deadlines.insert(at, Due::QueueWindow { queue: id });
+        }
+        // The handles are shared for a moment: indexing changes no record.
+        let records = broker.held(id).records.clone();
+        broker.held_mut(id).count_groups();
+        for (position, record) in records.iter() {
+            broker.held_mut(id).lookup.insert(position, record);
+            broker.shared.count(record);
+            broker.index_record(id, position);
+        }
+    }
+    for (id, exchange) in &broker.exchanges.by_id {
+        if let Some(at) = exchange.window_end() {
+            broker.deadlines.insert(at, Due::ExchangeWindow { exchange: *id });
+        }
+    }
+    for pending_delete in &broker.pending_deletes.queue {
+        pending_delete
+            .records
+            .iter()
+            .for_each(|(_, record)| broker.shared.count(record));
+    }
+    // Assignment had finished before the snapshot was taken.
+    broker.dirty_queues = DirtyQueues::default();
+    broker.served_first.clear();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use super::*;
+    use crate::command::{
+        Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, Request,
+        RoutingFields, SettingsPatch, Target,
+    };
+    use crate::ids::{ExchangeName, QueueName, Timestamp};
+    use crate::{Meta, limits};
+
+    fn apply(broker: &mut Broker, command: Command) {
+        let meta = Meta {
+            index: broker.index() + 1,
+            at: Timestamp(1),
+            digest: 0,
+        };
+        let applied = broker.apply(meta, &[Request { id: None, command }], &[1]);
+        assert!(applied.outcomes[0].is_ok(), "{applied:?}");
+    }
+
+    /// A message to a thousand queues would else have its headers a thousand times.
+    #[test]
+    fn the_copies_of_a_message_have_one_address_after_a_restore_too() {
+        let mut broker = Broker::new();
+        let exchange = ExchangeName::new("all").unwrap();
+        let kind = ExchangeKind::Fanout;
+        let settings = ExchangeSettingsPatch::default();
+        let name = exchange.clone();
+        apply(&mut broker, Command::DeclareExchange { name, kind, settings });
+        for queue in ["a", "b", "c"] {
+            let name = QueueName::new(queue).unwrap();
+            let settings = SettingsPatch {
+                dead_letter_exchange: Some(Some(exchange.clone())),
+                ..SettingsPatch::default()
+            };
+            let destination = Destination::Queue(name.clone());
+            apply(&mut broker, Command::DeclareQueue { name, settings });
+            apply(
+                &mut broker,
+                Command::Bind(Binding {
+                    source: exchange.clone(),
+                    destination,
+                    routing_key: String::new(),
+                    headers: None,
+                }),
+            );
+        }
+        let value = "x".repeat(limits::HEADER_BYTES_MAX - 1);
+        let routing_fields = RoutingFields {
+            headers: BTreeMap::from([("h".to_owned(), value)]),
+            ..RoutingFields::default()
+        };
+        let messages = vec![NewMessage {
+            routing_fields: Some(routing_fields.into()),
+            ..NewMessage::default()
+        }];
+        let (name, mandatory) = (exchange, true);
+        let target = Target::Exchange { name, mandatory };
+        apply(&mut broker, Command::Publish(Publish { target, messages }));
+
+        let mut bytes = Vec::new();
+        let snapshot = broker.snapshot();
+        let written = snapshot.write(&mut |piece| {
+            bytes.extend_from_slice(piece);
+            Ok::<_, Infallible>(())
+        });
+        written.unwrap();
+        let restored = Broker::restore([Ok::<_, Infallible>(bytes)].into_iter()).unwrap();
+        let routing_infos = restored.queues.values().map(|queue| {
+            let record = queue.records.get(0).unwrap();
+            record.routing_info().unwrap()
+        });
+        let routing_infos: Vec<_> = routing_infos.collect();
+        assert_eq!(routing_infos.len(), 3);
+        assert!(
+            routing_infos
+                .iter()
+                .all(|routing_info| Arc::ptr_eq(routing_info, routing_infos[0]))
+        );
+    }
+}

@@ -1,0 +1,185 @@
+//! Writes a snapshot as a stream of frames.
+
+use std::borrow::Cow;
+
+use quorate_mutants::mutant;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::format::Frame;
+use super::{PIECE_BYTES_MAX, SavedExchange, SavedQueue, SavedSession, Snapshot};
+use crate::access::Access;
+use crate::dedup::DedupEntry;
+use crate::hash::encode_into;
+use crate::pending_deletes::PendingDelete;
+use crate::quantum::Quantum;
+use crate::queue::{Pages, Record};
+use crate::session::Consumer;
+use crate::version::MachineVersion;
+
+impl Snapshot {
+    /// Writes it out in pieces of at most [`PIECE_BYTES_MAX`]. Equal states give
+    /// equal bytes.
+    ///
+    /// # Errors
+    ///
+    /// The first that the sink returns; nothing is written after it.
+    pub fn write<E>(&self, sink: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        let mut writer = Writer {
+            sink,
+            buffer: vec![self.version.0],
+            hash: Xxh3::new(),
+            scratch: Vec::new(),
+        };
+        writer.frame(&Frame::Root(Cow::Borrowed(&self.root)))?;
+        for SavedQueue {
+            head,
+            groups,
+            records,
+            dedup,
+            isolated,
+        } in &self.queues
+        {
+            writer.frame(&match self.version {
+                MachineVersion::V1 => Frame::QueueV1(head.clone().into()),
+                _ => Frame::Queue(Cow::Borrowed(head)),
+            })?;
+            for (number, page) in groups.pages() {
+                let page = Cow::Borrowed(page);
+                writer.frame(&Frame::Groups { number, page })?;
+            }
+            writer.pages(records)?;
+            if !mutant!("snapshot-without-dedup") {
+                writer.window(dedup)?;
+            }
+            if self.version > MachineVersion::V1 {
+                for (position, record) in records.iter() {
+                    if let Some(history) = record.history() {
+                        writer.frame(&Frame::History(position, Cow::Borrowed(history)))?;
+                    }
+                }
+            }
+            for position in isolated {
+                writer.frame(&Frame::Isolated(*position))?;
+            }
+        }
+        for PendingDelete { head, records } in &self.pending_deletes.queue {
+            writer.frame(&Frame::PendingDelete(Cow::Borrowed(head)))?;
+            writer.pages(records)?;
+        }
+        for SavedExchange { head, dedup, .. } in &self.exchanges {
+            writer.frame(&match self.version {
+                MachineVersion::V1 => Frame::ExchangeV1(head.clone().into()),
+                _ => Frame::Exchange(Cow::Borrowed(head)),
+            })?;
+            writer.window(dedup)?;
+        }
+        for binding in self
+            .exchanges
+            .iter()
+            .flat_map(|exchange| exchange.bindings.iter())
+        {
+            writer.frame(&Frame::Binding(Cow::Borrowed(binding)))?;
+        }
+        for SavedSession {
+            id,
+            head,
+            consumers,
+            shared_credits,
+        } in &self.sessions
+        {
+            writer.frame(&Frame::Session {
+                id: *id,
+                head: *head,
+                consumers: Cow::Borrowed(consumers),
+            })?;
+            for (group, shared) in shared_credits {
+                writer.frame(&Frame::SharedCredit(*id, *group, shared.credit))?;
+            }
+            for (consumer, Consumer { quantum, .. }) in consumers {
+                if *quantum != Quantum::default() {
+                    writer.frame(&Frame::Quantum(*id, *consumer, *quantum))?;
+                }
+            }
+        }
+        for waiter in &self.waiters {
+            writer.frame(&Frame::Waiter(Cow::Borrowed(waiter)))?;
+        }
+        for (id, client) in &self.clients {
+            writer.frame(&Frame::Client {
+                id: *id,
+                head: client.head,
+            })?;
+            for (sequence, executed) in &client.outcomes {
+                let executed = Cow::Borrowed(executed);
+                writer.frame(&Frame::Outcome {
+                    sequence: *sequence,
+                    executed,
+                })?;
+            }
+        }
+        if self.access != Access::default() {
+            writer.frame(&Frame::Access(Cow::Borrowed(&self.access)))?;
+        }
+        for start in &self.leaderships {
+            writer.frame(&Frame::Leadership(*start))?;
+        }
+        writer.finish()
+    }
+}
+
+struct Writer<'a, E> {
+    sink: &'a mut dyn FnMut(&[u8]) -> Result<(), E>,
+    /// Less than a piece, between two frames.
+    buffer: Vec<u8>,
+    /// Over what went to the sink.
+    hash: Xxh3,
+    scratch: Vec<u8>,
+}
+
+impl<E> Writer<'_, E> {
+    fn frame(&mut self, frame: &Frame<'_>) -> Result<(), E> {
+        self.scratch.clear();
+        encode_into(frame, &mut self.scratch);
+        let length = u32::try_from(self.scratch.len()).expect("a frame is far below 4 GiB");
+        self.buffer.extend_from_slice(&length.to_le_bytes());
+        self.buffer.extend_from_slice(&self.scratch);
+        let whole = self.buffer.len() - self.buffer.len() % PIECE_BYTES_MAX;
+        for piece in self.buffer[..whole].chunks(PIECE_BYTES_MAX) {
+            self.hash.update(piece);
+            (self.sink)(piece)?;
+        }
+        self.buffer.drain(..whole);
+        Ok(())
+    }
+
+    fn pages(&mut self, records: &Pages<Record>) -> Result<(), E> {
+        for (number, page) in records.pages() {
+            self.frame(&Frame::Page {
+                number,
+                page: Cow::Borrowed(page),
+            })?;
+        }
+        Ok(())
+    }
+
+    fn window(&mut self, remembered: &Pages<DedupEntry>) -> Result<(), E> {
+        for (number, page) in remembered.pages() {
+            let page = Cow::Borrowed(page);
+            self.frame(&Frame::Window { number, page })?;
+        }
+        Ok(())
+    }
+
+    fn finish(mut self) -> Result<(), E> {
+        let mut hash = self.hash.clone();
+        hash.update(&self.buffer);
+        self.frame(&Frame::End {
+            checksum: hash.digest(),
+        })?;
+        if self.buffer.is_empty() {
+            Ok(())
+        } else {
+            (self.sink)(&self.buffer)
+        }
+    }
+}
