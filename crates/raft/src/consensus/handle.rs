@@ -1,0 +1,391 @@
+//! The operations on a running node: proposals, reads, membership changes, snapshots and shutdown.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
+use quorate_core::ids::{Incarnation, MessageId, NodeId, Timestamp};
+use quorate_core::outcome::Outcome;
+use quorate_core::{Broker, MachineVersion, Repeated};
+use quorate_mutants::mutant;
+use quorate_proto::internal as wire;
+use quorate_storage::{DiskSpace, StorageError, Store};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+use super::{Consensus, mutants};
+use crate::backup::{self, Backup};
+use crate::blocking;
+use crate::clock::Clock;
+use crate::compaction;
+use crate::divergence::Divergence;
+use crate::epoch::Epoch;
+use crate::error::{ContentError, Failure, MembershipError, ProposeError, ReadError, UpgradeBlocked};
+use crate::identity::ClusterId;
+use crate::leadership::{Leadership, describe};
+use crate::log_store::Appended;
+use crate::network::pool::ChannelKind;
+use crate::reads;
+use crate::state_machine::members;
+use crate::status::{Alarm, Status};
+use crate::types::Batch;
+
+/// How long replication to a follower stays unbatched: a few consensus rounds.
+const PROMPT_FOR: Duration = Duration::from_millis(20);
+
+/// A proposal that is committed and applied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposed {
+    /// Log index of its entry.
+    pub index: u64,
+    /// The term of its leader.
+    pub term: u64,
+    /// One for each command, in the order of the batch.
+    pub outcomes: Vec<Outcome>,
+    /// The commands that were duplicates of earlier requests, in order.
+    pub repeated: Vec<Repeated>,
+}
+
+/// A snapshot was not written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("write a snapshot: {0}")]
+pub struct SnapshotError(String);
+
+impl Consensus {
+    /// This node's id.
+    #[must_use]
+    pub fn node_id(&self) -> NodeId {
+        NodeId(self.inner.identity.node_id)
+    }
+
+    /// This node's current incarnation.
+    #[must_use]
+    pub fn incarnation(&self) -> Incarnation {
+        self.inner.identity.incarnation
+    }
+
+    /// The cluster id, or None while this node belongs to no cluster.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.inner.identity.cluster()
+    }
+
+    /// This node's clock.
+    #[must_use]
+    pub fn clock(&self) -> &Clock {
+        &self.inner.config.clock
+    }
+
+    /// Where the peer listener is bound.
+    #[must_use]
+    pub fn peer_addr(&self) -> SocketAddr {
+        self.inner.peer_addr
+    }
+
+    /// Watches the current leadership.
+    #[must_use]
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.inner.leadership.clone()
+    }
+
+    /// Watches the count of batches appended to this node's log.
+    #[must_use]
+    pub fn appended(&self) -> watch::Receiver<Appended> {
+        self.inner.appended.clone()
+    }
+
+    /// Whether this node leads or has heard from a leader within one lease. By contrast,
+    /// [`leadership`](Self::leadership) names the last known leader until there is a new one.
+    #[must_use]
+    pub fn hears_leader(&self) -> bool {
+        let lease = self.inner.config.election_timeout_max;
+        self.inner.leadership.borrow().leading || !self.inner.contact.silent_for(lease)
+    }
+
+    /// Proposes one entry. The future resolves when the entry is applied on this node.
+    ///
+    /// The entry is queued before this returns, so accepted entries are in the log in call order. But a
+    /// leader whose lease has briefly lapsed may refuse one entry and accept the next, so a caller that needs
+    /// ordering waits until the first is [`appended`](Self::appended). Any number of proposals may be in
+    /// flight. `epoch` is that of the [`Leadership`] under which the caller built the entry; under any other
+    /// leadership the entry is refused.
+    ///
+    /// Dropping the future does not cancel the proposal.
+    pub fn propose(
+        &self,
+        entry: Bytes,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + 'static {
+        let (responder, answer) = ProgressResponder::complete_only();
+        let write = self
+            .inner
+            .raft
+            .write(Batch(entry))
+            .with_leader(epoch.leader_id())
+            .responder(responder);
+        // The first poll pushes the entry into openraft's queue, unless that is full. It runs outside Tokio's
+        // cooperative budget, which could defer the push.
+        let pushed = tokio::task::unconstrained(write.into_future()).now_or_never();
+        let inner = Arc::clone(&self.inner);
+        async move {
+            match pushed {
+                Some(Ok(())) => {}
+                Some(Err(fatal)) => return Err(ProposeError::Fatal(fatal.to_string())),
+                // The queue is full, and dropping the future has cancelled the push.
+                None => return Err(ProposeError::NotLeader { leader: None }),
+            }
+            match answer.await {
+                Ok(Ok(response)) => Ok(Proposed {
+                    index: response.log_id.index,
+                    term: response.log_id.leader_id.term,
+                    outcomes: response.data.outcomes,
+                    repeated: response.data.repeated,
+                }),
+                Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader {
+                    leader: describe(
+                        &inner.raft,
+                        to.leader_id.filter(|id| *id != inner.identity.node_id),
+                    ),
+                }),
+                Ok(Err(error)) => Err(ProposeError::Unknown(error.to_string())),
+                Err(_) => Err(ProposeError::Unknown(
+                    "the node stopped while it was in flight".to_owned(),
+                )),
+            }
+        }
+    }
+
+    /// Waits until this node's state includes everything that was committed before this call, and returns
+    /// that index. Leader only; costs a round trip to a quorum.
+    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
+        if mutant!("stale-reads") || (mutant!("lease-reads") && mutants::holds_lease(&self.inner.raft)) {
+            return Ok(self.with_state(Broker::index));
+        }
+        reads::barrier(&self.inner.raft, self.inner.identity.node_id).await
+    }
+
+    /// Succeeds if every member, this one included, supports a machine version. From then on this node adds
+    /// no member that does not. Call it before proposing the upgrade.
+    pub async fn allow_upgrade(&self, to: MachineVersion) -> Result<(), UpgradeBlocked> {
+        self.inner.membership.allow_upgrade(to).await
+    }
+
+    /// Watches whether this node's state has diverged from the cluster's.
+    #[must_use]
+    pub fn divergence(&self) -> &watch::Receiver<Option<Divergence>> {
+        &self.inner.divergence
+    }
+
+    /// Reads the state under its lock, which blocks apply. Keep `look` short, and do not nest calls.
+    pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
+        look(&self.inner.shared.broker.read())
+    }
+
+    /// Reads the content of a message; `bytes` is its expected length. A read error makes the node
+    /// [fail](Self::failed), because continuing would use up the attempts of a message that other nodes can
+    /// deliver.
+    pub async fn content(&self, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
+        let content = self.inner.contents.content(id, bytes).await;
+        content.inspect_err(|error| match error {
+            ContentError::Gone(_) => {}
+            ContentError::Damaged { .. }
+            | ContentError::Storage {
+                source: StorageError::Corrupt { .. },
+                ..
+            } => self.inner.fail(Failure::Damaged(error.to_string())),
+            ContentError::Storage { .. } => self.inner.fail(Failure::Storage(error.to_string())),
+        })
+    }
+
+    /// The lower median of the wall clocks of a quorum of voters, so that one fast clock cannot advance the
+    /// time. Includes this node if it is a voter. None if no quorum responds in time.
+    pub async fn quorum_clock(&self) -> Option<Timestamp> {
+        let inner = &self.inner;
+        let membership = {
+            let metrics = inner.raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.clone()
+        };
+        let voters: Vec<u64> = membership.voter_ids().collect();
+        let quorum = voters.len() / 2 + 1;
+        let known = members(&membership);
+        let own = inner.identity.node_id;
+        let within = inner.config.election_timeout_max;
+        let mut asked: FuturesUnordered<_> = voters
+            .iter()
+            .filter(|id| **id != own)
+            .filter_map(|id| Some((*id, known.get(id)?)))
+            .filter_map(|(id, node)| {
+                Some((
+                    id,
+                    inner
+                        .pool
+                        .client(Some(id), &node.peer_address, ChannelKind::Heartbeat)?,
+                ))
+            })
+            .map(|(id, mut client)| async move {
+                let request = wire::ClockRequest {
+                    envelope: Some(inner.identity.envelope(id)),
+                };
+                match tokio::time::timeout(within, client.clock(request)).await {
+                    Ok(Ok(response)) => Some(response.into_inner().wall_ms),
+                    _ => None,
+                }
+            })
+            .collect();
+        let mut samples = Vec::with_capacity(quorum);
+        if voters.contains(&own) {
+            samples.push(inner.config.clock.wall_ms());
+        }
+        while samples.len() < quorum {
+            samples.extend(asked.next().await?);
+        }
+        samples.sort_unstable();
+        Some(Timestamp(samples[(samples.len() - 1) / 2]))
+    }
+
+    /// A connection to another member's peer port, for the services that were
+    /// given as `extra` there.
+    #[must_use]
+    pub fn peer_channel(&self, node: NodeId) -> Option<Channel> {
+        let address = {
+            let metrics = self.inner.raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            metrics
+                .membership_config
+                .membership()
+                .get_node(&node.0)?
+                .peer_address
+                .clone()
+        };
+        self.inner
+            .pool
+            .channel(Some(node.0), &address, ChannelKind::Forward)
+    }
+
+    /// Suspends batching of replication to a follower briefly, because one of its clients waits for it to
+    /// apply.
+    pub fn replicate_promptly_to(&self, node: NodeId) {
+        self.inner.pool.set_urgent(node.0, PROMPT_FOR);
+    }
+
+    /// The envelope for a request to another node.
+    #[must_use]
+    pub fn envelope(&self, to: NodeId) -> wire::Envelope {
+        self.inner.identity.envelope(to.0)
+    }
+
+    /// Checks the envelope of a request from another node and returns the sender's id, or the status to
+    /// refuse it with.
+    pub fn admit(&self, envelope: Option<&wire::Envelope>) -> Result<NodeId, Box<tonic::Status>> {
+        let envelope = envelope
+            .ok_or_else(|| Box::new(tonic::Status::invalid_argument("the request has no envelope")))?;
+        self.inner.identity.check(envelope).map_err(Box::new)?;
+        Ok(NodeId(envelope.from_node))
+    }
+
+    /// This node's current status.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.inner.status()
+    }
+
+    /// Adds the node at `peer_address` as a learner, and promotes it to voter once it has caught up. An
+    /// existing member with that address has lost its data and is replaced in the same change. Leader only. A
+    /// retry after a failure resumes the change.
+    pub async fn add_node(&self, peer_address: &str) -> Result<NodeId, MembershipError> {
+        Box::pin(self.inner.membership.add(peer_address)).await
+    }
+
+    /// Removes a member permanently. Leader only.
+    pub async fn remove_node(&self, node: NodeId) -> Result<(), MembershipError> {
+        Box::pin(self.inner.membership.remove(node)).await
+    }
+
+    /// Hands leadership to a voter, the most advanced if none is named, and
+    /// waits until it has taken over. Leader only.
+    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
+        self.inner.membership.transfer(to).await
+    }
+
+    /// Writes a snapshot that includes at least the current state, and returns its index.
+    pub async fn snapshot(&self) -> Result<u64, SnapshotError> {
+        let index = compaction::write(&self.inner.raft, &self.inner.shared)
+            .await
+            .map_err(SnapshotError)?;
+        self.inner.shared.grown.notify_one();
+        Ok(index)
+    }
+
+    /// Writes a snapshot that includes at least the current state, and streams it as a backup file.
+    pub async fn backup(&self) -> Result<Backup, SnapshotError> {
+        self.snapshot().await?;
+        backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
+    }
+
+    /// Space on the data directory's file system, counting the next snapshot as used. None for an in-memory
+    /// disk or if it cannot be measured. Blocks on the disk.
+    #[must_use]
+    pub fn disk_space(&self) -> Option<DiskSpace> {
+        let store = &self.inner.store;
+        let mut space = store.log.blocks().then(|| store.disk_space().ok())??;
+        let needed = compaction::next_snapshot_bytes(&self.inner.shared);
+        space.free_bytes = space.free_bytes.saturating_sub(needed);
+        Some(space)
+    }
+
+    /// Raises or clears this node's watermark alarm. The other members learn of it within a second.
+    pub fn set_alarm(&self, alarm: Option<Alarm>) {
+        *self.inner.shared.alarm.lock() = alarm;
+    }
+
+    /// The reason for this node's alarm, or for another member's if no majority of the voters is free of
+    /// alarms.
+    #[must_use]
+    pub fn alarm(&self) -> Option<String> {
+        self.inner.alarm()
+    }
+
+    /// Resolves with the reason when the node must stop: the storage failed, an
+    /// invariant does not hold, or the cluster removed this node.
+    pub fn failed(&self) -> impl Future<Output = Failure> + Send + 'static {
+        let mut failure = self.inner.failure.subscribe();
+        async move {
+            let reason = failure
+                .wait_for(Option::is_some)
+                .await
+                .ok()
+                .and_then(|reason| reason.clone());
+            match reason {
+                Some(reason) => reason,
+                // Every handle was dropped, so the node cannot fail any more.
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Stops the node and closes the store. A leader should [transfer](Self::transfer_leader) its leadership
+    /// first; otherwise the others have to detect that it is gone.
+    pub async fn shutdown(&self) {
+        self.inner.stop(Duration::from_millis(500)).await;
+        let store = Store::clone(&self.inner.store);
+        match blocking::run(&self.inner.store.log, move || store.close()).await {
+            Ok(Ok(())) => tracing::info!(node = self.inner.identity.node_id, "consensus has stopped"),
+            Ok(Err(error)) => tracing::error!(%error, "close the store"),
+            Err(error) => tracing::error!(%error, "close the store"),
+        }
+    }
+
+    /// Stops like a killed process, without transferring leadership or closing the store. For tests.
+    #[doc(hidden)]
+    pub async fn abandon(self) {
+        self.inner.stop(Duration::from_millis(20)).await;
+    }
+}

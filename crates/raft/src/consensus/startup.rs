@@ -1,0 +1,320 @@
+//! Starts a node: opens the store, starts openraft and the peer listener, and spawns the background tasks.
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openraft::async_runtime::WatchReceiver as _;
+use parking_lot::Mutex;
+use quorate_mutants::mutant;
+use quorate_proto::internal::peer_server::PeerServer;
+use quorate_storage::Store;
+use tokio::sync::watch;
+use tonic::service::Routes;
+
+use super::{Consensus, Inner};
+use crate::bootstrap::{Bootstrap, SeenPeers};
+use crate::compaction;
+use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
+use crate::contents::Reader;
+use crate::error::{Failure, StartError};
+use crate::failover::{self, Contact};
+use crate::identity::Identity;
+use crate::leadership::{self, Leadership};
+use crate::log_store::{LogStore, contents_of};
+use crate::long_apply::Watchdog;
+use crate::membership::Membership;
+use crate::monitor::{self, Findings};
+use crate::network::client::Network;
+use crate::network::pool::Pool;
+use crate::network::server::PeerService;
+use crate::snapshot::Receiver;
+use crate::state_machine::{Observer, StateMachine};
+use crate::transport::Listener;
+use crate::types::{Member, Raft};
+use crate::versions::Versions;
+
+/// A failed start with fewer free bytes than this is reported as a full disk.
+const DISK_FULL_BYTES: u64 = 8 << 20;
+
+impl Consensus {
+    /// Opens the data directory, restores the state and joins the cluster. `observer` also sees the entries
+    /// that are replayed before this returns. The `extra` routes are served on the peer port beside the Raft
+    /// service.
+    // The box makes this crate compile openraft's generic code. An `async fn` would leave that to each program
+    // and test that calls it, at that caller's optimisation level.
+    #[inline(never)]
+    pub fn start(
+        config: Config,
+        observer: Arc<dyn Observer>,
+        extra: Routes,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_join(config, observer, extra))
+    }
+
+    async fn open_and_join(
+        config: Config,
+        observer: Arc<dyn Observer>,
+        extra: Routes,
+    ) -> Result<Self, StartError> {
+        let raft_config = raft_config(&config)?;
+        let listen = |source| StartError::Listen {
+            address: config.listen,
+            source,
+        };
+        let listener = config.transport.listen(config.listen).await.map_err(listen)?;
+        let peer_addr = listener.address;
+        let member = Member {
+            name: config.name.clone(),
+            client_address: config.client_address.clone(),
+            peer_address: advertised(&config, peer_addr)?,
+        };
+
+        let (dir, options) = (config.data_dir.clone(), config.storage.clone());
+        if let Some(recovery) = &config.recovery {
+            recovery.check().await?;
+        }
+        let store = Arc::new(open(dir, options).await?);
+        if let Some(recovery) = &config.recovery {
+            Box::pin(recovery.run(&store, &member, &config)).await?;
+        }
+        let identity = Arc::new(Identity::new(
+            Arc::clone(&store),
+            member,
+            !config.peers.is_empty(),
+        ));
+        let node_id = identity.node_id;
+        let pool = Pool::new(&config);
+        let machine = StateMachine::new(node_id, Arc::clone(&store), observer);
+        let shared = machine.shared();
+        let log = LogStore::new(store.log.clone());
+        let appended = log.appended();
+        let raft = Box::pin(Raft::new(
+            node_id,
+            raft_config,
+            Network::new(Arc::clone(&identity), pool.clone(), Arc::clone(&shared), &config),
+            log,
+            machine,
+        ))
+        .await
+        .map_err(|error| match store.disk_space() {
+            // openraft keeps only the text of the cause.
+            Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
+            _ => StartError::Raft(error.to_string()),
+        })?;
+        tracing::info!(
+            node = node_id,
+            incarnation = identity.incarnation.0,
+            peers = %peer_addr,
+            cluster = identity.cluster().map(tracing::field::display),
+            "consensus is running"
+        );
+
+        let seen = Arc::new(Mutex::new(SeenPeers::default()));
+        let contact = Arc::new(Contact::new());
+        let service = PeerService {
+            identity: Arc::clone(&identity),
+            raft: raft.clone(),
+            seen: Arc::clone(&seen),
+            contact: Arc::clone(&contact),
+            receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
+            clock: config.clock.clone(),
+            pool: pool.clone(),
+            state: Arc::clone(&shared),
+            machine_version_max: config.machine_version_max,
+        };
+        let (stop_serving, stopped) = watch::channel(false);
+        let serving = serve(listener, service, extra, stopped);
+        let (leadership_in, leadership) = watch::channel(Leadership::default());
+        let membership = Membership {
+            raft: raft.clone(),
+            identity: Arc::clone(&identity),
+            pool: pool.clone(),
+            state: Arc::clone(&shared),
+            versions: Arc::new(Versions::new(config.machine_version_max)),
+        };
+        let (divergence_in, divergence) = watch::channel(None);
+        let (findings_in, findings) = watch::channel(Findings::default());
+
+        let inner = Arc::new(Inner {
+            identity: Arc::clone(&identity),
+            store: Arc::clone(&store),
+            raft: raft.clone(),
+            shared: Arc::clone(&shared),
+            pool: pool.clone(),
+            membership: membership.clone(),
+            leadership,
+            appended,
+            divergence,
+            findings,
+            contact: Arc::clone(&contact),
+            peer_addr,
+            started: tokio::time::Instant::now(),
+            disk: Arc::default(),
+            leader_changes: Arc::default(),
+            contents: Reader::new(Arc::clone(&store), {
+                let shared = Arc::clone(&shared);
+                move || shared.applied().map_or(0, |id| id.index)
+            }),
+            failure: watch::Sender::new(None),
+            stopping: AtomicBool::new(false),
+            stop_serving,
+            tasks: Mutex::default(),
+            server: Mutex::new(Some(tokio::spawn(serving))),
+            config: config.clone(),
+        });
+        let watchdog = Watchdog {
+            applying: shared.applying.clone(),
+            raft: raft.clone(),
+            identity: Arc::downgrade(&identity),
+            pool: pool.clone(),
+            config: config.clone(),
+        };
+        let monitor = monitor::run(
+            membership.clone(),
+            config.peers.clone(),
+            findings_in,
+            divergence_in,
+        );
+        let mut forked = shared.forked.subscribe();
+        let bootstrap = Bootstrap {
+            identity,
+            raft: raft.clone(),
+            pool: pool.clone(),
+            seen,
+            config: config.clone(),
+        };
+        let lease = config.election_timeout_max;
+        *inner.tasks.lock() = vec![
+            tokio::spawn(leadership::run(
+                raft.clone(),
+                Arc::clone(&shared),
+                lease,
+                leadership_in,
+                Arc::clone(&inner.leader_changes),
+            )),
+            tokio::spawn(failover::run(
+                raft.clone(),
+                Arc::clone(&contact),
+                pool,
+                config.clone(),
+            )),
+            tokio::spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
+            tokio::spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
+            tokio::spawn(fail_with(Arc::downgrade(&inner), async {
+                Some(Failure::Version(monitor.await))
+            })),
+            tokio::spawn(fail_with(Arc::downgrade(&inner), async move {
+                forked.wait_for(Option::is_some).await.ok()?.clone()
+            })),
+            tokio::spawn(membership.finish_changes()),
+            tokio::spawn(bootstrap.run()),
+            tokio::spawn(watch_failures(Arc::downgrade(&inner))),
+            tokio::spawn(watch_removal(Arc::downgrade(&inner), contact)),
+        ];
+        if store.log.blocks() {
+            inner.tasks.lock().push(tokio::spawn(watchdog.run()));
+        }
+        let failing = Arc::downgrade(&inner);
+        store.log.on_failure(move |error| {
+            if let Some(inner) = failing.upgrade() {
+                inner.fail(Failure::Storage(error.to_string()));
+            }
+        });
+        Ok(Self { inner })
+    }
+}
+
+/// Opens the store on the blocking pool, or inline on a simulated disk.
+async fn open(dir: PathBuf, mut options: quorate_storage::Options) -> Result<Store, StartError> {
+    options.split = Some(contents_of);
+    #[cfg(feature = "simulation")]
+    if options.disk.is_some() {
+        return Ok(Store::open(&dir, options)?);
+    }
+    let opened = tokio::task::spawn_blocking(move || Store::open(&dir, options)).await;
+    Ok(opened.map_err(|error| StartError::Raft(error.to_string()))??)
+}
+
+/// The peer address that this node advertises.
+fn advertised(config: &Config, bound: SocketAddr) -> Result<String, StartError> {
+    match &config.advertise_peer {
+        Some(address) => Ok(address.clone()),
+        None if !bound.ip().is_unspecified() => Ok(bound.to_string()),
+        None => Err(StartError::Config(format!(
+            "the peer listener is bound to {bound}, which other nodes cannot dial: set the peer \
+             address that this node advertises"
+        ))),
+    }
+}
+
+/// Serves the peer port until told to stop.
+async fn serve(listener: Listener, service: PeerService, extra: Routes, mut stopped: watch::Receiver<bool>) {
+    let service = PeerServer::new(service)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let served = tonic::transport::Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .initial_stream_window_size(4 << 20)
+        .initial_connection_window_size(16 << 20)
+        .max_frame_size(quorate_http2::FRAME_BYTES_MAX)
+        .add_routes(extra.add_service(service))
+        .serve_with_incoming_shutdown(listener.incoming, async move {
+            let _ = stopped.wait_for(|stopped| *stopped).await;
+        })
+        .await;
+    if let Err(error) = served {
+        tracing::error!(%error, "the peer listener ended");
+    }
+}
+
+/// Fails the node if openraft's core stops on its own.
+async fn watch_failures(inner: std::sync::Weak<Inner>) {
+    // The server metrics close with the core, but unlike the others they do not change with every entry.
+    let Some(mut metrics) = inner.upgrade().map(|inner| inner.raft.server_metrics()) else {
+        return;
+    };
+    while metrics.changed().await.is_ok() {}
+    if let Some(inner) = inner.upgrade() {
+        let state = inner.raft.metrics().borrow_watched().running_state.clone();
+        inner.fail(inner.kind_of(state.err()));
+    }
+}
+
+/// Stops the node when a watcher finds a reason.
+async fn fail_with(inner: std::sync::Weak<Inner>, watcher: impl Future<Output = Option<Failure>>) {
+    if let Some(failure) = watcher.await
+        && let Some(inner) = inner.upgrade()
+    {
+        inner.fail(failure);
+    }
+}
+
+/// Fails the node once the cluster has removed it.
+async fn watch_removal(inner: std::sync::Weak<Inner>, contact: Arc<Contact>) {
+    /// Time for a removed leader to replicate the commit of its removal.
+    const LINGER: Duration = Duration::from_secs(1);
+    if mutant!("removed-node-serves") {
+        return;
+    }
+    let Some((mut removed, membership)) = inner
+        .upgrade()
+        .map(|inner| (inner.shared.removed(), inner.membership.clone()))
+    else {
+        return;
+    };
+    tokio::select! {
+        applied = removed.wait_for(|removed| *removed) => if applied.is_err() { return },
+        () = membership.removed_elsewhere(contact) => {}
+    }
+    tokio::time::sleep(LINGER).await;
+    if let Some(inner) = inner.upgrade() {
+        inner.shared.mark_removed();
+        inner.fail(Failure::Removed);
+    }
+}
