@@ -64,7 +64,7 @@ impl Backup {
                 }));
             }
             Ok(Err(status)) => match Failure::from_status(&status) {
-                Failure::RetryHint(again) => again.cause,
+                Failure::Retryable(hint) => hint.cause,
                 Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                     refusal.to_string()
                 }

@@ -140,7 +140,7 @@ impl Caller {
                     };
                     *pending_request = Some(self.ids(limits).renew(known));
                 }
-                Failure::RetryHint(again) => retry_state.again(&self.pool, &link, again).await?,
+                Failure::Retryable(hint) => retry_state.hint(&self.pool, &link, hint).await?,
             }
         }
     }
@@ -167,7 +167,7 @@ impl Caller {
                     Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
                         refusal.into()
                     }
-                    Failure::RetryHint(again) => unreachable(again.cause),
+                    Failure::Retryable(hint) => unreachable(hint.cause),
                 }),
             }
         };
@@ -258,15 +258,15 @@ impl RetryState {
     }
 
     /// Prepares the next attempt, or returns the final error if the call cannot be retried.
-    async fn again(&mut self, pool: &Pool, link: &Link, again: RetryHint) -> Result<()> {
-        self.maybe |= again.maybe && self.effect != Effect::None;
-        if again.maybe && self.effect == Effect::Once {
-            self.cause = again.cause;
+    async fn hint(&mut self, pool: &Pool, link: &Link, hint: RetryHint) -> Result<()> {
+        self.maybe |= hint.maybe && self.effect != Effect::None;
+        if hint.maybe && self.effect == Effect::Once {
+            self.cause = hint.cause;
             return Err(self.out_of_time());
         }
-        self.overload = again.overload.clone().map(Error::from);
-        let pause = self.retry_policy.turn(pool, &link.address, &again);
-        self.wait(pause, again.cause).await
+        self.overload = hint.overload.clone().map(Error::from);
+        let pause = self.retry_policy.turn(pool, &link.address, &hint);
+        self.wait(pause, hint.cause).await
     }
 
     /// Backs off after no leader was found, or returns the final error if the deadline would pass.

@@ -272,7 +272,7 @@ impl Delivery {
     /// may have the message. [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable)
     /// if no response arrives.
     pub async fn extend(&mut self, lease: Duration) -> Result<()> {
-        let (queued, settling) = self.queued(Verdict::Extend { lease: Some(lease) });
+        let (queued, settling) = self.prepare_settlement(Verdict::Extend { lease: Some(lease) });
         self.origin.place(queued);
         self.extended(Some(&settling.await?));
         Ok(())
@@ -315,13 +315,13 @@ impl Delivery {
     }
 
     fn settle(mut self, verdict: Verdict) -> SettleFuture {
-        let (queued, settling) = self.queued(verdict);
+        let (queued, settling) = self.prepare_settlement(verdict);
         self.origin.place(queued);
         self.settled = true;
         settling
     }
 
-    fn queued(&mut self, verdict: Verdict) -> (QueuedSettlement, SettleFuture) {
+    fn prepare_settlement(&mut self, verdict: Verdict) -> (QueuedSettlement, SettleFuture) {
         let (reply, receiver) = oneshot::channel();
         let settlement = wire(self.wire.token.clone(), verdict);
         (

@@ -19,7 +19,7 @@ pub(crate) enum Failure {
     /// The session of a consumer is gone.
     SessionLost(Refusal),
     /// Another attempt can succeed.
-    RetryHint(RetryHint),
+    Retryable(RetryHint),
 }
 
 /// Retry hint for a failed attempt.
@@ -58,7 +58,7 @@ impl Failure {
             reason,
             Reason::NotLeader | Reason::NoLeader | Reason::ShuttingDown
         );
-        let again = moved
+        let retry = moved
             || matches!(reason, Reason::Overloaded | Reason::UnknownOutcome)
             || (reason == Reason::Internal && detail.retryable);
         let after = Duration::from_millis(detail.retry_after_ms);
@@ -77,7 +77,7 @@ impl Failure {
         match reason {
             Reason::RequestForgotten => Failure::Forgotten(refusal),
             Reason::SessionLost => Failure::SessionLost(refusal),
-            _ if again || detail.may_have_applied => Failure::RetryHint(RetryHint {
+            _ if retry || detail.may_have_applied => Failure::Retryable(RetryHint {
                 maybe: detail.may_have_applied || reason == Reason::UnknownOutcome,
                 moved,
                 leader,
@@ -134,7 +134,7 @@ impl Failure {
 
     /// A failure for a connection that broke or timed out.
     pub(crate) fn lost(cause: impl Into<String>, maybe: bool) -> Self {
-        Failure::RetryHint(RetryHint {
+        Failure::Retryable(RetryHint {
             maybe,
             moved: true,
             leader: None,
@@ -252,10 +252,10 @@ mod tests {
 
     #[test]
     fn a_status_without_detail_that_broke_off_may_have_applied() {
-        let Failure::RetryHint(again) = Failure::from_status(&Status::unavailable("gone")) else {
+        let Failure::Retryable(hint) = Failure::from_status(&Status::unavailable("gone")) else {
             panic!("worth another attempt");
         };
-        assert!(again.maybe && again.moved);
+        assert!(hint.maybe && hint.moved);
     }
 
     #[test]
@@ -289,10 +289,10 @@ mod tests {
             }),
             ..Default::default()
         });
-        let Failure::RetryHint(again) = failure else {
+        let Failure::Retryable(hint) = failure else {
             panic!("worth another attempt")
         };
-        assert_eq!(again.leader.as_deref(), Some("b:1"));
-        assert!(!again.maybe);
+        assert_eq!(hint.leader.as_deref(), Some("b:1"));
+        assert!(!hint.maybe);
     }
 }

@@ -178,10 +178,10 @@ impl<T> Pipeline<T> {
                 waiting.sent = false;
                 RetryDecision::SessionLost(refusal)
             }
-            Failure::RetryHint(again) => {
+            Failure::Retryable(hint) => {
                 waiting.sent = false;
-                waiting.maybe |= again.maybe;
-                RetryDecision::Reopen(again)
+                waiting.maybe |= hint.maybe;
+                RetryDecision::Reopen(hint)
             }
         })
     }

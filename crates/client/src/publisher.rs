@@ -444,7 +444,7 @@ impl Task {
     /// Classifies the status with which the broker ended the stream, after all its confirms were read.
     fn ended(&mut self, status: &Status) -> Failure {
         let failure = Failure::from_status(status);
-        if matches!(&failure, Failure::RetryHint(again) if again.overload.is_some() && !again.maybe) {
+        if matches!(&failure, Failure::Retryable(hint) if hint.overload.is_some() && !hint.maybe) {
             self.pipeline.overloaded(FRAME_PUBLISHES as u64);
         }
         failure
@@ -468,7 +468,7 @@ impl Task {
                 Some(Outcome::Error(detail)) => {
                     match self.pipeline.fail(confirm.sequence, Failure::from_detail(detail)) {
                         Some(RetryDecision::Tell(outgoing, error)) => self.tell(outgoing, Err(error)),
-                        Some(RetryDecision::Reopen(again)) => failed = Some(Failure::RetryHint(again)),
+                        Some(RetryDecision::Reopen(hint)) => failed = Some(Failure::Retryable(hint)),
                         Some(RetryDecision::SessionLost(refusal)) => {
                             failed = Some(Failure::SessionLost(refusal));
                         }
@@ -483,8 +483,8 @@ impl Task {
 
     /// Prepares for the next stream: follows a redirect or backs off, and fails the publishes that timed out.
     async fn recover(&mut self, address: &str, failure: Failure) {
-        let again = match failure {
-            Failure::RetryHint(again) => again,
+        let hint = match failure {
+            Failure::Retryable(hint) => hint,
             // The stream itself was refused, not one publish: the broker lacks the method, or an intermediary
             // rejects it.
             Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
@@ -500,18 +500,18 @@ impl Task {
                 return;
             }
         };
-        self.overload.clone_from(&again.overload);
-        let pause = self.pause(address, &again);
-        tracing::debug!(address, cause = again.cause, ?pause, "publish stream over");
+        self.overload.clone_from(&hint.overload);
+        let pause = self.pause(address, &hint);
+        tracing::debug!(address, cause = hint.cause, ?pause, "publish stream over");
         sleep(pause).await;
-        self.expire(&again.cause);
+        self.expire(&hint.cause);
     }
 
-    fn pause(&mut self, address: &str, again: &RetryHint) -> Duration {
+    fn pause(&mut self, address: &str, hint: &RetryHint) -> Duration {
         if address.is_empty() {
             return self.retry_policy.pause();
         }
-        self.retry_policy.turn(&self.client.caller.pool, address, again)
+        self.retry_policy.turn(&self.client.caller.pool, address, hint)
     }
 
     fn shed(&mut self) {

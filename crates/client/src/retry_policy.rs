@@ -30,11 +30,11 @@ impl RetryPolicy {
 
     /// Handles a failed attempt at `address`: switches to another node if needed, and returns the delay
     /// before the next attempt.
-    pub(crate) fn turn(&mut self, pool: &Pool, address: &str, again: &RetryHint) -> Duration {
-        if again.moved {
+    pub(crate) fn turn(&mut self, pool: &Pool, address: &str, hint: &RetryHint) -> Duration {
+        if hint.moved {
             pool.lost(address);
         }
-        if let Some(leader) = &again.leader
+        if let Some(leader) = &hint.leader
             && leader != address
             && self.redirects < REDIRECTS_MAX
         {
@@ -43,7 +43,7 @@ impl RetryPolicy {
             return Duration::ZERO;
         }
         self.redirects = 0;
-        self.backoff.pause().max(again.after)
+        self.backoff.pause().max(hint.after)
     }
 
     /// Returns the delay before the next attempt when no leader was found.

@@ -137,9 +137,9 @@ impl Session {
                             self.start_over();
                             (self.retry_policy.pause(), refusal.to_string())
                         }
-                        Err(Failure::RetryHint(again)) => {
-                            let pause = self.retry_policy.turn(&self.client.caller.pool, &address, &again);
-                            (pause, again.cause)
+                        Err(Failure::Retryable(hint)) => {
+                            let pause = self.retry_policy.turn(&self.client.caller.pool, &address, &hint);
+                            (pause, hint.cause)
                         }
                     }
                 }
@@ -334,9 +334,9 @@ impl Session {
                 self.start_over();
                 Duration::ZERO
             }
-            Failure::RetryHint(again) => {
-                tracing::debug!(address, cause = again.cause, "consumer stream over");
-                self.retry_policy.turn(&self.client.caller.pool, address, &again)
+            Failure::Retryable(hint) => {
+                tracing::debug!(address, cause = hint.cause, "consumer stream over");
+                self.retry_policy.turn(&self.client.caller.pool, address, &hint)
             }
         };
         let mut deadline = Instant::now() + self.client.timeout();
@@ -434,25 +434,25 @@ impl Session {
         let now = Instant::now();
         let lease = (self.open.lease_ms != 0).then(|| Duration::from_millis(self.open.lease_ms));
         let deadline = now + self.client.timeout();
-        let (mut queue, mut next) = (Vec::new(), None);
+        let (mut batch, mut next) = (Vec::new(), None);
         for (&fence, held) in &self.leases.held {
             let Some(timer) = held.timer.upgrade() else {
                 continue;
             };
             if timer.begin_extension(now, hold_max) {
-                queue.push(QueuedSettlement {
+                batch.push(QueuedSettlement {
                     settlement: wire(held.token.clone(), Verdict::Extend { lease }),
                     fence,
                     reply: None,
                 });
             }
             next = timer.due().into_iter().chain(next).min();
-            if queue.len() == FRAME_SETTLEMENTS {
-                self.settles.push(std::mem::take(&mut queue), deadline);
+            if batch.len() == FRAME_SETTLEMENTS {
+                self.settles.push(std::mem::take(&mut batch), deadline);
             }
         }
-        if !queue.is_empty() {
-            self.settles.push(queue, deadline);
+        if !batch.is_empty() {
+            self.settles.push(batch, deadline);
         }
         self.extend_at = next.map(|due| due.max(now + EXTENSION_GAP));
     }
@@ -461,9 +461,9 @@ impl Session {
         match settled.outcome? {
             Outcome::Response(answer) => {
                 let id = self.settles.id(settled.sequence);
-                if let Some(queue) = self.settles.answer(settled.sequence) {
-                    let count = queue.len();
-                    for (queued, result) in queue.into_iter().zip(results(answer, count, Some(id))) {
+                if let Some(batch) = self.settles.answer(settled.sequence) {
+                    let count = batch.len();
+                    for (queued, result) in batch.into_iter().zip(results(answer, count, Some(id))) {
                         self.tell(queued, result);
                     }
                 }
@@ -474,12 +474,12 @@ impl Session {
                     .settles
                     .fail(settled.sequence, Failure::from_detail(detail))?
                 {
-                    RetryDecision::Tell(queue, error) => {
-                        self.tell_all([(queue, error)]);
+                    RetryDecision::Tell(batch, error) => {
+                        self.tell_all([(batch, error)]);
                         None
                     }
                     RetryDecision::Keep => None,
-                    RetryDecision::Reopen(again) => Some(Failure::RetryHint(again)),
+                    RetryDecision::Reopen(hint) => Some(Failure::Retryable(hint)),
                     RetryDecision::SessionLost(refusal) => Some(Failure::SessionLost(refusal)),
                 }
             }
@@ -487,10 +487,10 @@ impl Session {
     }
 
     fn hear(&mut self, notices: impl Iterator<Item = Notice>) {
-        let mut queue = Vec::new();
+        let mut batch = Vec::new();
         for notice in notices {
             match notice {
-                Notice::Settle(queued) => queue.push(queued),
+                Notice::Settle(queued) => batch.push(queued),
                 Notice::Settled(fence) => self.leases.end(fence, true),
                 Notice::Dropped(fence) => self.leases.drop_held(fence),
                 Notice::Extended(fence) => {
@@ -500,14 +500,14 @@ impl Session {
                 }
             }
         }
-        if !queue.is_empty() {
-            self.settles.push(queue, Instant::now() + self.client.timeout());
+        if !batch.is_empty() {
+            self.settles.push(batch, Instant::now() + self.client.timeout());
         }
     }
 
     fn next_settle(&mut self) -> Option<v1::SettleRequest> {
-        let (id, queue) = self.settles.next_unsent()?;
-        let settlements = queue.iter().map(|queued| queued.settlement.clone()).collect();
+        let (id, batch) = self.settles.next_unsent()?;
+        let settlements = batch.iter().map(|queued| queued.settlement.clone()).collect();
         Some(v1::SettleRequest {
             request_id: Some(id),
             settlements,
@@ -528,8 +528,8 @@ impl Session {
     }
 
     fn tell_all(&mut self, failed: impl IntoIterator<Item = (Vec<QueuedSettlement>, Error)>) {
-        for (queue, error) in failed {
-            for queued in queue {
+        for (batch, error) in failed {
+            for queued in batch {
                 self.tell(queued, Err(error.clone()));
             }
         }

@@ -230,9 +230,9 @@ pub(crate) fn error_of(detail: v1::ErrorDetail, action: &'static str) -> Error {
         Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
             refusal.into()
         }
-        Failure::RetryHint(again) => Error::Unknown {
+        Failure::Retryable(hint) => Error::Unknown {
             action,
-            cause: again.cause,
+            cause: hint.cause,
             request_id: None,
         },
     }

@@ -263,9 +263,12 @@ impl Broker {
             .sessions
             .by_id
             .get_mut(&session)
-            .expect("takers are of live sessions");
+            .expect("recipients are of live sessions");
         let (node, epoch) = (held.head.node, held.head.epoch);
-        let consumer = held.consumers.get_mut(&id).expect("takers are live consumers");
+        let consumer = held
+            .consumers
+            .get_mut(&id)
+            .expect("recipients are live consumers");
         let lease = consumer.lease;
         let has_credit = consumer.in_flight + 1 < consumer.credit;
         let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
@@ -303,7 +306,7 @@ impl Broker {
             .waiters
             .by_request
             .get_mut(&request)
-            .expect("takers are live waiters");
+            .expect("recipients are live waiters");
         let (lease, count_max) = (waiter.lease, waiter.count_max as usize);
         let before = std::mem::replace(&mut waiter.turn, turn);
         let recipients = &mut self.held_mut(queue).recipients;

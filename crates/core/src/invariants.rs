@@ -52,7 +52,7 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
             .queue
             .iter()
             .all(|pending_delete| pending_delete.records.first_position().is_some()),
-        || "a grave is empty".into(),
+        || "a pending delete is empty".into(),
     );
     checker.ensure(broker.effects.is_empty(), || {
         "effects are left from an entry".into()
@@ -153,7 +153,7 @@ impl Checker<'_> {
                 totals.published, queue.head.next_position
             )
         });
-        self.check_books(queue);
+        self.check_group_indexes(queue);
         if let Some(at) = queue.window_end() {
             self.deadlines.push((at, Due::QueueWindow { queue: id }));
         }
@@ -200,7 +200,7 @@ impl Checker<'_> {
     }
 
     /// Order, groups and dedup ids are those of the records.
-    fn check_books(&mut self, queue: &Queue) {
+    fn check_group_indexes(&mut self, queue: &Queue) {
         let name = &queue.head.name;
         self.ensure(queue.is_in_order(), || {
             format!(
@@ -248,7 +248,7 @@ impl Checker<'_> {
         let assigned = !waits || self.broker.next_recipient(id).is_none();
         self.ensure(assigned, || {
             let name = &queue.head.name;
-            format!("queue {name}: a ready message and a taker were not brought together")
+            format!("queue {name}: a ready message and a recipient were not brought together")
         });
     }
 
@@ -265,7 +265,7 @@ impl Checker<'_> {
         });
         self.ensure(recipients == queue.recipients, || {
             format!(
-                "queue {name}: takers are {:?}, recounted {recipients:?}",
+                "queue {name}: recipients are {:?}, recounted {recipients:?}",
                 queue.recipients
             )
         });

@@ -59,7 +59,7 @@ impl Broker {
             }
         }
         let (taken_out, left) = parted(records, fewer);
-        let (pending_delete, staying) = if few { (taken_out, left) } else { (left, taken_out) };
+        let (removed, staying) = if few { (taken_out, left) } else { (left, taken_out) };
         let queue = self.held_mut(id);
         queue.records = staying;
         queue.head.totals.deleted += count;
@@ -69,7 +69,7 @@ impl Broker {
         };
         self.pending_deletes.queue.push_back(PendingDelete {
             head,
-            records: pending_delete,
+            records: removed,
         });
         self.follow_backlog(id);
     }
@@ -111,7 +111,7 @@ impl Broker {
             let Some(PendingDelete { head, records }) = self.pending_deletes.queue.front_mut() else {
                 return;
             };
-            let position = records.first_position().expect("no grave is empty");
+            let position = records.first_position().expect("no pending delete is empty");
             let record = records.remove(position).expect("it was seen just now");
             self.events.push(Event {
                 message: record.id,

@@ -2,8 +2,8 @@
 //!
 //! The *plan* validates everything and changes nothing. It either maps each message to queues that have capacity for
 //! it, or rejects the publish. Executing a plan cannot fail, provided that nothing happens in between except other
-//! plans that share its reservations ([`Reservations`]). Several publishes can therefore be planned together before any of
-//! them is executed.
+//! plans that share its reservations ([`Reservations`]). Several publishes can therefore be planned together before any
+//! of them is executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

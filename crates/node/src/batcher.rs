@@ -3,8 +3,9 @@
 //! A consensus round costs about the same for one small request as for twenty. One task builds all entries:
 //!
 //! - if no entry is in flight, a request is proposed at once, so a single caller pays one round;
-//! - otherwise a small batch *lingers* until that entry is applied (at most [`LINGER_FOR_ENTRY`](lanes::LINGER_FOR_ENTRY)) and its
-//!   publishers have sent their next requests (at most [`LINGER_FOR_PUBLISHERS`](lanes::LINGER_FOR_PUBLISHERS));
+//! - otherwise a small batch *lingers* until that entry is applied (at most
+//!   [`LINGER_FOR_ENTRY`](lanes::LINGER_FOR_ENTRY)) and its publishers have sent their next requests (at most
+//!   [`LINGER_FOR_PUBLISHERS`](lanes::LINGER_FOR_PUBLISHERS));
 //! - a large batch is proposed at once, with up to `Limits::entries_in_flight` entries in flight.
 //!
 //! Requests wait in two FIFO lanes: the publish lane for those that carry messages, and the control lane for

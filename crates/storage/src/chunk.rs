@@ -190,7 +190,7 @@ fn put_parts(record: &Record, put: Put<'_>) -> Result<(), StorageError> {
     for (part, bytes) in record.bytes.chunks(PART_BYTES).enumerate() {
         let key = ChunkKey::new(
             record.index,
-            u16::try_from(part).expect("the length was checked at the door"),
+            u16::try_from(part).expect("the length was checked on append"),
         );
         value.clear();
         value.put_u8(FORMAT_PART);

@@ -526,7 +526,7 @@ impl Contents {
         }
         self.write(|| self.list(volumes))?;
         for volume in &dropped {
-            tracing::debug!(volume = %volume.path().display(), summary = ?volume.summary(), "dropping a content volume");
+            tracing::debug!(volume = %volume.path().display(), held = ?volume.summary(), "dropping a content volume");
             // The last reader removes it.
             volume.remove_when_dropped();
         }

@@ -32,7 +32,7 @@
 //!
 //! ```text
 //! LOCK              locked while a process has the directory open
-//! IDENTITY          format, node id, engine; written last at creation  (see door)
+//! IDENTITY          format, node id, engine; written last at creation  (see data_dir)
 //! progress          flush marker: the last flush of the log            (see progress)
 //! progress-contents flush marker of the contents
 //! data/log/         Raft log and meta, in sled or in segments          (see engine, meta, chunk)

@@ -259,7 +259,7 @@ impl Log {
     /// and the new state.
     fn try_read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Option<Vec<Record>>, StorageError> {
         let mut records = Vec::new();
-        let mut room = bytes_max;
+        let mut bytes_left = bytes_max;
         let mut state = self.inner.shared.state.lock();
         let epoch = state.epoch;
         let live = state.live();
@@ -268,7 +268,7 @@ impl Log {
         while next < to && next < state.tail.first() {
             let disk_to = to.min(state.tail.first());
             drop(state);
-            let outcome = self.read_disk(next, disk_to, &mut room, &mut records);
+            let outcome = self.read_disk(next, disk_to, &mut bytes_left, &mut records);
             state = self.inner.shared.state.lock();
             if state.epoch != epoch {
                 return Ok(None);
@@ -280,17 +280,17 @@ impl Log {
             }
         }
         if next < to {
-            state.tail.read(next, to, &mut room, &mut records);
+            state.tail.read(next, to, &mut bytes_left, &mut records);
         }
         Ok(Some(records))
     }
 
-    /// Reads `[from, to)`, which must be on disk, until the byte budget `room` is used up.
+    /// Reads `[from, to)`, which must be on disk, until the byte budget `bytes_left` is used up.
     fn read_disk(
         &self,
         from: u64,
         to: u64,
-        room: &mut usize,
+        bytes_left: &mut usize,
         records: &mut Vec<Record>,
     ) -> Result<(), StorageError> {
         let mut entries = Entries::from(&*self.inner.engine, from)?;
@@ -298,7 +298,7 @@ impl Log {
             let record = entries.next().transpose()?.ok_or_else(|| {
                 StorageError::corrupt(format!("the log ends before entry {index}, which it should hold"))
             })?;
-            if !tail::take(room, record.bytes.len(), records.is_empty()) {
+            if !tail::take(bytes_left, record.bytes.len(), records.is_empty()) {
                 break;
             }
             records.push(record);

@@ -79,7 +79,7 @@ impl Tally {
 /// One direction between two ends. All switches start off.
 #[derive(Debug)]
 pub struct Link {
-    conduct: watch::Sender<LinkBehaviour>,
+    behaviour: watch::Sender<LinkBehaviour>,
     /// When what is passing now will have passed, if there is a limit.
     busy_until: Mutex<Instant>,
     /// Bytes that may still pass before the connection breaks.
@@ -93,7 +93,7 @@ pub struct Link {
 impl Default for Link {
     fn default() -> Self {
         Self {
-            conduct: watch::Sender::default(),
+            behaviour: watch::Sender::default(),
             busy_until: Mutex::new(Instant::now()),
             budget: AtomicU64::new(u64::MAX),
             bytes_passed: AtomicU64::default(),
@@ -138,14 +138,14 @@ pub(crate) fn keep() -> (mpsc::Sender<Piece>, mpsc::Receiver<Piece>) {
 
 impl Link {
     /// Behaves like this from now on, also towards what was sent before.
-    pub fn set(&self, conduct: LinkBehaviour) {
-        self.conduct.send_replace(conduct);
+    pub fn set(&self, behaviour: LinkBehaviour) {
+        self.behaviour.send_replace(behaviour);
     }
 
     /// How it behaves.
     #[must_use]
-    pub fn conduct(&self) -> LinkBehaviour {
-        *self.conduct.borrow()
+    pub fn behaviour(&self) -> LinkBehaviour {
+        *self.behaviour.borrow()
     }
 
     /// A connection breaks when so many more bytes have been sent.
@@ -166,9 +166,9 @@ impl Link {
 
     /// Waits until something can arrive.
     pub(crate) async fn passable(&self) {
-        let mut conduct = self.conduct.subscribe();
+        let mut behaviour = self.behaviour.subscribe();
         // Fails only when the link is gone, which we hold.
-        let _ = conduct.wait_for(|conduct| !conduct.stalled).await;
+        let _ = behaviour.wait_for(|behaviour| !behaviour.stalled).await;
     }
 
     /// Takes from the sender what it says, and keeps it.
@@ -181,21 +181,21 @@ impl Link {
                 Ok(count) => What::Bytes(buffer[..count].to_vec()),
                 Err(_) => What::Broken,
             };
-            let conduct = self.conduct();
+            let behaviour = self.behaviour();
             if let What::Bytes(bytes) = &what {
                 let count = bytes.len() as u64;
-                if conduct.stalled {
+                if behaviour.stalled {
                     self.bytes_held.fetch_add(count, Ordering::Relaxed);
                 }
-                if !conduct.delay.is_zero() || conduct.bytes_per_second.is_some() {
+                if !behaviour.delay.is_zero() || behaviour.bytes_per_second.is_some() {
                     self.bytes_slowed.fetch_add(count, Ordering::Relaxed);
                 }
-                if rand::rng().random_range(0..100) < conduct.lost_percent {
+                if rand::rng().random_range(0..100) < behaviour.lost_percent {
                     self.pieces_lost.fetch_add(1, Ordering::Relaxed);
                     what = What::Broken;
                 }
             }
-            last_due = last_due.max(Instant::now() + drawn(conduct.delay));
+            last_due = last_due.max(Instant::now() + drawn(behaviour.delay));
             let goes_on = matches!(what, What::Bytes(_));
             let piece = Piece { what, due: last_due };
             if kept.send(piece).await.is_err() || !goes_on {
@@ -243,7 +243,7 @@ impl Link {
     }
 
     async fn wait_for_room(&self, count: usize) {
-        let Some(limit) = self.conduct().bytes_per_second else {
+        let Some(limit) = self.behaviour().bytes_per_second else {
             return;
         };
         let takes = Duration::from_secs_f64(count as f64 / limit.max(1) as f64);
@@ -253,8 +253,8 @@ impl Link {
             *busy
         };
         // A limit that is lifted meanwhile lets it pass at once.
-        let mut conduct = self.conduct.subscribe();
-        let lifted = conduct.wait_for(|conduct| conduct.bytes_per_second.is_none());
+        let mut behaviour = self.behaviour.subscribe();
+        let lifted = behaviour.wait_for(|behaviour| behaviour.bytes_per_second.is_none());
         let _ = tokio::time::timeout_at(until, lifted).await;
     }
 }

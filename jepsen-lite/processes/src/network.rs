@@ -50,7 +50,7 @@ struct Active {
     fault: Fault,
     nodes: Vec<usize>,
     directions: Vec<(End, End)>,
-    conduct: LinkBehaviour,
+    behaviour: LinkBehaviour,
     /// Nobody listens behind the proxies of these directions.
     refuses: bool,
     /// Undone, connections break instead of going on where they were.
@@ -157,12 +157,12 @@ impl Network {
         }
         let mut rng = StdRng::seed_from_u64(seed);
         let one_way = matches!(fault, Fault::Deaf | Fault::Mute);
-        let cut = |conduct| LinkBehaviour {
+        let cut = |behaviour| LinkBehaviour {
             stalled: true,
-            ..conduct
+            ..behaviour
         };
         let none = LinkBehaviour::default();
-        let (conduct, refuses, breaks) = match *fault {
+        let (behaviour, refuses, breaks) = match *fault {
             Fault::Delay { ms } => {
                 let delay = Duration::from_millis(ms);
                 (LinkBehaviour { delay, ..none }, false, false)
@@ -193,7 +193,7 @@ impl Network {
             fault: fault.clone(),
             nodes: nodes.to_vec(),
             directions,
-            conduct,
+            behaviour,
             refuses,
             breaks,
             before,
@@ -259,9 +259,9 @@ impl Network {
                 .faults
                 .iter()
                 .filter(|active| active.directions.contains(pair));
-            let conduct = here.fold(LinkBehaviour::default(), |sum, active| sum.and(active.conduct));
-            if link.conduct() != conduct {
-                link.set(conduct);
+            let behaviour = here.fold(LinkBehaviour::default(), |sum, active| sum.and(active.behaviour));
+            if link.behaviour() != behaviour {
+                link.set(behaviour);
             }
         }
         for ((from, to), proxy) in &self.proxies {

@@ -119,7 +119,7 @@ impl Proxy {
     pub fn hold_answers(&self) {
         self.answers.set(LinkBehaviour {
             stalled: true,
-            ..self.answers.conduct()
+            ..self.answers.behaviour()
         });
     }
 

@@ -54,11 +54,11 @@ impl Samples {
     /// # Errors
     ///
     /// When it cannot be written there.
-    pub fn start(roll: RunningNodes, folder: &Path) -> Result<Self> {
+    pub fn start(running_nodes: RunningNodes, folder: &Path) -> Result<Self> {
         let probe = folder.join("node-0.jsonl");
         open(&probe)?;
         let (end, ended) = watch::channel(false);
-        let task = tokio::spawn(take(roll, folder.to_owned(), ended));
+        let task = tokio::spawn(take(running_nodes, folder.to_owned(), ended));
         Ok(Self {
             end,
             task: Some(task),
@@ -76,7 +76,7 @@ impl Samples {
 }
 
 async fn take(
-    roll: RunningNodes,
+    running_nodes: RunningNodes,
     folder: PathBuf,
     mut ended: watch::Receiver<bool>,
 ) -> BTreeMap<usize, Usage> {
@@ -90,7 +90,7 @@ async fn take(
             _ = ended.changed() => return peaks,
             _ = ticks.tick() => {}
         }
-        let running = roll.now();
+        let running = running_nodes.now();
         for (node, (_, address)) in &running {
             clients.entry(*node).or_insert_with(|| client(address));
         }

@@ -28,7 +28,7 @@ pub fn with_parameters(given: &BTreeMap<String, u64>) -> Result<Queue<Native>> {
         pull_max: 2,
         lease: Duration::from_secs(5),
         backlog_max: 16,
-        habits: ActionWeights {
+        action_weights: ActionWeights {
             dead_letter: 0,
             ..ActionWeights::default()
         },

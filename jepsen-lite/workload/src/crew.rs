@@ -87,7 +87,7 @@ struct Member {
     post: Post,
     process: u32,
     /// Leases in hand.
-    hands: Arc<AtomicU64>,
+    in_flight_count: Arc<AtomicU64>,
     kill_switch: KillSwitch,
     task: JoinHandle<()>,
 }
@@ -162,7 +162,7 @@ impl Crew {
     pub async fn kill_holders(&self) -> u64 {
         let holders: Vec<usize> = {
             let workers = self.workers();
-            let holds = |member: &Member| member.hands.load(Ordering::Relaxed) > 0;
+            let holds = |member: &Member| member.in_flight_count.load(Ordering::Relaxed) > 0;
             (0..workers.len())
                 .filter(|&place| holds(&workers[place]))
                 .collect()
@@ -179,7 +179,7 @@ impl Crew {
         let workers = self.workers();
         workers
             .iter()
-            .map(|member| member.hands.load(Ordering::Relaxed))
+            .map(|member| member.in_flight_count.load(Ordering::Relaxed))
             .sum()
     }
 
@@ -222,7 +222,7 @@ impl Crew {
         Some(Member {
             post,
             process,
-            hands: participant.hands(),
+            in_flight_count: participant.in_flight_count(),
             kill_switch,
             task: tokio::spawn(factory.workload.work(participant)),
         })

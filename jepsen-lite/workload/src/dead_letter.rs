@@ -49,7 +49,7 @@ impl DeadLetter {
             consumers: 2,
             pullers: 1,
             deliveries_max: 3,
-            habits: ActionWeights {
+            action_weights: ActionWeights {
                 ack: 45,
                 nack: 25,
                 put_off: 5,

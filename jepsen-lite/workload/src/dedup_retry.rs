@@ -62,7 +62,7 @@ impl DedupRetry {
             consumers: 2,
             pullers: 1,
             deliveries_max: 0,
-            habits: ActionWeights {
+            action_weights: ActionWeights {
                 ack: 90,
                 nack: 4,
                 release: 3,

@@ -59,7 +59,7 @@ impl Delay {
             consumers: 2,
             pullers: 1,
             deliveries_max: 0,
-            habits: ActionWeights {
+            action_weights: ActionWeights {
                 ack: 88,
                 nack: 3,
                 put_off: 3,

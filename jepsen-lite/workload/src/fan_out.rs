@@ -51,7 +51,7 @@ impl FanOut {
             consumers: 1,
             pullers: 1,
             deliveries_max: 0,
-            habits: ActionWeights {
+            action_weights: ActionWeights {
                 dead_letter: 0,
                 ..ActionWeights::default()
             },

@@ -22,7 +22,7 @@ pub fn with_parameters(given: &BTreeMap<String, u64>) -> Result<Queue<Native>> {
         prefetch: 4,
         pull_max: 4,
         deliveries_max: 0,
-        habits: ActionWeights {
+        action_weights: ActionWeights {
             ack: 88,
             nack: 4,
             release: 4,

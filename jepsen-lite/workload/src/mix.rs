@@ -48,7 +48,7 @@ pub struct Mix {
     /// An attempt may take this long before the request is sent again; 0 = as long as the client library waits.
     pub attempt: Duration,
     /// What workers do with what they get. No parameters of a schedule.
-    pub habits: ActionWeights,
+    pub action_weights: ActionWeights,
 }
 
 /// How often workers do what with a delivery, in parts of the sum of all.
@@ -101,7 +101,7 @@ impl Default for Mix {
             timeout: Duration::from_secs(20),
             timeout_impatient: Duration::from_millis(500),
             attempt: Duration::ZERO,
-            habits: ActionWeights::default(),
+            action_weights: ActionWeights::default(),
         }
     }
 }
@@ -154,7 +154,7 @@ impl Mix {
             timeout: parameters.time("timeout_ms", self.timeout),
             timeout_impatient: parameters.time("timeout_impatient_ms", self.timeout_impatient),
             attempt: parameters.time("attempt_ms", self.attempt),
-            habits: self.habits,
+            action_weights: self.action_weights,
         }
     }
 

@@ -29,7 +29,7 @@ pub struct Participant {
     seed: u64,
     recorder: Recorder,
     signals: Arc<Signals>,
-    hands: Arc<AtomicU64>,
+    in_flight_count: Arc<AtomicU64>,
 }
 
 /// A message in the hands of a participant. Dropped, it is there no more: its process may be killed without
@@ -38,7 +38,7 @@ pub struct Participant {
 pub struct Held<L> {
     pub(crate) lease: L,
     pub(crate) token: String,
-    _hand: InFlightGuard,
+    _in_flight: InFlightGuard,
 }
 
 /// Counts as one message in hand.
@@ -89,7 +89,7 @@ impl Participant {
             seed,
             recorder,
             signals,
-            hands: Arc::default(),
+            in_flight_count: Arc::default(),
         }
     }
 
@@ -111,8 +111,8 @@ impl Participant {
         &self.recorder
     }
 
-    pub(crate) fn hands(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.hands)
+    pub(crate) fn in_flight_count(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.in_flight_count)
     }
 
     /// A way to talk to the broker, on connections of its own.
@@ -239,11 +239,11 @@ impl Participant {
         let delivery = lease.delivery();
         let token = delivery.token.clone();
         self.recorder.received(self.process, delivery);
-        self.hands.fetch_add(1, Ordering::Relaxed);
+        self.in_flight_count.fetch_add(1, Ordering::Relaxed);
         Held {
             lease,
             token,
-            _hand: InFlightGuard(Arc::clone(&self.hands)),
+            _in_flight: InFlightGuard(Arc::clone(&self.in_flight_count)),
         }
     }
 

@@ -293,7 +293,7 @@ impl<P: Protocol> Actor<P> {
         held: Held<P::Lease>,
     ) {
         self.me.go_on().await;
-        let act = self.mix().habits.draw(rng);
+        let act = self.mix().action_weights.draw(rng);
         match act {
             _ if self.me.nacks() => {
                 let this = self.clone();

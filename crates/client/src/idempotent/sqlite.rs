@@ -204,8 +204,8 @@ mod tests {
         let mut store = store("credit");
         let first = store.apply(&delivery("1-0", 7), &mut work).await;
         assert_eq!(first.unwrap(), Applied::Now);
-        let again = store.apply(&delivery("1-0", 9), &mut work).await;
-        assert_eq!(again.unwrap(), Applied::Before);
+        let hint = store.apply(&delivery("1-0", 9), &mut work).await;
+        assert_eq!(hint.unwrap(), Applied::Before);
         assert_eq!((worked(&store), store.fence("1-0").unwrap()), (1, Some(7)));
     }
 
@@ -222,8 +222,8 @@ mod tests {
             Applied::Failed("the other half failed".to_owned())
         );
         assert_eq!((worked(&store), store.fence("1-0").unwrap()), (0, None));
-        let again = store.apply(&delivery("1-0", 8), &mut work).await;
-        assert_eq!(again.unwrap(), Applied::Now);
+        let hint = store.apply(&delivery("1-0", 8), &mut work).await;
+        assert_eq!(hint.unwrap(), Applied::Now);
     }
 
     #[tokio::test]

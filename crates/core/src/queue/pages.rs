@@ -1,9 +1,10 @@
 //! A copy-on-write map from position to item, which snapshots can share. It holds a queue's records and anything else
 //! that grows with the queue's length.
 //!
-//! A page holds the items of 64 positions, and a `Directory` holds 64 pages. A snapshot clones only the `Directory` handles. A
-//! write to a page that a snapshot still holds first copies that page and the page handles of its `Directory`. Taking a
-//! snapshot therefore costs one handle per 4,096 items, and holding it costs a copy of the pages that change meanwhile.
+//! A page holds the items of 64 positions, and a `Directory` holds 64 pages. A snapshot clones only the `Directory`
+//! handles. A write to a page that a snapshot still holds first copies that page and the page handles of its
+//! `Directory`. Taking a snapshot therefore costs one handle per 4,096 items, and holding it costs a copy of the pages
+//! that change meanwhile.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -136,8 +137,8 @@ impl<T: Clone> Pages<T> {
         follows && sound
     }
 
-    /// The index of a `Directory`, or its insertion point. Counting from the back finds it in constant time unless there
-    /// are gaps after it.
+    /// The index of a `Directory`, or its insertion point. Counting from the back finds it in constant time unless
+    /// there are gaps after it.
     #[inline]
     fn find(&self, directory: u64) -> Result<usize, usize> {
         let counted = self.directories.back().and_then(|(last, _)| {

@@ -154,7 +154,7 @@ fn taken(published: &Published) -> impl Iterator<Item = MessageId> {
         })
 }
 
-// ------------------------------------------------ the witness finds what is wrong
+// ----------------------------------------------- the observer finds what is wrong
 
 /// One corruption of a correct broker's output, and the invariant that the checker must then report. The injection
 /// returns false if there was nothing to change.

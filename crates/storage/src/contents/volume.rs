@@ -11,8 +11,8 @@
 //!                    highest id, wrapped as in `meta`; exists once the volume is sealed
 //! ```
 //!
-//! A volume may also be a hard link to a log segment (see `linked_segments`). Its `end` then continues with an index of the
-//! segment's chunks (see `chunk`). Each has 10 bytes of key, a u64 LE file offset and a u32 LE length.
+//! A volume may also be a hard link to a log segment (see `linked_segments`). Its `end` then continues with an index of
+//! the segment's chunks (see `chunk`). Each has 10 bytes of key, a u64 LE file offset and a u32 LE length.
 //!
 //! A sealed volume is not read until it is needed.
 

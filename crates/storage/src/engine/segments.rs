@@ -156,7 +156,8 @@ impl Segments {
         })
     }
 
-    /// Opens a [linked](Engine::link_source) segment for reading, as a log with one segment and the given values of one space.
+    /// Opens a [linked](Engine::link_source) segment for reading, as a log with one segment and the given values of one
+    /// space.
     pub(crate) fn open_linked(dir: &Path, space: Space, values: Vec<ValuePlace>) -> Result<Self, OpenError> {
         let number = 1;
         let (file, file_bytes) = open_file(&path_of(dir, number), false)?;

@@ -66,12 +66,12 @@ impl Tail {
         while self.bytes > bytes_max && self.first < keep_from && self.pop_front() {}
     }
 
-    /// Copies entries of `[from, to)` until the next would pass `room`. `from` must not be before `first`.
+    /// Copies entries of `[from, to)` until the next would pass `bytes_left`. `from` must not be before `first`.
     /// The very first entry is taken whatever its size if `records` is empty.
-    pub(super) fn read(&self, from: u64, to: u64, room: &mut usize, records: &mut Vec<Record>) {
+    pub(super) fn read(&self, from: u64, to: u64, bytes_left: &mut usize, records: &mut Vec<Record>) {
         let skip = usize::try_from(from - self.first).expect("the tail is in memory");
         for (index, bytes) in (from..to).zip(self.entries.range(skip..)) {
-            if !take(room, bytes.len(), records.is_empty()) {
+            if !take(bytes_left, bytes.len(), records.is_empty()) {
                 return;
             }
             records.push(Record {
@@ -92,12 +92,12 @@ impl Tail {
 }
 
 /// Whether an entry of `len` bytes still fits; the first of a read always does.
-pub(super) fn take(room: &mut usize, len: usize, is_first: bool) -> bool {
-    if len > *room && !is_first {
-        *room = 0;
+pub(super) fn take(bytes_left: &mut usize, len: usize, is_first: bool) -> bool {
+    if len > *bytes_left && !is_first {
+        *bytes_left = 0;
         return false;
     }
-    *room = room.saturating_sub(len);
+    *bytes_left = bytes_left.saturating_sub(len);
     true
 }
 
@@ -113,9 +113,9 @@ mod tests {
         tail
     }
 
-    fn read(tail: &Tail, from: u64, to: u64, mut room: usize) -> Vec<u64> {
+    fn read(tail: &Tail, from: u64, to: u64, mut bytes_left: usize) -> Vec<u64> {
         let mut records = Vec::new();
-        tail.read(from, to, &mut room, &mut records);
+        tail.read(from, to, &mut bytes_left, &mut records);
         records.iter().map(|record| record.index).collect()
     }
 

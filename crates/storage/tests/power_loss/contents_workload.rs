@@ -110,7 +110,7 @@ pub(crate) fn check(store: &Store, facts: &Facts, ledger: &Ledger) -> Result<(),
         .iter()
         .find(|(op, count)| (0..*count).any(|number| !walked.contains(&(*op, number))))
     {
-        return Err(format!("a walk leaves out contents of order {op}"));
+        return Err(format!("a walk leaves out contents of operation {op}"));
     }
     let words: Vec<String> = certain
         .iter()

@@ -49,7 +49,7 @@ pub(super) struct Inner {
     /// How many of them a descriptor was told of. A descriptor that was never synced knows of all.
     told: BTreeMap<(RawFd, FileId), u64>,
     /// What was removed, by the folder whose sync makes the removal durable.
-    graves: BTreeMap<FileId, Vec<DeletedFile>>,
+    deleted_files: BTreeMap<FileId, Vec<DeletedFile>>,
 }
 
 pub(super) struct DeletedFile {
@@ -305,14 +305,14 @@ impl Disk {
         kind: Kind,
         folder: FileId,
         other: FileId,
-        grave: Option<DeletedFile>,
+        deleted_file: Option<DeletedFile>,
         paths: &[&[u8]],
     ) {
         inner.record.clear();
         inner.record.resize(HEADER_BYTES, 0);
         inner.record.extend_from_slice(&paths.join(&0));
         let payload_bytes = (inner.record.len() - HEADER_BYTES) as u64;
-        let link = grave.as_ref().map_or(0, |grave| grave.link);
+        let link = deleted_file.as_ref().map_or(0, |deleted_file| deleted_file.link);
         self.append(
             inner,
             Header {
@@ -325,8 +325,8 @@ impl Disk {
             },
         );
         let folder_gone = (kind == Kind::RemoveFolder).then_some(DeletedFile { link: 0, file: other });
-        if let Some(grave) = grave.or(folder_gone) {
-            inner.graves.entry(folder).or_default().push(grave);
+        if let Some(deleted_file) = deleted_file.or(folder_gone) {
+            inner.deleted_files.entry(folder).or_default().push(deleted_file);
         }
         self.count(Slot::NameChanges, 1);
     }
@@ -339,25 +339,25 @@ impl Disk {
             return None;
         }
         // No two links are made at one length of the journal, but for one whose removal failed.
-        let grave = DeletedFile {
+        let deleted_file = DeletedFile {
             link: inner.journal_bytes + 1,
             file: stat.id,
         };
-        self.exhume(&grave);
+        self.exhume(&deleted_file);
         sys::link(
             folder,
             path,
             self.graveyard,
-            &sys::c_string(&grave.link.to_string()),
+            &sys::c_string(&deleted_file.link.to_string()),
         )
-        .then_some(grave)
+        .then_some(deleted_file)
     }
 
-    pub(super) fn exhume(&self, grave: &DeletedFile) {
-        if grave.link == 0 {
+    pub(super) fn exhume(&self, deleted_file: &DeletedFile) {
+        if deleted_file.link == 0 {
             return;
         }
-        sys::unlink(self.graveyard, &sys::c_string(&grave.link.to_string()), 0);
+        sys::unlink(self.graveyard, &sys::c_string(&deleted_file.link.to_string()), 0);
     }
 
     /// Makes a file or folder durable.
@@ -367,10 +367,10 @@ impl Disk {
         let mut folders = vec![stat.id];
         while let Some(folder) = folders.pop() {
             inner.pending.remove(&folder);
-            for grave in inner.graves.remove(&folder).unwrap_or_default() {
-                self.exhume(&grave);
-                inner.pending.remove(&grave.file);
-                folders.push(grave.file);
+            for deleted_file in inner.deleted_files.remove(&folder).unwrap_or_default() {
+                self.exhume(&deleted_file);
+                inner.pending.remove(&deleted_file.file);
+                folders.push(deleted_file.file);
             }
         }
         self.rewind(inner);

@@ -264,7 +264,7 @@ fn unlink_through(folder: c_int, path: *const c_char, flags: c_int) -> c_int {
     };
     let mut inner = disk.lock();
     let removes_folder = flags & libc::AT_REMOVEDIR != 0;
-    let grave = if removes_folder {
+    let deleted_file = if removes_folder {
         None
     } else {
         disk.bury(&inner, folder, name)
@@ -282,11 +282,11 @@ fn unlink_through(folder: c_int, path: *const c_char, flags: c_int) -> c_int {
             Kind::Remove
         };
         let id = before.map_or(FileId::default(), |stat| stat.id);
-        disk.append_name(&mut inner, kind, place.folder, id, grave, &[&place.path]);
+        disk.append_name(&mut inner, kind, place.folder, id, deleted_file, &[&place.path]);
         disk.resized(size, 0);
-    } else if let Some(grave) = grave {
+    } else if let Some(deleted_file) = deleted_file {
         let errno = sys::errno();
-        disk.exhume(&grave);
+        disk.exhume(&deleted_file);
         sys::set_errno(errno);
     }
     result
@@ -311,12 +311,12 @@ fn rename_through(
     };
     let from = disk.place(old_folder, old_name);
     let mut inner = disk.lock();
-    let grave = disk.bury(&inner, new_folder, new_name);
+    let deleted_file = disk.bury(&inner, new_folder, new_name);
     let result = perform();
     if result != 0 {
         let errno = sys::errno();
-        if let Some(grave) = grave {
-            disk.exhume(&grave);
+        if let Some(deleted_file) = deleted_file {
+            disk.exhume(&deleted_file);
         }
         sys::set_errno(errno);
         return result;
@@ -328,7 +328,7 @@ fn rename_through(
                 Kind::Rename,
                 to.folder,
                 from.folder,
-                grave,
+                deleted_file,
                 &[&from.path, &to.path],
             );
         }
@@ -337,7 +337,7 @@ fn rename_through(
             Kind::Create,
             to.folder,
             FileId::default(),
-            grave,
+            deleted_file,
             &[&to.path],
         ),
     }

@@ -92,7 +92,7 @@ pub struct Machines {
     exits: Vec<Exit>,
     /// Nodes on whose disk something has failed in this run.
     failed_disks: BTreeSet<usize>,
-    roll: RunningNodes,
+    running_nodes: RunningNodes,
     samples: Samples,
     // Its library is mapped until the last process has ended.
     _library: WrongClock,
@@ -171,8 +171,8 @@ impl Machines {
         // The processes of nodes that come later get theirs too: the disks were made for all.
         let nodes = builder.start().await?;
         let old_machine_version = nodes.details(0).await?.machine_version_max;
-        let roll = RunningNodes::default();
-        let samples = Samples::start(roll.clone(), &below("nodes")?)?;
+        let running_nodes = RunningNodes::default();
+        let samples = Samples::start(running_nodes.clone(), &below("nodes")?)?;
         let machines = Self {
             nodes,
             network,
@@ -188,7 +188,7 @@ impl Machines {
             open: Vec::new(),
             exits: Vec::new(),
             failed_disks: BTreeSet::new(),
-            roll,
+            running_nodes,
             samples,
             _library: library,
         };
@@ -432,7 +432,7 @@ impl Machines {
     /// Tells the samples who runs.
     fn call_the_roll(&self) {
         let all = 0..self.nodes.node_count();
-        self.roll.set(all.filter_map(|node| {
+        self.running_nodes.set(all.filter_map(|node| {
             let id = self.nodes.process_id(node)?;
             Some((node, (id, self.nodes.endpoint(node))))
         }));

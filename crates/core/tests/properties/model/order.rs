@@ -148,7 +148,7 @@ impl Model {
         }
     }
 
-    // ------------------------------------------------------------------- takers
+    // --------------------------------------------------------------- recipients
 
     /// Whether a pause or a single active consumer allows this recipient a message.
     pub(super) fn may_take(&self, queue: QueueId, consumer: Option<&Consumer>) -> bool {
