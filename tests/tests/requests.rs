@@ -36,6 +36,62 @@ type Told = Result<Answer, v1::ErrorDetail>;
 struct Book(Vec<(Mutation, Told)>);
 
 #[tokio::test]
+async fn an_id_that_is_reused_for_a_different_request_is_refused() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let client = cluster.client().await?;
+    for queue in ["jobs", "other"] {
+        client.declare_queue(queue).send().await?;
+    }
+    let mut broker = raw::broker(&cluster.endpoint(0)).await?;
+    let request_id = Some(v1::RequestId {
+        client: 7,
+        sequence: 1,
+        oldest_unanswered: 1,
+    });
+    let publish = |queue: &str, body: &'static str| v1::PublishRequest {
+        request_id,
+        queue: queue.to_owned(),
+        messages: vec![v1::OutgoingMessage {
+            body: body.into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let first = broker.publish(publish("jobs", "a")).await?.into_inner();
+    let name = "jobs".to_owned();
+    for refused in [
+        broker.publish(publish("jobs", "b")).await.map(drop),
+        broker.publish(publish("other", "a")).await.map(drop),
+        broker
+            .pause_queue(v1::PauseQueueRequest {
+                request_id,
+                name: name.clone(),
+                paused: true,
+            })
+            .await
+            .map(drop),
+        broker
+            .purge_queue(v1::PurgeQueueRequest {
+                request_id,
+                name,
+                states: Vec::new(),
+            })
+            .await
+            .map(drop),
+    ] {
+        let status = refused.err().context("it is refused")?;
+        ensure!(
+            status.code() == tonic::Code::InvalidArgument && status.message().contains("different request"),
+            "{status}"
+        );
+    }
+    assert_eq!(broker.publish(publish("jobs", "a")).await?.into_inner(), first);
+    let queue = client.describe_queue("jobs").await?;
+    assert_eq!((queue.counts.ready, queue.paused), (1, false));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_call_whose_answer_was_lost_can_be_repeated() -> Result<()> {
     let cluster = Cluster::start(3).await?;
     let leader = cluster.leader().await?;

@@ -72,6 +72,21 @@ impl Reader {
         Ok(content)
     }
 
+    /// Decodes an applied entry. None if it has been purged, cannot be read, or has no requests.
+    pub(crate) async fn batch(self: &Arc<Self>, index: u64) -> Option<batch::Batch> {
+        let (_permit, store) = (self.reads.acquire().await, Arc::clone(&self.store));
+        let read = blocking::run(&self.store.log, move || {
+            match entry_of(store.log.read(index, index + 1, 0).ok()?.first()?)
+                .ok()?
+                .payload
+            {
+                EntryPayload::Normal(Batch(bytes)) => batch::Batch::decode(bytes).ok(),
+                EntryPayload::Blank | EntryPayload::Membership(_) => None,
+            }
+        });
+        read.await.ok()?
+    }
+
     /// Waits for the read-ahead in progress.
     pub(crate) async fn rest(&self) {
         drop(self.ahead.lock().await);

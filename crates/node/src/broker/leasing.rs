@@ -8,7 +8,7 @@ use quorate_core::ids::{Millis, QueueName, RequestId, Token};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, check_count, unexpected};
-use crate::batcher::{Proposal, Sequence, Submitted};
+use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::forward;
@@ -112,7 +112,9 @@ impl Broker {
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
     ) -> Answered<Vec<Result<Settled, Rejection>>> {
-        self.submit_settle(id, settlements).await?.answer().await
+        let committed = self.submit_settle(id, settlements).await?.0.answer().await?;
+        self.check_retry(id, &committed).await?;
+        settled(committed)
     }
 
     /// The first half of [`settle`](Self::settle). Settlements enter the log in submission order, regardless
@@ -170,10 +172,14 @@ pub struct SubmittedSettle(Submitted);
 impl SubmittedSettle {
     /// Waits until the settlements are applied. Results are in request order.
     pub async fn answer(self) -> Answered<Vec<Result<Settled, Rejection>>> {
-        let (position, outcome) = self.0.answer().await?.into_answer();
-        match outcome? {
-            Reply::Settled(results) => Ok((position, results)),
-            other => Err(unexpected(&other)),
-        }
+        settled(self.0.answer().await?)
+    }
+}
+
+fn settled(committed: Committed) -> Answered<Vec<Result<Settled, Rejection>>> {
+    let (position, outcome) = committed.into_answer();
+    match outcome? {
+        Reply::Settled(results) => Ok((position, results)),
+        other => Err(unexpected(&other)),
     }
 }

@@ -8,6 +8,7 @@
 //! | `publish` | publishes to queues and exchanges |
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
+//! | `retries` | the check that a repeated request id has the same request |
 //! | `sessions` | sessions, their consumers and credit |
 //! | `browse` | read-only access to messages and their contents |
 //! | `operate` | operator actions on individual messages; redrive and its undo |
@@ -23,6 +24,7 @@ mod leasing;
 mod operate;
 mod publish;
 mod queues;
+mod retries;
 mod sessions;
 mod transact;
 
@@ -180,6 +182,7 @@ impl Broker {
         let committed = self
             .propose_here(vec![request], Vec::new(), self.deadline())
             .await?;
+        self.check_retry(id, &committed).await?;
         let repeated = !committed.repeated.is_empty();
         let (position, outcome) = committed.into_answer();
         Ok((position, repeated, outcome?))
@@ -408,8 +411,8 @@ pub(crate) fn check_count(field: &'static str, count: usize) -> Result<(), Broke
     Err(BrokerError::Invalid { field, problem })
 }
 
+/// A reply of another kind than the command's is the stored outcome of an earlier request with the same id.
 pub(crate) fn unexpected(reply: &Reply) -> BrokerError {
-    BrokerError::Internal(format!(
-        "the state machine returned an unexpected reply: {reply:?}"
-    ))
+    tracing::debug!(?reply, "a request id was reused");
+    retries::reused()
 }

@@ -58,34 +58,17 @@ pub struct Published {
 impl Broker {
     /// Publishes messages and waits until they are applied.
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
-        let mut answers = self.publish_many(vec![publish]).await?;
-        answers.pop().expect("one answer for one publish")
-    }
-
-    /// Runs several publishes, each as its own command. Results are in order. An outer error is that of the
-    /// first publish.
-    pub async fn publish_many(
-        &self,
-        publishes: Vec<Publish>,
-    ) -> Result<Vec<Answered<Published>>, BrokerError> {
-        let (sequence, count) = (Sequence::default(), publishes.len());
-        let mut publishes = publishes.into_iter();
-        let mut answers = Vec::with_capacity(count);
-        while answers.len() < count {
-            match async {
-                self.submit_publishes(&mut publishes, &sequence)
-                    .await?
-                    .answer()
-                    .await
-            }
-            .await
-            {
-                Ok(part) => answers.extend(part),
-                Err(error) if answers.is_empty() => return Err(error),
-                Err(error) => answers.resize(count, Err(error)),
-            }
+        let id = publish.id;
+        let submitted = self
+            .submit_publishes(&mut vec![publish].into_iter(), &Sequence::default())
+            .await?;
+        let (committed, refused) = submitted.committed().await?;
+        if let Some(committed) = &committed {
+            self.check_retry(id, committed).await?;
         }
-        Ok(answers)
+        answers(committed, refused)
+            .pop()
+            .expect("one answer for one publish")
     }
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
@@ -197,23 +180,33 @@ pub struct SubmittedPublishes {
 impl SubmittedPublishes {
     /// Waits until the publishes are applied. Results are in request order.
     pub async fn answer(self) -> Result<Vec<Answered<Published>>, BrokerError> {
+        let (committed, refused) = self.committed().await?;
+        Ok(answers(committed, refused))
+    }
+
+    async fn committed(self) -> Result<(Option<Committed>, Vec<Option<BrokerError>>), BrokerError> {
         let committed = match self.submitted {
             Some(submitted) => Some(submitted.answer().await?),
             None => None,
         };
-        let mut answers = committed.into_iter().flat_map(Committed::into_answers);
-        let answer = |refused: Option<BrokerError>| {
-            if let Some(error) = refused {
-                return Err(error);
-            }
-            let (position, outcome) = answers.next().expect("an outcome for each request");
-            match outcome? {
-                Reply::Published(published) => Ok((position, published.into())),
-                other => Err(unexpected(&other)),
-            }
-        };
-        Ok(self.refused.into_iter().map(answer).collect())
+        Ok((committed, self.refused))
     }
+}
+
+/// Merges the outcomes of the submitted publishes with the errors of those that were refused before.
+fn answers(committed: Option<Committed>, refused: Vec<Option<BrokerError>>) -> Vec<Answered<Published>> {
+    let mut answers = committed.into_iter().flat_map(Committed::into_answers);
+    let answer = |refused: Option<BrokerError>| {
+        if let Some(error) = refused {
+            return Err(error);
+        }
+        let (position, outcome) = answers.next().expect("an outcome for each request");
+        match outcome? {
+            Reply::Published(published) => Ok((position, published.into())),
+            other => Err(unexpected(&other)),
+        }
+    };
+    refused.into_iter().map(answer).collect()
 }
 
 impl From<outcome::Published> for Published {

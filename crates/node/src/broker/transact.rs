@@ -70,6 +70,7 @@ impl Broker {
         let committed = self
             .propose_here(vec![request], encoder.contents, self.deadline())
             .await?;
+        self.check_retry(id, &committed).await?;
         let (position, outcome) = committed.into_answer();
         match outcome? {
             Reply::Transacted { settled, published } => {

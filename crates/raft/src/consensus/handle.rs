@@ -204,6 +204,11 @@ impl Consensus {
         })
     }
 
+    /// The requests and contents of an applied entry, while it is in the log.
+    pub async fn batch(&self, index: u64) -> Option<quorate_core::batch::Batch> {
+        self.inner.contents.batch(index).await
+    }
+
     /// The lower median of the wall clocks of a quorum of voters, so that one fast clock cannot advance the
     /// time. Includes this node if it is a voter. None if no quorum responds in time.
     pub async fn quorum_clock(&self) -> Option<Timestamp> {
