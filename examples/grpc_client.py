@@ -15,7 +15,7 @@ import grpc
 sys.path.append(str(Path(__file__).resolve().parent.parent / "proto"))
 api: Any
 services: Any
-api, services = grpc.protos_and_services("quorate/v1/broker.proto")  # type: ignore[attr-defined]
+api, services = grpc.protos_and_services("quorate/v1/broker.proto")
 
 NODES = os.environ.get("QUORATE_GRPC", "ipv4:127.0.0.1:7400,127.0.0.1:7410,127.0.0.1:7420")
 QUEUE = "numbers"

@@ -9,7 +9,7 @@
 //! | 4 | no node is reachable | |
 //! | 10 | a disk write or sync failed, or the disk is full | check the disk, then restart |
 //! | 11 | data is damaged, too new, another node's or ahead of the leader's; unreadable backup | do not restart |
-//! | 12 | the node was removed, or belongs to another cluster | wipe it and add it as a new node |
+//! | 12 | the node was removed from its cluster | wipe it and add it as a new node |
 //! | 13 | an address is in use or cannot be bound | |
 //! | 14 | a bug: a broken invariant | report it; a restart is safe |
 //! | 15 | shut down on request, but the drain timed out | |
