@@ -81,7 +81,7 @@ pub(crate) async fn bind(args: BindArgs, context: &Context) -> Result<(), Failur
             json::with_commit(value, &bound.commit)
         },
         || match bound.created {
-            true => format!("exchange {exchange} leads to {to} now\n"),
+            true => format!("{to} is bound to exchange {exchange}\n"),
             false => format!("exchange {exchange} already has this binding to {to}\n"),
         },
     )

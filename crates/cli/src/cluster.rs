@@ -106,7 +106,12 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
     let leader = context.client.cluster().transfer_leader(to).await?;
     context.output.show(
         || json!({ "node_id": leader.node_id.to_string(), "client_address": leader.client_address }),
-        || format!("node {} at {} leads now\n", leader.node_id, leader.client_address),
+        || {
+            format!(
+                "node {} at {} is the leader\n",
+                leader.node_id, leader.client_address
+            )
+        },
     )
 }
 

@@ -250,7 +250,7 @@ async fn undo(queue: &str, redrive: u64, context: &Context) -> Result<(), Failur
             let undone_json = json!({ "queue": queue, "redrive": redrive, "undone": undone.count });
             json::with_commit(undone_json, &undone.commit)
         },
-        || format!("{} taken back from queue {queue}\n", messages(undone.count)),
+        || format!("redrive undone for {} in queue {queue}\n", messages(undone.count)),
     )
 }
 

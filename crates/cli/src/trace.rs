@@ -71,7 +71,7 @@ fn nothing(trace: &Trace, name: &str) -> Failure {
         false => " Nodes that did not answer may know more: see `quorate cluster status`.",
     };
     Failure::NotFound {
-        message: format!("no journal knows of {name}{reach}"),
+        message: format!("no journal has events of {name}{reach}"),
         advice: format!("`quorate browse QUEUE` lists the messages of a queue.{silent}"),
     }
 }
@@ -366,7 +366,7 @@ h:2 does not answer: connection refused
         };
         assert_eq!(
             message,
-            "no journal knows of message 1-0; the journals begin at log index 17 (1970-01-01T00:00:00.100Z)"
+            "no journal has events of message 1-0; the journals begin at log index 17 (1970-01-01T00:00:00.100Z)"
         );
         assert!(advice.contains("did not answer"), "{advice}");
 
@@ -382,7 +382,7 @@ h:2 does not answer: connection refused
         };
         assert_eq!(
             message,
-            "no journal knows of message 1-0; no node keeps a journal"
+            "no journal has events of message 1-0; no node keeps a journal"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Consumers and their deliveries, `basic.get`, and what settles a delivery.
+//! Consumers and their deliveries, `basic.get`, acks, nacks and rejects.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The headers that tell where a message was dead-lettered: `x-death`, `x-first-death-*` and `x-last-death-*`.
+//! The dead-letter headers: `x-death`, `x-first-death-*` and `x-last-death-*`.
 //!
 //! The stored properties never change, so these are added on delivery from the history that the broker keeps.
 

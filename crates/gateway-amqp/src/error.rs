@@ -1,4 +1,4 @@
-//! What ends a channel or a connection, and the one table from the broker's reasons to reply codes.
+//! Errors that close a channel or a connection, and the table from the broker's reasons to reply codes.
 
 use std::fmt::Display;
 
@@ -12,7 +12,7 @@ pub(crate) type Result<T, E = Fault> = std::result::Result<T, E>;
 
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// The client is told with a close method.
+    /// Reported to the client with a close method.
     Refused(Refusal),
     /// The socket ended, or the client fell silent.
     Broken(&'static str),

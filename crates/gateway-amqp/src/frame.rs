@@ -1,4 +1,4 @@
-//! Frames to methods and back. `amq-protocol` parses and generates the payloads.
+//! Decodes and encodes frames. `amq-protocol` parses and generates the payloads.
 //!
 //! The frame itself is split off here, so that its size is checked before it is buffered and a body is never copied.
 

@@ -1,4 +1,4 @@
-//! From the protocol header to `connection.open-ok`.
+//! The handshake, from the protocol header to `connection.open-ok`.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 /// As AMQP 0-9 wrote it; some clients of 0-9-1 still do.
 const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
-/// Longer than a login waits for a leader, so that the client is told of that.
+/// Longer than a login waits for a leader, so that the client gets that error.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(15);
 
 const CHANNEL_MAX: u16 = 2047;

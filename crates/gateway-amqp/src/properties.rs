@@ -1,4 +1,4 @@
-//! The properties of a message, on its way in and on its way out.
+//! Converts the properties of published and delivered messages.
 //!
 //! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. The
 //! headers are also stored as text, which is what other protocols and `browse` see.

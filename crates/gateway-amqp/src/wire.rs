@@ -1,7 +1,7 @@
 //! The socket of one connection: its frames, heartbeats, and `connection.blocked`.
 //!
-//! Frames are put into the output buffer without waiting, and [`Wire::step`] moves bytes. Whatever else the connection
-//! waits for, it waits for within [`Wire::during`], so that output and heartbeats go on.
+//! Frames are put into the output buffer without waiting, and [`Wire::step`] moves bytes. Every other wait of the
+//! connection runs inside [`Wire::during`], so that output and heartbeats continue.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Bytes to requests.
+//! Parses requests.
 //!
 //! A request is a line of words. In a name or an id, `%` and two hex digits stand for a byte, so that they can hold
 //! spaces. After a mistake the parser goes on with the next line, unless it cannot know where a body ends.

@@ -1,4 +1,4 @@
-//! Bytes to commands, and replies to bytes.
+//! Parses commands and encodes replies.
 //!
 //! A command is an array of bulk strings or, as typed into netcat, a line of words. The parser keeps the arguments that
 //! are complete, so input that arrives slowly is not parsed again. It reserves nothing for a length that is announced.

@@ -60,7 +60,7 @@ impl Sites {
         Ok(self)
     }
 
-    /// Nobody on the internet controls an address, a name without a dot, or one under `localhost`.
+    /// An attacker's DNS cannot control an IP address, a name without a dot, or one under `localhost`.
     fn has_host(&self, host: &str) -> bool {
         name_of(host).is_some_and(|name| {
             name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

@@ -1,6 +1,6 @@
 //! The HTTP API: `/topics/NAME`, `/api/v1`, server-sent events and a WebSocket. `docs/http.md` describes it.
 //!
-//! It does what the command line does, the way the command line does it: through a [`quorate_client::Client`], whose
+//! Like the command line, it makes its calls through a [`quorate_client::Client`], whose
 //! connections are [relayed](quorate_node::relay) to this node and to the others. So every node serves, a leader change is
 //! a pause, each call is checked by the node that executes it, and the answers are the command line's JSON.
 //!

@@ -347,7 +347,7 @@ impl Cluster {
         Ok(ended)
     }
 
-    /// Freezes a node (SIGSTOP): its sockets stay open and nobody answers.
+    /// Freezes a node (SIGSTOP): its sockets stay open, and it does not answer.
     ///
     /// # Errors
     ///
@@ -379,7 +379,7 @@ impl Cluster {
             .signaller())
     }
 
-    /// How a node ended that nobody here has ended, once; `None` if it runs, or was
+    /// The exit status of a node that exited by itself, returned once; `None` if it runs, or was
     /// ended, or this was told before.
     pub fn take_exit(&mut self, node: usize) -> Option<ExitStatus> {
         let status = self.nodes[node].process.as_ref()?.exited()?;
@@ -496,7 +496,7 @@ impl Cluster {
     }
 
     /// Removes the data of a node that does not run: with an empty store it is a
-    /// new node that nobody knows.
+    /// new node that is not a member.
     ///
     /// # Errors
     ///
@@ -562,7 +562,7 @@ impl Cluster {
             .with_context(|| format!("node {node}"))
     }
 
-    /// A node that has ended although nobody here ended it.
+    /// A node that has exited unexpectedly.
     fn ended(&self) -> Option<anyhow::Error> {
         self.nodes
             .iter()

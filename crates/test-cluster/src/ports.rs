@@ -20,7 +20,7 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Three ports that nobody listens on now, as [`free_port`] finds them.
+    /// Three unused ports, as [`free_port`] finds them.
     ///
     /// # Errors
     ///
@@ -34,7 +34,7 @@ impl Ports {
     }
 }
 
-/// A port that nobody listens on now, and that this process has not given out.
+/// An unused port that this process has not returned before.
 ///
 /// It lies below the range from which the kernel serves outgoing connections:
 /// a port from that range could be taken while its node is down. It is free

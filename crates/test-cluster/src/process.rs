@@ -22,7 +22,7 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub(crate) struct Process {
     pid: Pid,
-    /// False once the pid may belong to somebody else.
+    /// False once the pid may have been reused.
     alive: Arc<Mutex<bool>>,
     exit: watch::Receiver<Option<ExitStatus>>,
     keeper: Option<thread::JoinHandle<()>>,

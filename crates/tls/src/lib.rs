@@ -1,4 +1,4 @@
-//! What nodes and clients share of TLS: reading PEM, dialling, and naming the cause of a failed handshake.
+//! TLS code that nodes and clients share: reading PEM, dialling, and naming the cause of a failed handshake.
 //!
 //! rustls does the rest, with ring and its default versions (1.2 and 1.3) and cipher suites.
 

@@ -238,7 +238,7 @@ async fn a_message_is_traced_after_it_left() -> Result<()> {
     );
     let gone = refused(&cluster, "trace 999999-0")?;
     ensure!(
-        text(&gone["message"])?.contains("no journal knows of message 999999-0"),
+        text(&gone["message"])?.contains("no journal has events of message 999999-0"),
         "{gone}"
     );
     Ok(())

@@ -164,7 +164,7 @@ async fn set_permissions(
     changed(json!({ "user": user, "vhost": vhost }), &commit)
 }
 
-/// Take a vhost away from a user.
+/// Revoke a user's permissions in a vhost.
 #[utoipa::path(delete, path = "/api/v1/vhosts/{name}/permissions/{user}")]
 async fn clear_permissions(Caller(client): Caller, Path((vhost, user)): Path<(String, String)>) -> Answer {
     changed(
@@ -187,7 +187,7 @@ async fn list_tokens(Caller(client): Caller) -> Answer {
     )
 }
 
-/// Create an API token. Its secret is told only here.
+/// Create an API token. Its secret is returned only once.
 #[utoipa::path(post, path = "/api/v1/users/{user}/tokens/{name}", request_body = TokenInput)]
 async fn create_token(
     Caller(client): Caller,
@@ -241,7 +241,7 @@ async fn set_vhost_quota(
     input.set(&client, QuotaOwner::Vhost(vhost)).await
 }
 
-/// Tell whether logins and permissions are enforced.
+/// Show whether logins and permissions are enforced.
 #[utoipa::path(get, path = "/api/v1/auth")]
 async fn auth_status(Caller(client): Caller) -> Answer {
     Ok(Json(

@@ -19,7 +19,7 @@ use crate::caller::Caller;
 use crate::input::{Input, Query, Raw, With as _};
 use crate::problem::{Problem, Result};
 
-/// For what copies the whole state.
+/// The timeout of operations that copy the whole state.
 const COPY_WITHIN: Duration = Duration::from_secs(300);
 
 #[derive(Deserialize, ToSchema)]
@@ -100,7 +100,7 @@ async fn remove_node(Caller(client): Caller, Path(node): Path<String>) -> Answer
     Ok(Json(json!({ "node_id": node_id.to_string() })))
 }
 
-/// Hand leadership to a member, or to any other.
+/// Transfer leadership to the given member, or to the most up-to-date one.
 #[utoipa::path(post, path = "/api/v1/cluster/transfer-leader", request_body = ChosenNode)]
 async fn transfer_leader(Caller(client): Caller, Input(ChosenNode { node }): Input<ChosenNode>) -> Answer {
     let to = match node {
@@ -113,7 +113,7 @@ async fn transfer_leader(Caller(client): Caller, Input(ChosenNode { node }): Inp
     ))
 }
 
-/// Have a member, or each, write a snapshot.
+/// Write a snapshot on one member, or on all.
 #[utoipa::path(post, path = "/api/v1/cluster/snapshot", request_body = ChosenNode)]
 async fn snapshot(Caller(client): Caller, Input(ChosenNode { node }): Input<ChosenNode>) -> Answer {
     let mut members = client.cluster().status().await?.members;

@@ -86,7 +86,7 @@ macro_rules! settlements {
 settlements! {
     /// End leases, and remove their messages.
     ack "/api/v1/ack" Ack,
-    /// End leases as failed attempts. The messages come again.
+    /// End leases as failed attempts. The messages are redelivered.
     nack "/api/v1/nack" Nack,
     /// End leases without counting an attempt.
     release "/api/v1/release" Release,

@@ -45,7 +45,7 @@ struct RouteInput {
     header: Vec<String>,
 }
 
-/// It leads to a `queue` or to an `exchange`.
+/// A binding to a `queue` or to an `exchange`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct BindingInput {

@@ -124,7 +124,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(trace))
 }
 
-/// Look at a page of the messages of a queue without touching them.
+/// List a page of a queue's messages without leasing them.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/messages", params(BrowseInput))]
 async fn browse(
     Caller(client): Caller,
@@ -164,7 +164,7 @@ async fn browse(
     ))
 }
 
-/// Look at one message, with its headers and its body.
+/// Show one message, with its headers and its body.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/messages/{message_id}", params(View))]
 async fn get_message(
     Caller(client): Caller,
@@ -227,7 +227,7 @@ async fn reschedule_messages(
     )
 }
 
-/// Give dead letters another chance. If it fails midway, `stopped` has the problem.
+/// Make dead letters ready again. If it fails midway, `stopped` has the problem.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/redrive", request_body = RedriveInput)]
 async fn redrive(
     Caller(client): Caller,
@@ -257,7 +257,7 @@ async fn redrive(
     })))
 }
 
-/// Take back what a redrive has put into this queue.
+/// Undo a redrive for its messages that still wait in this queue.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/undo-redrive", request_body = Undo)]
 async fn undo_redrive(Caller(client): Caller, Path(queue): Path<String>, Input(undo): Input<Undo>) -> Answer {
     let undone = client.undo_redrive(&queue, undo.redrive).await?;
@@ -267,7 +267,7 @@ async fn undo_redrive(Caller(client): Caller, Path(queue): Path<String>, Input(u
     )
 }
 
-/// Tell what happened to a message, by one of its id, its dedup id or a header.
+/// Show the history of a message, found by one of its id, its dedup id or a header.
 #[utoipa::path(get, path = "/api/v1/trace", params(TraceInput))]
 async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer {
     let traced = match (input.message_id, input.dedup_id, input.header) {

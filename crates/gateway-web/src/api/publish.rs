@@ -131,7 +131,7 @@ async fn publish(
     Ok((StatusCode::CREATED, Json(publish.send(&client).await?)))
 }
 
-/// Ack leases and publish messages as one: all of it, or nothing.
+/// Ack leases and publish messages atomically.
 #[utoipa::path(post, path = "/api/v1/transact", request_body = Transaction)]
 async fn transact(Caller(client): Caller, Input(input): Input<Transaction>) -> Answer {
     let mut transaction = input.ack.iter().fold(client.transaction(), |transaction, token| {

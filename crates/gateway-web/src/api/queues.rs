@@ -15,7 +15,7 @@ use super::{Answer, Routes, changed, listed};
 use crate::caller::Caller;
 use crate::input::{Input, Query, With as _, duration};
 
-/// As a queue shows them. One that is not given has its default, or stays as it is.
+/// Queue settings. One that is not given has its default in a declare, and stays unchanged in an update.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct QueueSettingsInput {
@@ -73,7 +73,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(purge_queue))
 }
 
-/// List all queues with what they hold.
+/// List all queues with their settings and counts.
 #[utoipa::path(get, path = "/api/v1/queues")]
 async fn list_queues(Caller(client): Caller) -> Answer {
     let queues: Vec<_> = client.list_queues().try_collect().await?;
@@ -148,7 +148,7 @@ async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> An
     )))
 }
 
-/// Say why nothing is delivered from a queue.
+/// Explain why a queue delivers nothing.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/explain")]
 async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
     Ok(Json(quorate_json::explanation(
@@ -168,7 +168,7 @@ async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answ
     changed(json!({ "queue": queue }), &client.resume_queue(&queue).await?)
 }
 
-/// Remove the messages of a queue that nobody holds.
+/// Remove the messages of a queue, except leased ones.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/purge", request_body = Purge)]
 async fn purge_queue(
     Caller(client): Caller,

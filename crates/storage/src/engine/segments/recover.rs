@@ -144,7 +144,7 @@ mod tests {
 
     const A: Space = Space(0);
 
-    /// A log of one value in each of so many flushes; its file; and where each value is in that.
+    /// Writes a log with one value per flush. Returns it with its file and the offset of each value.
     fn log(values: u8) -> (TempDir, PathBuf, Vec<usize>) {
         let dir = tempfile::tempdir().unwrap();
         let log = Segments::create(dir.path(), 1, 1 << 20).unwrap();
