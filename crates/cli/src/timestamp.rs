@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn what_is_shown_can_be_typed() {
-        for ms in [0, 1_796_083_200_123, RFC3339_END_MS - 1] {
+        for ms in [0, 1_796_083_200_123, RFC3339_END_MS - 2 * 86_400_000] {
             assert_eq!(timestamp_ms(&timestamp_text(ms)), Ok(ms));
         }
         assert_eq!(timestamp_text(1_000), "1970-01-01T00:00:01.000Z");

@@ -15,7 +15,7 @@ const SECONDS: Range<u64> = 1_000_000_000..100_000_000_000;
 ///
 /// # Errors
 ///
-/// If it is malformed, has no offset from UTC, or is before 1970.
+/// If it is malformed, has no offset from UTC, or is before 1970 or after 30 December 9999.
 pub fn timestamp_ms(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if let Ok(number) = text.parse::<u64>() {
@@ -39,7 +39,7 @@ pub fn timestamp_ms(text: &str) -> Result<u64, String> {
         .map(Timestamp::as_millisecond)
         .or_else(|| unix_seconds_ms(text));
     parsed.and_then(|ms| u64::try_from(ms).ok()).ok_or_else(|| {
-        format!("{text:?} is not a time with a UTC offset; write it like 2026-12-24T18:00:00Z, 2026-12-24T19:00:00+01:00, or as Unix seconds")
+        format!("{text:?} is not a time from 1970 to 9999-12-30 with a UTC offset; write it like 2026-12-24T18:00:00Z, 2026-12-24T19:00:00+01:00, or as Unix seconds")
     })
 }
 

@@ -87,7 +87,9 @@ async fn stored_text_is_escaped_and_a_closed_pipe_is_no_panic() -> Result<()> {
     let text = "a\x1b[2J\u{9b}\r";
     one(
         &cluster,
-        &format!("queue declare jobs --max-deliveries 1 --group-weight {text}=2 --dead-letter-key {text}"),
+        &format!(
+            "queue declare jobs --max-deliveries 1 --group-weight {text}=2 --dead-letter-exchange dead --dead-letter-key {text}"
+        ),
     )?;
     one(
         &cluster,

@@ -151,6 +151,9 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" admin.describe_access DescribeAccessRequest {};
         "orwcma" admin.list_connections ListConnectionsRequest {};
         "rwcma" admin.list_consumers ListConsumersRequest { queue: "q" };
+        "rwcma" admin.preview_route PreviewRouteRequest { exchange: "x" };
+        "a" admin.import_definitions ImportDefinitionsRequest { json: r#"{"queues":[{"name":"q"}]}"#, dry_run: true };
+        "a" admin.export_definitions ExportDefinitionsRequest {};
         "orwcma" cluster.status StatusRequest {};
         "ma" cluster.usage UsageRequest {};
         "a" cluster.add_node AddNodeRequest {};
