@@ -203,7 +203,7 @@ async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Res
     run(&ack, 1, "STALE_LEASE")?;
     run("trace --dedup-id a", 0, "acked")?;
     run("publish jobs --count 100", 0, "100")?;
-    run("cluster transfer-leader", 0, "is the leader")?;
+    run("cluster transfer-leader", 0, "leads now")?;
     run("consume jobs --count 100", 0, "")?;
     run("queue show jobs --json", 0, r#""acked":101"#)?;
     run("queue delete jobs", 0, "jobs").map(drop)
