@@ -48,6 +48,8 @@ export function ask({ title, text, fields = [], submit, isDestructive, run }) {
   );
   dialog.ariaLabel = title;
   dialog.onclose = () => dialog.remove();
+  // After the back button, the action would apply to the vhost of another view.
+  addEventListener("hashchange", () => dialog.close(), { once: true });
   // A stray Enter must not confirm a destructive action.
   cancel.autofocus = Boolean(isDestructive) && !fields.length;
   document.body.append(dialog);
