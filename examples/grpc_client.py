@@ -31,7 +31,9 @@ RETRYABLE = {
     grpc.StatusCode.RESOURCE_EXHAUSTED,
 }
 
-channel = grpc.insecure_channel(NODES, [("grpc.service_config", json.dumps(SERVICE_CONFIG))])
+# The default authority would be the whole address list, which is not a valid host.
+OPTIONS = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "quorate")]
+channel = grpc.insecure_channel(NODES, OPTIONS)
 broker = services.BrokerStub(channel)
 
 
