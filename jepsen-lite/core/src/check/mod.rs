@@ -185,11 +185,17 @@ pub fn nothing_comes_from_nowhere(history: &History) -> Vec<Violation> {
     finding.0
 }
 
-/// A publish that was refused never shows up.
+/// A message is never delivered if every attempt to publish it was refused.
 #[must_use]
 pub fn refused_is_not_applied(history: &History) -> Vec<Violation> {
     let mut finding = Finding::new("refused means not applied");
-    let publishes = by_key(history);
+    let mut publishes = by_key(history);
+    // A workload may publish a key several times, and one attempt that was not refused explains its delivery.
+    for publish in &history.publishes {
+        if !matches!(publish.outcome, Outcome::Refused(_)) {
+            publishes.remove(&publish.key);
+        }
+    }
     for delivery in &history.deliveries {
         let publish = delivery.key.and_then(|key| publishes.get(&key));
         if let Some(Publish {

@@ -225,6 +225,13 @@ fn a_refused_publish_that_is_delivered_was_applied() {
 }
 
 #[test]
+fn a_refused_repeat_of_a_confirmed_publish_is_no_violation() {
+    let story = good().confirmed(9).first(9, 9).ack(9);
+    let repeated = story.publish(9, Outcome::Refused(None));
+    assert_eq!(refused_is_not_applied(&repeated.history), []);
+}
+
+#[test]
 fn a_publish_that_becomes_two_messages_was_applied_twice() {
     let story = good().confirmed(9).first(9, 9).ack(9);
     let twice = story
