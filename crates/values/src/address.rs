@@ -16,8 +16,9 @@ pub fn host(text: &str) -> Result<&str, String> {
     let text = text.trim();
     let is_foreign =
         |character: char| character.is_whitespace() || character.is_control() || "/=,@".contains(character);
-    // An IPv6 address may have a zone, as in `[fe80::1%2]`.
-    let is_ipv6 = text.starts_with('[') && text.ends_with(']') || text.parse::<Ipv6Addr>().is_ok();
+    // An IPv6 address may have a zone, as in `fe80::1%2`.
+    let without_zone = text.split_once('%').map_or(text, |(address, _)| address);
+    let is_ipv6 = text.starts_with('[') && text.ends_with(']') || without_zone.parse::<Ipv6Addr>().is_ok();
     if text.is_empty() || text.contains(is_foreign) {
         Err(format!("{text:?} is not a host name or an IP address"))
     } else if text.contains(':') && !is_ipv6 {
@@ -68,6 +69,7 @@ mod tests {
             ("10.0.0.1", "10.0.0.1:7"),
             ("::1", "[::1]:7"),
             ("[::1]", "[::1]:7"),
+            ("fe80::1%2", "[fe80::1%2]:7"),
             ("[::1]:1", "[::1]:1"),
         ] {
             assert_eq!(address(text, 7).as_deref(), Ok(expected));
