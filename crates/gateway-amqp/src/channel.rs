@@ -64,6 +64,12 @@ pub(crate) struct Header {
 }
 
 impl Channel {
+    /// Bytes of a body that were announced and have not arrived.
+    pub(crate) fn missing_bytes(&self) -> usize {
+        let missing = |incoming: &Incoming| Some(incoming.header.as_ref()?.body_bytes - incoming.body.len());
+        self.incoming.as_deref().and_then(missing).unwrap_or(0)
+    }
+
     /// Removes a delivery, or with `multiple` all up to it, from the unacked ones. Tag 0 with `multiple` means all.
     pub(crate) fn take_unacked(&mut self, tag: u64, multiple: bool) -> Result<Vec<(u64, Token)>> {
         if multiple && tag == 0 {

@@ -76,13 +76,16 @@ impl Connection {
 
     async fn serve(&mut self) -> Result<std::convert::Infallible> {
         loop {
-            while let Some(frame) = self.wire.take_frame()? {
+            while !self.wire.socket.is_output_full()
+                && let Some(frame) = self.wire.take_frame()?
+            {
                 let channel = frame.channel;
                 let result = self.on_frame(frame).await;
                 self.close_channel_on_error(channel, result).await?;
             }
             self.answer_publishes(false).await?;
-            self.deliver().await?;
+            self.deliver()?;
+            self.wire.socket.retained = self.retained_bytes();
             if self.settle_at.is_none_or(|at| at <= Instant::now()) {
                 self.flush_settlements();
             }
@@ -91,10 +94,18 @@ impl Connection {
             let (may_read, can_deliver) = (self.in_flight.len() < IN_FLIGHT_MAX, self.wire.can_deliver());
             tokio::select! {
                 () = async { self.in_flight[0].wait().await }, if has_in_flight => {}
-                () = self.handle.wait_for_event(), if can_deliver => {}
+                () = self.handle.wait_for_event(can_deliver) => {}
                 Some(()) = async { tokio::time::sleep_until(settle_at?).await; Some(()) } => {}
                 stepped = self.wire.step(may_read) => stepped?,
             }
+        }
+    }
+
+    /// The part of [`buffered_bytes`](Self::buffered_bytes) that has arrived.
+    fn retained_bytes(&self) -> usize {
+        match self.buffered_bytes {
+            0 => 0,
+            announced => announced - self.channels.values().map(Channel::missing_bytes).sum::<usize>(),
         }
     }
 

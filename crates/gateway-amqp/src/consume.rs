@@ -5,8 +5,8 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
-use quorate_node::connection::Subscription;
-use quorate_node::session::Event;
+use quorate_node::content::Content;
+use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
 use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
 
@@ -132,7 +132,7 @@ impl Connection {
         });
         let queue = match consume.queue.as_str() {
             REPLY_TO => self.declare_reply_queue(id, consumer, no_ack).await?,
-            _ => self.usable_queue(id, &consume.queue).await?,
+            _ => self.named_queue(id, &consume.queue)?,
         };
         let timeout_of_queue = || {
             self.handle.queue_settings(&queue, |settings| {
@@ -151,10 +151,12 @@ impl Connection {
             consumer,
             queue,
             credit,
-            lease,
+            leases: Leases::Held {
+                timeout: lease,
+                is_exclusive: exclusive,
+            },
             name: tag.to_string(),
             priority,
-            exclusive,
         };
         self.wire.during(self.handle.subscribe(subscription)).await??;
         self.channel(id)?.consumers.insert(tag.clone(), consumer);
@@ -217,10 +219,12 @@ impl Connection {
 
     async fn cancel(&mut self, id: u16, basic::Cancel { consumer_tag, nowait }: basic::Cancel) -> Result<()> {
         if let Some(consumer) = self.channel(id)?.consumers.get(&consumer_tag).copied() {
-            // What it was assigned before goes out before the answer, as far as the socket takes it.
+            // Its remaining leases are delivered before `cancel-ok` while the output buffer has space, and released otherwise.
             for (_, leased) in self.wire.during(self.handle.cancel(&[consumer])).await?? {
-                if self.wire.can_deliver() {
-                    self.deliver_to(consumer, &leased).await?;
+                if self.wire.can_deliver()
+                    && let Some(content) = self.wire.during(self.handle.content(&leased)).await?
+                {
+                    self.deliver_to(consumer, &leased, content)?;
                 } else {
                     self.settlements.push(Settlement {
                         token: leased.token,
@@ -245,10 +249,11 @@ impl Connection {
     }
 
     async fn get(&mut self, id: u16, get: &basic::Get) -> Result<()> {
-        let queue = self.usable_queue(id, &get.queue).await?;
+        let queue = self.named_queue(id, &get.queue)?;
         if let Some(leased) = self.wire.during(self.handle.get(queue)).await??
-            && let Some((delivery_tag, message)) = self.hand_out(id, &leased, get.no_ack).await?
+            && let Some(content) = self.wire.during(self.handle.content(&leased)).await?
         {
+            let (delivery_tag, message) = self.hand_out(id, &leased, content, get.no_ack)?;
             let method = basic::GetOk {
                 delivery_tag,
                 redelivered: leased.redelivered,
@@ -270,15 +275,17 @@ impl Connection {
     }
 
     /// Passes on what the broker has for this connection's consumers, while the output buffer has space.
-    pub(crate) async fn deliver(&mut self) -> Result<()> {
-        if self.handle.is_detached() {
-            self.wire.during(Box::pin(self.handle.reattach())).await??;
-        }
+    pub(crate) fn deliver(&mut self) -> Result<()> {
         while self.wire.can_deliver()
             && let Some(event) = self.handle.next_event()
         {
             match event {
-                Event::Deliver { consumer, leased, .. } => self.deliver_to(consumer, &leased).await?,
+                Event::Deliver {
+                    consumer,
+                    leased,
+                    content,
+                    ..
+                } => self.deliver_to(consumer, &leased, content)?,
                 Event::Cancelled { consumer, .. } => {
                     if let Some(Consumer { channel, tag, .. }) = self
                         .forget_consumer(consumer)?
@@ -298,32 +305,34 @@ impl Connection {
         Ok(())
     }
 
-    async fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased) -> Result<()> {
+    fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased, content: Content) -> Result<()> {
         let Consumer { channel, tag, no_ack } = &self.consumers[&consumer];
         let (channel, consumer_tag) = (*channel, tag.clone());
-        if let Some((delivery_tag, message)) = self.hand_out(channel, leased, *no_ack).await? {
-            let method = basic::Deliver {
-                consumer_tag,
-                delivery_tag,
-                redelivered: leased.redelivered,
-                exchange: message.exchange,
-                routing_key: message.routing_key,
-            };
-            self.wire.send_content(
-                channel,
-                Basic::Deliver(method),
-                &message.properties,
-                &message.body,
-            );
-        }
+        let (delivery_tag, message) = self.hand_out(channel, leased, content, *no_ack)?;
+        let method = basic::Deliver {
+            consumer_tag,
+            delivery_tag,
+            redelivered: leased.redelivered,
+            exchange: message.exchange,
+            routing_key: message.routing_key,
+        };
+        self.wire.send_content(
+            channel,
+            Basic::Deliver(method),
+            &message.properties,
+            &message.body,
+        );
         Ok(())
     }
 
-    /// Reads a leased message and gives it a delivery tag. None if it has gone with its queue.
-    async fn hand_out(&mut self, id: u16, leased: &Leased, no_ack: bool) -> Result<Option<(u64, Outbound)>> {
-        let Some(content) = self.handle.content(leased).await else {
-            return Ok(None);
-        };
+    /// Gives a leased message a delivery tag.
+    fn hand_out(
+        &mut self,
+        id: u16,
+        leased: &Leased,
+        content: Content,
+        no_ack: bool,
+    ) -> Result<(u64, Outbound)> {
         let details = if leased.redelivered || leased.dead_letter.is_some() {
             self.handle.lease_details(leased.token)
         } else {
@@ -345,7 +354,7 @@ impl Connection {
                 "channel {id} has {UNACKED_MAX} unacked deliveries; ack them, or set a prefetch"
             )));
         }
-        Ok(Some((tag, message)))
+        Ok((tag, message))
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use amq_protocol::types::ShortString;
 use quorate_node::types::Rejection;
-use quorate_node::{BrokerError, Reason};
+use quorate_node::{BrokerError, Class, Reason};
 use quorate_rabbitmq::arguments::Invalid;
 use quorate_rabbitmq::table::short;
 
@@ -53,39 +53,19 @@ pub(crate) enum Code {
 
 impl Code {
     fn of(reason: Reason) -> Self {
-        use Reason as Why;
-        match reason {
-            Why::QueueNotFound
-            | Why::ExchangeNotFound
-            | Why::MessageNotFound
-            | Why::UserNotFound
-            | Why::ConsumerCancelled => Self::NotFound,
-            Why::ExclusiveConsumer | Why::LoginRefused | Why::AccessRefused => Self::AccessRefused,
-            Why::QueueLocked | Why::SingleActiveConsumer => Self::ResourceLocked,
-            Why::InvalidArgument
-            | Why::MessageTooLarge
-            | Why::HeadersTooLarge
-            | Why::QueueConflict
-            | Why::QueueNotEmpty
-            | Why::QueueInUse
-            | Why::QueueFull
-            | Why::StaleLease
-            | Why::LimitExceeded
-            | Why::ExchangeConflict
-            | Why::ExchangeInUse
-            | Why::Unroutable
-            | Why::WrongState
-            | Why::TransactionRefused
-            | Why::UserExists
-            | Why::AdminRequired => Self::PreconditionFailed,
-            Why::VhostNotFound | Why::UpgradePending => Self::NotAllowed,
-            Why::ShuttingDown
-            | Why::SessionLost
-            | Why::NotLeader
-            | Why::NoLeader
-            | Why::Overloaded
-            | Why::ResourcesLow => Self::ConnectionForced,
-            Why::RequestForgotten | Why::UnknownOutcome | Why::Internal => Self::InternalError,
+        match (reason, reason.class()) {
+            (Reason::ExclusiveConsumer, _) | (_, Class::Unauthenticated | Class::Denied) => {
+                Self::AccessRefused
+            }
+            (Reason::QueueLocked | Reason::SingleActiveConsumer, _) => Self::ResourceLocked,
+            (Reason::VhostNotFound | Reason::UpgradePending, _) => Self::NotAllowed,
+            (Reason::SessionLost | Reason::Overloaded | Reason::ResourcesLow, _)
+            | (_, Class::Unavailable) => Self::ConnectionForced,
+            (Reason::RequestForgotten, _) | (_, Class::Unknown | Class::Internal) => Self::InternalError,
+            (_, Class::NotFound) => Self::NotFound,
+            (_, Class::Invalid | Class::Exists | Class::Conflict | Class::Exhausted) => {
+                Self::PreconditionFailed
+            }
         }
     }
 
@@ -159,6 +139,8 @@ impl From<BrokerError> for Fault {
             BrokerError::Rejected(Rejection::ExchangeConflict { exchange, differing }) => {
                 code.because(inequivalent("exchange", exchange, exchange.vhost(), differing))
             }
+            // A revoked login ends the connection, not one channel.
+            BrokerError::LoginRefused(_) => Code::ConnectionForced.because(error),
             BrokerError::Unknown(why) => code.because(format_args!("the outcome is unknown: {why}")),
             _ => code.because(error),
         }

@@ -6,7 +6,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tune, TuneOk};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Buf as _;
-use quorate_node::access::{Credentials, Origin};
+use quorate_node::access::Credentials;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -52,22 +52,18 @@ pub(crate) struct Peer {
     pub(crate) qos_changes_consumers: bool,
 }
 
-pub(crate) async fn run(
-    wire: &mut Wire,
-    broker: &Broker,
-    certificate_name: Option<String>,
-) -> Result<Opened> {
-    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker, certificate_name)).await;
+pub(crate) async fn run(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
+    let opened = tokio::time::timeout(HANDSHAKE_WITHIN, open(wire, broker)).await;
     opened.unwrap_or(Err(Fault::Broken("the handshake took too long")))
 }
 
-async fn open(wire: &mut Wire, broker: &Broker, certificate_name: Option<String>) -> Result<Opened> {
+async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
     read_protocol_header(wire).await?;
-    wire.send(0, AMQPMethod::Start(start(certificate_name.is_some())));
+    wire.send(0, AMQPMethod::Start(start(broker.certificate_name().is_some())));
     let AMQPMethod::StartOk(start_ok) = next_method(wire).await? else {
         return Err(unexpected("start-ok"));
     };
-    let broker = login(wire, broker, &start_ok, certificate_name).await?;
+    let broker = login(wire, broker, &start_ok).await?;
 
     wire.send(
         0,
@@ -166,12 +162,7 @@ fn start(has_certificate: bool) -> Start {
 }
 
 /// The handle of the user who logs in.
-async fn login(
-    wire: &mut Wire,
-    broker: &Broker,
-    start_ok: &StartOk,
-    certificate_name: Option<String>,
-) -> Result<Broker> {
+async fn login(wire: &mut Wire, broker: &Broker, start_ok: &StartOk) -> Result<Broker> {
     let (mechanism, response) = (start_ok.mechanism.as_str(), start_ok.response.as_bytes());
     let password = |parsed: Option<(String, Vec<u8>)>| {
         let (user, password) = parsed.ok_or_else(|| {
@@ -179,10 +170,10 @@ async fn login(
         })?;
         Ok::<_, Fault>(Credentials::Password(user, Secret(password)))
     };
-    let credentials = match (mechanism, certificate_name) {
+    let credentials = match (mechanism, broker.certificate_name()) {
         ("PLAIN", _) => password(plain(response))?,
         ("AMQPLAIN", _) => password(amqplain(response))?,
-        ("EXTERNAL", Some(name)) => Credentials::Certificate(name),
+        ("EXTERNAL", Some(name)) => Credentials::Certificate(name.to_owned()),
         ("EXTERNAL", None) => {
             return Err(Code::AccessRefused.because("EXTERNAL needs a client certificate with a common name"));
         }
@@ -192,15 +183,11 @@ async fn login(
             );
         }
     };
-    let origin = Origin {
-        protocol: "amqp",
-        address: wire.address,
-    };
-    let logged_in = wire.during(broker.login(&credentials, origin)).await?;
+    let logged_in = wire.during(broker.login(&credentials)).await?;
     match logged_in.and_then(|broker| match broker.user() {
         Some(_) => Ok(broker),
         None => Err(BrokerError::LoginRefused(
-            "no user has the common name of the client certificate",
+            "no user has the common name of the client certificate".into(),
         )),
     }) {
         Err(BrokerError::LoginRefused(why))

@@ -34,10 +34,9 @@ mod publish;
 mod topology;
 mod wire;
 
-use std::net::SocketAddr;
-
 use quorate_node::Broker;
-use quorate_node::listener::{Accepted, Listener, Opening, Task};
+use quorate_node::listener::{Listener, Opening, Task};
+use quorate_node::socket::Socket;
 
 use crate::connection::Connection;
 use crate::wire::Wire;
@@ -51,14 +50,16 @@ const OPENING: Opening = Opening {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let serve = move |socket, address| serve_connection(socket, address, broker.clone());
-    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
+    let serve = |socket| -> Task { Box::pin(serve_connection(socket)) };
+    listener
+        .with_opening(OPENING)
+        .serve(broker, "amqp", shutdown, Box::new(serve))
 }
 
-async fn serve_connection(socket: Accepted, address: SocketAddr, broker: Broker) {
-    let certificate_name = socket.certificate_name().map(str::to_owned);
-    let mut wire = Wire::new(socket, address);
-    match Box::pin(handshake::run(&mut wire, &broker, certificate_name)).await {
+async fn serve_connection(socket: Socket) {
+    let broker = socket.broker().clone();
+    let mut wire = Wire::new(socket);
+    match Box::pin(handshake::run(&mut wire, &broker)).await {
         Ok(opened) => Box::pin(Connection::new(wire, opened).run()).await,
         Err(fault) => wire.close(fault).await,
     }

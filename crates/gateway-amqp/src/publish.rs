@@ -223,9 +223,6 @@ impl Connection {
         let name = exchanges::name(&self.handle.client().vhost, method.exchange.as_str())?;
         self.check(|handle| match handle.exchange(&name) {
             None => Err(BrokerError::from(Rejection::ExchangeNotFound(name.clone())).into()),
-            Some((_, settings)) if settings.internal => {
-                Err(Code::AccessRefused.because(format_args!("cannot publish to internal exchange '{name}'")))
-            }
             Some(_) => Ok(()),
         })
         .await?;

@@ -6,8 +6,8 @@ use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
-    Binding, Command, Destination, ExchangeName, Millis, PurgeStates, QueueName, Rejection, Reply,
-    SettingsPatch,
+    Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueName, Rejection,
+    Reply, SettingsPatch,
 };
 use quorate_rabbitmq::arguments::{self, ExchangeFlags};
 use quorate_rabbitmq::exchanges::{self, RESERVED_PREFIX};
@@ -106,7 +106,8 @@ impl Connection {
 
     async fn declare_exchange(&mut self, declare: &exchange::Declare) -> Result<()> {
         let name = self.named_exchange(&declare.exchange)?;
-        if declare.passive {
+        // RabbitMQ refuses a passive declare of the default exchange like any other.
+        if declare.passive && name.as_str() != DEFAULT_EXCHANGE {
             self.catch_up().await?;
             self.handle.check_may_inspect_exchange(&name)?;
             self.handle
@@ -114,7 +115,11 @@ impl Connection {
                 .ok_or(BrokerError::from(Rejection::ExchangeNotFound(name)))?;
             return Ok(());
         }
-        let kind = arguments::exchange_kind(declare.kind.as_str(), &declare.arguments)?;
+        let kind = if declare.passive {
+            ExchangeKind::Direct
+        } else {
+            arguments::exchange_kind(declare.kind.as_str(), &declare.arguments)?
+        };
         if name.as_str().starts_with(RESERVED_PREFIX) {
             self.check(|handle| handle.exchange(&name).ok_or_else(|| reserved("exchange", &name)))
                 .await?;
@@ -130,14 +135,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Any exchange but the default one, which no method but `basic.publish` may name.
+    /// The empty name is the default exchange.
     fn named_exchange(&self, name: &ShortString) -> Result<ExchangeName> {
-        match stripped(name).as_str() {
-            "" | DEFAULT_EXCHANGE => {
-                Err(Code::AccessRefused.because("operation not permitted on the default exchange"))
-            }
-            name => Ok(self.handle.exchange_name(name)?),
-        }
+        Ok(exchanges::name(&self.handle.client().vhost, &stripped(name))?)
     }
 
     async fn bind(
@@ -173,19 +173,19 @@ impl Connection {
                 self.reply(id, declare.nowait, Queue::DeclareOk(declared));
             }
             Queue::Bind(bind) => {
-                let (to, key) = self.binding_ends(id, &bind.queue, bind.routing_key).await?;
+                let (to, key) = self.binding_ends(id, &bind.queue, bind.routing_key)?;
                 self.bind(Command::Bind, &bind.exchange, to, &key, &bind.arguments)
                     .await?;
                 self.reply(id, bind.nowait, Queue::BindOk(queue::BindOk {}));
             }
             Queue::Unbind(unbind) => {
-                let (to, key) = self.binding_ends(id, &unbind.queue, unbind.routing_key).await?;
+                let (to, key) = self.binding_ends(id, &unbind.queue, unbind.routing_key)?;
                 self.bind(Command::Unbind, &unbind.exchange, to, &key, &unbind.arguments)
                     .await?;
                 self.wire.send(id, Queue::UnbindOk(queue::UnbindOk {}));
             }
             Queue::Purge(purge) => {
-                let name = self.usable_queue(id, &purge.queue).await?;
+                let name = self.named_queue(id, &purge.queue)?;
                 let message_count = removed(
                     &self
                         .execute(Command::PurgeQueue {
@@ -202,7 +202,7 @@ impl Connection {
                 if_empty,
                 nowait,
             }) => {
-                let name = self.usable_queue(id, &queue).await?;
+                let name = self.named_queue(id, &queue)?;
                 let message_count = match self
                     .execute(Command::DeleteQueue {
                         name,
@@ -241,7 +241,7 @@ impl Connection {
         } else if declare.passive {
             self.catch_up().await?;
             self.handle.check_may_inspect_queue(&name)?;
-            self.check_owner(&name).await?;
+
             if self
                 .handle
                 .queue_settings(&name, |settings| settings.idle_ttl != Millis(0))
@@ -304,13 +304,13 @@ impl Connection {
     }
 
     /// With an empty queue name, an empty key stands for the last declared queue too.
-    async fn binding_ends(
+    fn binding_ends(
         &mut self,
         id: u16,
         queue: &ShortString,
         key: ShortString,
     ) -> Result<(Destination, ShortString)> {
-        let name = self.usable_queue(id, queue).await?;
+        let name = self.named_queue(id, queue)?;
         let key = if queue.as_str().is_empty() && key.as_str().is_empty() {
             short(name.as_str())
         } else {
@@ -319,31 +319,14 @@ impl Connection {
         Ok((Destination::Queue(name), key))
     }
 
-    /// The queue that a method names, unless it is exclusive to another connection. It need not exist.
-    pub(crate) async fn usable_queue(&mut self, id: u16, name: &ShortString) -> Result<QueueName> {
+    /// The queue that a method names. It need not exist.
+    pub(crate) fn named_queue(&mut self, id: u16, name: &ShortString) -> Result<QueueName> {
         let name = match (name.as_str(), &self.channel(id)?.last_queue) {
             ("", None) => return Err(Code::NotFound.because("no previously declared queue")),
             ("", Some(last)) => stripped(last),
             _ => stripped(name),
         };
-        let name = self.handle.queue_name(&name)?;
-        self.check_owner(&name).await?;
-        Ok(name)
-    }
-
-    async fn check_owner(&mut self, name: &QueueName) -> Result<()> {
-        let is_usable = |handle: &Handle| {
-            handle.queue_settings(name, |settings| {
-                settings.owner.is_none_or(|owner| Some(owner) == handle.session())
-            })
-        };
-        if is_usable(&self.handle) != Some(true) {
-            self.catch_up().await?;
-        }
-        match is_usable(&self.handle) {
-            Some(false) => Err(BrokerError::from(Rejection::QueueLocked(name.clone())).into()),
-            _ => Ok(()),
-        }
+        Ok(self.handle.queue_name(&name)?)
     }
 
     pub(crate) fn reply(&mut self, id: u16, nowait: bool, method: impl Method) {

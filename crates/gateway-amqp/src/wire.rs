@@ -7,8 +7,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
+use quorate_node::BrokerError;
 use quorate_node::connection::Availability;
-use quorate_node::listener::{Accepted, Buffered, Step};
+use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_rabbitmq::table::short;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -22,6 +23,8 @@ pub(crate) const FRAME_MIN: u32 = 4096;
 pub(crate) const FRAME_MAX: u32 = 128 * 1024;
 /// The timer ticks twice in a heartbeat interval, and a client may be silent for two intervals.
 const SILENT_TICKS_MAX: u32 = 4;
+/// How often a blocked connection is sent a heartbeat, whatever was negotiated.
+const PROBE_BLOCKED_EVERY: Duration = Duration::from_secs(1);
 /// How long a close waits for its last frames to be written and answered.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
@@ -56,9 +59,9 @@ macro_rules! methods {
 methods!(access Access, basic Basic, channel Channel, confirm Confirm, connection Connection, exchange Exchange, queue Queue, tx Tx);
 
 impl Wire {
-    pub(crate) fn new(socket: Accepted, address: SocketAddr) -> Self {
+    pub(crate) fn new(socket: Socket) -> Self {
         Self {
-            address,
+            address: socket.control().origin().address,
             socket: Buffered::new(socket),
             frame_max: FRAME_MIN as usize,
             heartbeat: None,
@@ -138,7 +141,12 @@ impl Wire {
     pub(crate) async fn wait_until_open(&mut self, tell: bool) -> Result<()> {
         self.reports_blocked = tell;
         while self.check_availability()? {
-            self.step(false).await?;
+            // The end of a client's input may wait behind what it has sent. Its machine answers a frame with a reset instead.
+            match tokio::time::timeout(PROBE_BLOCKED_EVERY, self.step(false)).await {
+                Ok(stepped) => stepped?,
+                Err(_) if self.socket.output.is_empty() => frame::put_heartbeat(&mut self.socket.output),
+                Err(_) => {}
+            }
         }
         Ok(())
     }
@@ -150,7 +158,7 @@ impl Wire {
             step = self.socket.step(may_read) => match step {
                 Step::Read => self.silent_ticks = 0,
                 Step::Wrote => self.has_written = true,
-                Step::Closed => return Err(Fault::Broken("the socket was closed")),
+                Step::Closed => return Err(self.closed()),
             },
             Some(_) = async { Some(heartbeat.as_mut()?.tick().await) } => self.tick(may_read)?,
             Some(()) = async { availability.as_mut()?.changed().await.ok() } => {}
@@ -159,6 +167,14 @@ impl Wire {
             return Err(Fault::Broken("the socket was closed"));
         }
         Ok(())
+    }
+
+    /// The client is told if the node has closed the socket to free memory.
+    fn closed(&self) -> Fault {
+        match self.socket.control().closed() {
+            Some(why @ BrokerError::Busy(_)) => why.clone().into(),
+            _ => Fault::Broken("the socket was closed"),
+        }
     }
 
     fn tick(&mut self, is_reading: bool) -> Result<()> {
@@ -176,7 +192,7 @@ impl Wire {
     /// Tells the client of a change. True: the connection is blocked.
     fn check_availability(&mut self) -> Result<bool> {
         let reason = match self.availability.as_ref().map(|now| now.borrow().clone()) {
-            Some(Availability::Closed(why)) => return Err(Code::ConnectionForced.because(why)),
+            Some(Availability::Closed(_, why)) => return Err(Code::ConnectionForced.because(why)),
             Some(Availability::Blocked(why)) => Some(why),
             Some(Availability::Open) | None => None,
         };

@@ -3,20 +3,18 @@
 //! A call is authenticated before any of its body is read. The connection caches the login, so a password is
 //! checked only once.
 
-use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
-use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either, Fuse, FusedFuture as _, FutureExt as _};
+use futures_util::future::{BoxFuture, Fuse, FusedFuture as _, FutureExt as _};
 use percent_encoding::percent_decode;
 use quorate_http2::Cork;
-use quorate_node::access::{Credentials, Origin};
-use quorate_node::connection::Registration;
-use quorate_node::environment::Connection;
+use quorate_node::access::{LOGIN_BYTES_MAX, LoggedIn, Logins};
+use quorate_node::memory::Use;
+use quorate_node::socket::{ChargedBody, Socket};
 use quorate_node::types::{Role, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1::VHOST_METADATA_KEY;
@@ -31,51 +29,37 @@ use tower::Service;
 use crate::addresses::Addresses;
 use crate::error::{self, invalid};
 
-/// Maximum cached logins per connection, and vhosts per login. A proxy may carry more, which are then checked
-/// again.
-const REMEMBERED_MAX: usize = 16;
 /// How often a connection checks that its logins are still valid.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
 /// After a login is revoked, the connection's streams have this long to report the reason before it closes.
 const CLOSE_AFTER: Duration = Duration::from_millis(400);
 
-/// A connection and its client's logins. It is closed when one of them is revoked.
-pub(crate) struct Socket {
-    io: Cork<Connection>,
+/// A socket and its client's logins. It is closed when one of them is revoked.
+pub(crate) struct Connection {
+    io: Cork<Socket>,
     client: Arc<Client>,
     revoked: Fuse<BoxFuture<'static, ()>>,
 }
 
 /// The other end of a connection.
 pub(crate) struct Client {
-    origin: Origin,
-    certificate_name: Option<String>,
-    /// By the `authorization` metadata.
-    callers: Mutex<BTreeMap<Option<HeaderValue>, Arc<Caller>>>,
+    logins: Logins,
     has_logged_in: Notify,
 }
 
-/// One login on one connection. As an extension of a request, it is that request's.
-pub(crate) struct Caller {
-    pub(crate) broker: Broker,
-    registrations: Mutex<BTreeMap<VhostName, Registration>>,
-}
+/// The login of a call, as an extension of its request.
+#[derive(Clone)]
+pub(crate) struct Caller(pub(crate) Arc<LoggedIn>);
 
-impl Socket {
-    pub(crate) fn new(
-        io: Connection,
-        protocol: &'static str,
-        address: SocketAddr,
-        certificate_name: Option<String>,
-    ) -> Self {
+impl Connection {
+    pub(crate) fn new(socket: Socket) -> Self {
+        socket.control().set_multiplexed(true);
         let client = Arc::new(Client {
-            origin: Origin { protocol, address },
-            certificate_name,
-            callers: Mutex::default(),
+            logins: Logins::new(socket.broker().clone()),
             has_logged_in: Notify::new(),
         });
         Self {
-            io: Cork::new(io),
+            io: Cork::new(socket),
             revoked: client.clone().revoked().boxed().fuse(),
             client,
         }
@@ -85,47 +69,31 @@ impl Socket {
 impl Client {
     async fn revoked(self: Arc<Self>) {
         self.has_logged_in.notified().await;
-        let has_ended = |caller: &Arc<Caller>| {
-            caller.broker.user().is_some() && caller.broker.require_role(Role::User).is_err()
-        };
-        while !lock(&self.callers).values().any(has_ended) {
+        while !self.logins.has_revoked() {
             tokio::time::sleep(RECHECK_EVERY).await;
         }
         tokio::time::sleep(CLOSE_AFTER).await;
     }
 
-    fn remembered(&self, authorization: &Option<HeaderValue>) -> Option<Arc<Caller>> {
-        let caller = lock(&self.callers).get(authorization).cloned();
-        caller.filter(|caller| caller.broker.is_login_current())
-    }
-
-    async fn login(
-        &self,
-        broker: &Broker,
-        authorization: Option<HeaderValue>,
-    ) -> Result<Arc<Caller>, BrokerError> {
-        let credentials = Credentials::from_authorization(
-            authorization.as_ref().map(HeaderValue::as_bytes),
-            self.certificate_name.as_deref(),
-        );
-        let broker = broker.login(&credentials, self.origin).await?;
-        if let Some(caller) = self.remembered(&authorization) {
-            return Ok(caller);
-        }
-        if broker.user().is_some() {
+    async fn login(&self, is_status: bool, authorization: Option<&[u8]>) -> Result<Caller, BrokerError> {
+        let login = match self.logins.login(authorization).await {
+            // The status of a node that waits to be added is open to all, and shows an operator why it cannot check a login.
+            Err(error @ BrokerError::NotCurrent) if is_status => {
+                let anonymous = self.logins.anonymous();
+                anonymous.require_role(Role::User).map_err(|_| error)?;
+                Arc::new(anonymous.clone().into())
+            }
+            login => login?,
+        };
+        if login.broker.user().is_some() {
             self.has_logged_in.notify_one();
         }
-        let caller = Arc::new(Caller {
-            broker,
-            registrations: Mutex::default(),
-        });
-        insert_bounded(&mut lock(&self.callers), authorization, caller.clone());
-        Ok(caller)
+        Ok(Caller(login))
     }
 }
 
 impl Caller {
-    pub(crate) fn of(extensions: &http::Extensions) -> Result<Arc<Self>, Status> {
+    pub(crate) fn of(extensions: &http::Extensions) -> Result<Self, Status> {
         extensions
             .get()
             .cloned()
@@ -134,7 +102,7 @@ impl Caller {
 
     /// The caller's handle.
     pub(crate) fn broker<T>(request: &Request<T>) -> Result<Broker, Status> {
-        Ok(Self::of(request.extensions())?.broker.clone())
+        Ok(Self::of(request.extensions())?.0.broker.clone())
     }
 
     /// The caller's handle, and the vhost that the call names: `/` if it names none.
@@ -147,27 +115,17 @@ impl Caller {
             |name| decode(name.as_encoded_bytes()),
         );
         async move {
-            let caller = caller?;
-            let vhost = async { caller.enter(vhost?).await }.await;
+            let Caller(caller) = caller?;
+            let vhost = async {
+                let vhost = vhost?;
+                caller.enter(&vhost).await.map(|()| vhost)
+            }
+            .await;
             Ok((
                 caller.broker.clone(),
                 vhost.map_err(|error| error::status(&error, &addresses))?,
             ))
         }
-    }
-
-    /// A user's connection counts against the quotas from its first call in a vhost.
-    async fn enter(&self, vhost: VhostName) -> Result<VhostName, BrokerError> {
-        self.broker.check_vhost(&vhost).await?;
-        let mut registrations = lock(&self.registrations);
-        if !registrations.contains_key(&vhost) {
-            insert_bounded(
-                &mut registrations,
-                vhost.clone(),
-                self.broker.register(vhost.clone(), String::new())?,
-            );
-        }
-        Ok(vhost)
     }
 }
 
@@ -178,23 +136,10 @@ fn decode(vhost: &[u8]) -> Result<VhostName, BrokerError> {
     VhostName::new(&name).map_err(|error| invalid("vhost", error.to_string()))
 }
 
-fn insert_bounded<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) {
-    if map.len() >= REMEMBERED_MAX {
-        map.pop_last();
-    }
-    map.insert(key, value);
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// A service in front of all others. Health and reflection need no login.
+/// A service in front of all others: logs a call in, and counts its response against the connection's memory. Health and
+/// reflection need no login, so each of their calls reserves memory instead.
 #[derive(Clone)]
-pub(crate) struct LogIn<S> {
-    pub(crate) broker: Broker,
-    pub(crate) inner: S,
-}
+pub(crate) struct LogIn<S>(pub(crate) S);
 
 impl<S> Service<http::Request<Body>> for LogIn<S>
 where
@@ -203,37 +148,47 @@ where
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Either<S::Future, BoxFuture<'static, Result<S::Response, S::Error>>>;
+    type Future = BoxFuture<'static, Result<S::Response, S::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
+        self.0.poll_ready(context)
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let client = request.extensions().get::<Arc<Client>>().cloned();
-        let Some(client) = client.filter(|_| !request.uri().path().starts_with("/grpc.")) else {
-            return Either::Left(self.inner.call(request));
-        };
-        let authorization = request.headers_mut().remove(header::AUTHORIZATION);
-        if let Some(caller) = client.remembered(&authorization) {
-            request.extensions_mut().insert(caller);
-            return Either::Left(self.inner.call(request));
-        }
         let fresh = self.clone();
         let mut ready = std::mem::replace(self, fresh);
-        Either::Right(Box::pin(async move {
-            match client.login(&ready.broker, authorization).await {
-                Ok(caller) => {
-                    request.extensions_mut().insert(caller);
-                    ready.inner.call(request).await
-                }
-                Err(error) => Ok(error::status(&error, &Addresses::default()).into_http()),
-            }
-        }))
+        Box::pin(async move {
+            let client = request
+                .extensions()
+                .get::<Arc<Client>>()
+                .cloned()
+                .expect("every connection has its client");
+            let account = client.logins.anonymous().account().clone();
+            let authorization = request.headers_mut().remove(header::AUTHORIZATION);
+            let admitted = if request.uri().path().starts_with("/grpc.") {
+                account.try_reserve(Use::Work, LOGIN_BYTES_MAX).map(Some)
+            } else {
+                let is_status = request.uri().path() == "/quorate.v1.Cluster/Status";
+                let caller = client
+                    .login(is_status, authorization.as_ref().map(HeaderValue::as_bytes))
+                    .await;
+                caller
+                    .map(|caller| request.extensions_mut().insert(caller))
+                    .map(|_| None)
+            };
+            Ok(match admitted {
+                Ok(held) => ready
+                    .0
+                    .call(request)
+                    .await?
+                    .map(|body| Body::new(ChargedBody::new(body, account, held))),
+                Err(error) => error::status(&error, &Addresses::default()).into_http(),
+            })
+        })
     }
 }
 
-impl Connected for Socket {
+impl Connected for Connection {
     type ConnectInfo = Arc<Client>;
 
     fn connect_info(&self) -> Arc<Client> {
@@ -241,7 +196,7 @@ impl Connected for Socket {
     }
 }
 
-impl AsyncRead for Socket {
+impl AsyncRead for Connection {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -254,7 +209,7 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for Connection {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

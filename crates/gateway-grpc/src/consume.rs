@@ -8,11 +8,11 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
-use quorate_node::broker::ConsumerOptions;
-use quorate_node::session::{Event, Session};
+use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
+use quorate_node::session::{Event, Leases, Session, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -20,7 +20,7 @@ use quorate_proto::v1::consume_request::Request;
 use quorate_proto::v1::consume_response::Response;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::addresses::Addresses;
 use crate::{convert, error};
@@ -44,13 +44,15 @@ const END_WITHIN: Duration = Duration::from_millis(250);
 /// A native stream has one consumer.
 const CONSUMER: ConsumerId = ConsumerId(1);
 
-type Answers = mpsc::Sender<Result<v1::ConsumeResponse, Status>>;
+type Requests = BoxStream<'static, Result<v1::ConsumeRequest, Status>>;
+/// Each response with its memory.
+type Answers = mpsc::Sender<(Result<v1::ConsumeResponse, Status>, Option<Charge>)>;
 
 pub(crate) fn run(
     broker: Broker,
     vhost: VhostName,
     addresses: Addresses,
-    requests: Streaming<v1::ConsumeRequest>,
+    requests: Requests,
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
@@ -60,16 +62,19 @@ pub(crate) fn run(
                 let ended = v1::ConsumeResponse {
                     response: Some(Response::Ended(error::detail(&error, &addresses))),
                 };
-                let _ = tokio::time::timeout(STALL, answers.send(Ok(ended))).await;
+                let _ = tokio::time::timeout(STALL, answers.send((Ok(ended), None))).await;
             }
             Err(End::Refused(error)) => {
-                let _ =
-                    tokio::time::timeout(STALL, answers.send(Err(error::status(&error, &addresses)))).await;
+                let _ = tokio::time::timeout(
+                    STALL,
+                    answers.send((Err(error::status(&error, &addresses)), None)),
+                )
+                .await;
             }
             Err(End::Gone | End::Broken) => {}
         }
     });
-    ReceiverStream::new(receiver)
+    ReceiverStream::new(receiver).map(|(answer, _)| answer)
 }
 
 /// How a stream ends early.
@@ -88,7 +93,7 @@ async fn serve(
     broker: &Broker,
     vhost: &VhostName,
     addresses: &Addresses,
-    mut requests: Streaming<v1::ConsumeRequest>,
+    mut requests: Requests,
     answers: &Answers,
 ) -> Result<(), End> {
     let first = requests.next().await.ok_or(End::Gone)?.map_err(|_| End::Gone)?;
@@ -100,16 +105,17 @@ async fn serve(
     };
     let queue = convert::queue_name(vhost, &open.queue).ok();
     let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
+    let (id, mut has_moved) = (session.id(), false);
     let result = tokio::select! {
         biased;
         () = answers.closed() => Err(End::Gone),
         moved = broker.gone() => {
-            session.keep_for_resume();
+            has_moved = true;
             Err(End::Told(moved))
         }
         refused = broker.revoked(vhost, queue.as_ref()) => Err(End::Told(refused)),
-        result = deliver(broker, &session, &credit, answers) => result,
-        result = take(broker, addresses, &session, &credit, &mut requests, answers) => result,
+        result = deliver(broker, &mut session, &credit, answers) => result,
+        result = take(broker, addresses, id, &credit, &mut requests, answers) => result,
     };
     let broke = match result {
         Err(End::Broken) => true,
@@ -121,6 +127,8 @@ async fn serve(
     };
     if broke {
         session.connection_broke();
+    } else if has_moved {
+        session.keep_for_resume();
     }
     drop(session);
     result
@@ -132,7 +140,7 @@ async fn read_to_end(
     broker: &Broker,
     addresses: &Addresses,
     credit: &Credit,
-    requests: &mut Streaming<v1::ConsumeRequest>,
+    requests: &mut Requests,
 ) -> bool {
     while let Some(request) = requests.next().await {
         match request.map(|request| request.request) {
@@ -166,24 +174,22 @@ async fn open_session(
                 format!("1 to {CREDIT_MAX} to open, not 0"),
             ));
         }
-        Ok(ConsumerOptions {
+        Ok(Subscription {
+            consumer: CONSUMER,
             queue: convert::queue_name(vhost, &open.queue)?,
             credit,
-            lease: convert::nonzero(open.lease_ms),
+            leases: Leases::Timed(convert::nonzero(open.lease_ms)),
             name: open.name,
             priority: open.priority,
         })
     };
     let options = checked().map_err(End::Refused)?;
     let credit = Credit(options.credit.into());
-    let (_, session) = broker
+    let (_, mut session) = broker
         .attach(SessionId(open.session))
         .await
         .map_err(End::Refused)?;
-    let (position, ()) = broker
-        .consume(&session, CONSUMER, options)
-        .await
-        .map_err(End::Refused)?;
+    let position = session.subscribe(options).await.map_err(End::Refused)?;
     let opened = v1::ConsumeOpened {
         commit: Some(convert::commit(position)),
         resumed: session.resumed(),
@@ -212,48 +218,64 @@ impl Credit {
 }
 
 /// Passes deliveries on until the session is lost.
-async fn deliver(broker: &Broker, session: &Session, credit: &Credit, answers: &Answers) -> Result<(), End> {
-    let mut deliveries = Vec::new();
-    let mut bytes = 0;
-    while let Some(events) = session.next(DELIVERIES_PER_ANSWER).await {
-        credit.give_way(events.len()).await;
-        for event in events {
-            match event {
-                Event::Deliver { leased, position, .. } => {
-                    let Some(content) = broker.content(&leased).await else {
-                        continue;
-                    };
-                    let delivery = convert::delivery(broker, leased, content, position);
-                    let delivery_bytes = delivery.encoded_len();
-                    if bytes + delivery_bytes > BYTES_PER_ANSWER && !deliveries.is_empty() {
-                        bytes = 0;
-                        let deliveries = std::mem::take(&mut deliveries);
-                        send(answers, Response::Deliveries(v1::Deliveries { deliveries })).await?;
-                    }
-                    bytes += delivery_bytes;
-                    deliveries.push(delivery);
-                }
+async fn deliver(
+    broker: &Broker,
+    session: &mut Session,
+    credit: &Credit,
+    answers: &Answers,
+) -> Result<(), End> {
+    let (mut deliveries, mut bytes) = (Vec::new(), 0);
+    let flush = async |deliveries: &mut Vec<_>, bytes: &mut usize| {
+        if deliveries.is_empty() {
+            return Ok(());
+        }
+        let charge = broker.account().charge(Use::Output, std::mem::take(bytes));
+        let deliveries = std::mem::take(deliveries);
+        send_charged(
+            answers,
+            Response::Deliveries(v1::Deliveries { deliveries }),
+            Some(charge),
+        )
+        .await
+    };
+    loop {
+        session.wait_for_event(true).await.map_err(End::Told)?;
+        credit.give_way(session.ready_events()).await;
+        while let Some(event) = session.next_event().map_err(End::Told)? {
+            let delivery = match event {
+                Event::Deliver {
+                    leased,
+                    content,
+                    position,
+                    ..
+                } => convert::delivery(broker, leased, content, position),
                 Event::Cancelled { queue, .. } => {
                     return Err(End::Told(BrokerError::ConsumerCancelled(queue)));
                 }
+            };
+            let delivery_bytes = delivery.encoded_len();
+            if bytes + delivery_bytes > BYTES_PER_ANSWER || deliveries.len() == DELIVERIES_PER_ANSWER {
+                flush(&mut deliveries, &mut bytes).await?;
+            }
+            bytes += delivery_bytes;
+            deliveries.push(delivery);
+            if bytes >= BYTES_PER_ANSWER
+                || (bytes >= ALLOWANCE_BYTES / 2 && broker.account().is_budget_tight())
+            {
+                flush(&mut deliveries, &mut bytes).await?;
             }
         }
-        if !deliveries.is_empty() {
-            bytes = 0;
-            let deliveries = std::mem::take(&mut deliveries);
-            send(answers, Response::Deliveries(v1::Deliveries { deliveries })).await?;
-        }
+        flush(&mut deliveries, &mut bytes).await?;
     }
-    Err(End::Told(BrokerError::SessionLost))
 }
 
 /// Handles credit updates and settlements until the client's requests end.
 async fn take(
     broker: &Broker,
     addresses: &Addresses,
-    session: &Session,
+    session: SessionId,
     credit: &Credit,
-    requests: &mut Streaming<v1::ConsumeRequest>,
+    requests: &mut Requests,
     answers: &Answers,
 ) -> Result<(), End> {
     let mut in_flight = FuturesUnordered::new();
@@ -271,7 +293,7 @@ async fn take(
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
                         let set = checked_credit(update.credit).map_err(End::Told)?;
-                        broker.set_credit(session.id(), CONSUMER, set).await.map_err(End::Told)?;
+                        broker.set_credit(session, CONSUMER, set).await.map_err(End::Told)?;
                         credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {
@@ -330,10 +352,14 @@ fn checked_credit(credit: u64) -> Result<u32, BrokerError> {
 }
 
 async fn send(answers: &Answers, response: Response) -> Result<(), End> {
+    send_charged(answers, response, None).await
+}
+
+async fn send_charged(answers: &Answers, response: Response, charge: Option<Charge>) -> Result<(), End> {
     let answer = Ok(v1::ConsumeResponse {
         response: Some(response),
     });
-    match tokio::time::timeout(STALL, answers.send(answer)).await {
+    match tokio::time::timeout(STALL, answers.send((answer, charge))).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(_)) => Err(End::Gone),
         Err(_) => Err(End::Gone),

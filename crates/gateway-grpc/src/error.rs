@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_node::BrokerError;
 use quorate_node::types::{LeaderInfo, MembershipError, Rejection};
+use quorate_node::{BrokerError, Class};
 use quorate_proto::v1::{ERROR_DETAIL_TYPE_URL, ErrorDetail, NodeAddress, Reason};
 use tonic::{Code, Status};
 
@@ -112,36 +112,19 @@ fn with_detail(code: Code, mut detail: ErrorDetail) -> Status {
 }
 
 fn code(reason: quorate_node::Reason) -> Code {
-    use quorate_node::Reason as Why;
-    match reason {
-        Why::InvalidArgument | Why::MessageTooLarge | Why::HeadersTooLarge => Code::InvalidArgument,
-        Why::NotLeader | Why::NoLeader | Why::ShuttingDown => Code::Unavailable,
-        Why::Overloaded | Why::ResourcesLow | Why::QueueFull | Why::LimitExceeded => Code::ResourceExhausted,
-        Why::UpgradePending
-        | Why::SessionLost
-        | Why::QueueNotEmpty
-        | Why::QueueInUse
-        | Why::StaleLease
-        | Why::RequestForgotten
-        | Why::ExchangeInUse
-        | Why::Unroutable
-        | Why::WrongState
-        | Why::SingleActiveConsumer
-        | Why::QueueLocked
-        | Why::ExclusiveConsumer
-        | Why::AdminRequired
-        | Why::TransactionRefused => Code::FailedPrecondition,
-        Why::ConsumerCancelled
-        | Why::QueueNotFound
-        | Why::ExchangeNotFound
-        | Why::VhostNotFound
-        | Why::UserNotFound
-        | Why::MessageNotFound => Code::NotFound,
-        Why::UnknownOutcome => Code::Unknown,
-        Why::Internal => Code::Internal,
-        Why::LoginRefused => Code::Unauthenticated,
-        Why::AccessRefused => Code::PermissionDenied,
-        Why::UserExists | Why::QueueConflict | Why::ExchangeConflict => Code::AlreadyExists,
+    match reason.class() {
+        // Clients do not retry it by themselves.
+        Class::Unavailable if reason == quorate_node::Reason::UpgradePending => Code::FailedPrecondition,
+        Class::Invalid => Code::InvalidArgument,
+        Class::Unauthenticated => Code::Unauthenticated,
+        Class::Denied => Code::PermissionDenied,
+        Class::NotFound => Code::NotFound,
+        Class::Exists => Code::AlreadyExists,
+        Class::Conflict => Code::FailedPrecondition,
+        Class::Exhausted => Code::ResourceExhausted,
+        Class::Unavailable => Code::Unavailable,
+        Class::Unknown => Code::Unknown,
+        Class::Internal => Code::Internal,
     }
 }
 

@@ -17,7 +17,8 @@
 //! | `admin` | vhosts, users, permissions, connections and consumers |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
-//! | `receive` | reads publishes within the node's memory limit |
+//! | `receive` | reads requests within the node's memory budget |
+//! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
 //! | `addresses` | selects the client addresses that a caller sees |
 //!
@@ -33,6 +34,7 @@ mod consume;
 mod convert;
 mod error;
 mod exchanges;
+mod fields;
 mod messages;
 mod operate;
 mod publish_stream;
@@ -47,11 +49,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 
 use quorate_node::Broker;
-use quorate_node::environment::Connection;
-use quorate_node::listener::Listener;
+use quorate_node::access::LOGIN_BYTES_MAX;
+use quorate_node::listener::{Listener, Task};
+use quorate_node::socket::Socket;
 use quorate_proto::v1;
 use quorate_proto::v1::admin_server::AdminServer;
 use quorate_proto::v1::broker_server::BrokerServer;
@@ -65,7 +70,6 @@ use tower::util::MapRequestLayer;
 
 use addresses::Addresses;
 pub use addresses::ClientAliases;
-use caller::Socket;
 
 /// Maximum bytes of a request: the largest message or publish, plus its framing.
 const REQUEST_BYTES_MAX: usize = 20 * 1024 * 1024;
@@ -76,6 +80,9 @@ const STREAM_WINDOW: u32 = 1024 * 1024;
 /// windows would leave it no time to respond.
 const SMALL_STREAM_WINDOW: u32 = 64 * 1024;
 const LARGE_WINDOW_CONNECTIONS: usize = 64;
+
+/// Resolves when the gateway stops.
+pub type Served = BoxFuture<'static, Result<(), Error>>;
 
 /// Why the gateway stopped.
 #[derive(Debug)]
@@ -99,17 +106,32 @@ impl std::error::Error for Error {
 /// # Errors
 ///
 /// When the listener fails.
-pub async fn serve(
-    mut listener: Listener,
+pub fn serve(
+    listener: Listener,
     broker: Broker,
     aliases: ClientAliases,
     shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Served {
+    serve_listener(listener, broker, aliases, Box::pin(shutdown))
+}
+
+// Not generic and boxed, so that the server is compiled here once.
+#[inline(never)]
+fn serve_listener(listener: Listener, broker: Broker, aliases: ClientAliases, shutdown: Task) -> Served {
+    Box::pin(accept(listener, broker, aliases, shutdown))
+}
+
+async fn accept(
+    mut listener: Listener,
+    broker: Broker,
+    aliases: ClientAliases,
+    shutdown: Task,
 ) -> Result<(), Error> {
     // A tonic server has one window size for all its connections, so there is one server per size.
     let shutdown = shutdown.shared();
     let start = |window| {
         let (connections, incoming) = mpsc::channel(1);
-        let incoming = ReceiverStream::new(incoming).map(Ok);
+        let incoming = ReceiverStream::new(incoming).map(Ok).boxed();
         (
             connections,
             run(
@@ -117,7 +139,7 @@ pub async fn serve(
                 broker.clone(),
                 aliases.clone(),
                 window,
-                shutdown.clone(),
+                Box::pin(shutdown.clone()),
             ),
         )
     };
@@ -126,13 +148,8 @@ pub async fn serve(
     let accept = async move {
         loop {
             let connection = tokio::select! {
-                (accepted, address) = listener.accept() => {
-                    let certificate_name = accepted.certificate_name().map(str::to_owned);
-                    Socket::new(Connection::new(accepted), "grpc", address, certificate_name)
-                }
-                (relayed, client) = relays.accept_relay() => {
-                    Socket::new(Connection::new(relayed), "http", client.address, client.certificate_name)
-                }
+                socket = listener.accept_client(&relays, "grpc") => socket,
+                socket = relays.accept_relay() => socket,
             };
             let server = if listener.open() <= LARGE_WINDOW_CONNECTIONS {
                 &first
@@ -159,25 +176,44 @@ pub async fn serve(
 /// # Errors
 ///
 /// When `incoming` yields one.
-pub async fn serve_with_incoming<IO>(
-    incoming: impl Stream<Item = io::Result<IO>>,
+pub fn serve_with_incoming<IO>(
+    incoming: impl Stream<Item = io::Result<IO>> + Send + 'static,
     broker: Broker,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), Error>
+) -> Served
 where
     IO: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let incoming = incoming.map_ok(|io| Socket::new(Connection::new(io), "grpc", nowhere, None));
-    run(incoming, broker, ClientAliases::new(), STREAM_WINDOW, shutdown).await
+    let (nowhere, admitting) = (SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), broker.clone());
+    let incoming = incoming.map_ok(move |io| admitting.admit(io, "grpc", nowhere));
+    run(
+        incoming.boxed(),
+        broker,
+        ClientAliases::new(),
+        STREAM_WINDOW,
+        Box::pin(shutdown),
+    )
 }
 
-async fn run(
-    incoming: impl Stream<Item = io::Result<Socket>>,
+type Incoming = BoxStream<'static, io::Result<Socket>>;
+
+#[inline(never)]
+fn run(
+    incoming: Incoming,
     broker: Broker,
     aliases: ClientAliases,
     stream_window: u32,
-    shutdown: impl Future<Output = ()> + Send + 'static,
+    shutdown: Task,
+) -> Served {
+    Box::pin(run_server(incoming, broker, aliases, stream_window, shutdown))
+}
+
+async fn run_server(
+    incoming: Incoming,
+    broker: Broker,
+    aliases: ClientAliases,
+    stream_window: u32,
+    shutdown: Task,
 ) -> Result<(), Error> {
     let aliases = Arc::new(aliases);
     let wrap = |error: Box<dyn std::error::Error + Send + Sync>| Error(error);
@@ -198,20 +234,8 @@ async fn run(
         .layer(MapRequestLayer::new(move |request| {
             Addresses::select(&aliases, request)
         }))
-        .layer(tower::layer::layer_fn({
-            let broker = broker.clone();
-            move |inner| caller::LogIn {
-                broker: broker.clone(),
-                inner,
-            }
-        }))
-        .layer(tower::layer::layer_fn({
-            let broker = broker.clone();
-            move |inner| receive::Receive {
-                broker: broker.clone(),
-                inner,
-            }
-        }))
+        .layer(tower::layer::layer_fn(caller::LogIn))
+        .layer(tower::layer::layer_fn(receive::Receive))
         .add_service(
             BrokerServer::new(service::Service)
                 .max_decoding_message_size(REQUEST_BYTES_MAX)
@@ -219,11 +243,21 @@ async fn run(
         )
         .add_service(AdminServer::new(service::Service).max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(ClusterServer::new(service::Service))
-        .add_service(health)
-        .add_service(reflection().build_v1().map_err(|error| wrap(error.into()))?)
+        .add_service(health.max_decoding_message_size(LOGIN_BYTES_MAX))
+        .add_service(
+            reflection()
+                .build_v1()
+                .map_err(|error| wrap(error.into()))?
+                .max_decoding_message_size(LOGIN_BYTES_MAX),
+        )
         // Python's reflection client and older tools know only this version.
-        .add_service(reflection().build_v1alpha().map_err(|error| wrap(error.into()))?)
-        .serve_with_incoming_shutdown(incoming, shutdown)
+        .add_service(
+            reflection()
+                .build_v1alpha()
+                .map_err(|error| wrap(error.into()))?
+                .max_decoding_message_size(LOGIN_BYTES_MAX),
+        )
+        .serve_with_incoming_shutdown(incoming.map_ok(caller::Connection::new), shutdown)
         .await;
     reporting.abort();
     result.map_err(|error| wrap(error.into()))

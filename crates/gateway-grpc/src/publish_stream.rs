@@ -16,7 +16,7 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::broker::Publish;
 use quorate_node::types::VhostName;
-use quorate_node::{Broker, BrokerError, Reservation, Sequence};
+use quorate_node::{Broker, BrokerError, Sequence};
 use quorate_proto::v1;
 use quorate_proto::v1::confirm::Outcome;
 use tokio::sync::mpsc;
@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::addresses::Addresses;
-use crate::receive::{Failed, Messages};
+use crate::receive::{Failed, Messages, Reservation};
 use crate::{STREAM_WINDOW, answer_size, convert, error};
 
 /// Maximum publishes in one frame.
@@ -62,7 +62,7 @@ async fn serve(
 ) -> Result<(), Status> {
     let ordering = Sequence::default();
     let mut in_flight = FuturesUnordered::new();
-    let mut reading = std::pin::pin!(read(broker, vhost, addresses, frames).fuse());
+    let mut reading = std::pin::pin!(read(vhost, addresses, frames).fuse());
     // The next frame to submit.
     let mut next: Option<Frame> = None;
     // The frame that waits for buffer space. Confirms continue meanwhile.
@@ -123,7 +123,7 @@ async fn serve(
             received = &mut reading, if reads => match received {
                 Ok(Some((frame, frames))) => {
                     next = Some(frame);
-                    reading.set(read(broker, vhost, addresses, frames).fuse());
+                    reading.set(read(vhost, addresses, frames).fuse());
                 }
                 Ok(None) => end = Some(Ok(())),
                 Err(Failed::Refused(error)) => end = Some(Err(error)),
@@ -145,13 +145,12 @@ struct Frame {
 
 /// The next frame, and the rest of the stream.
 async fn read(
-    broker: &Broker,
     vhost: &VhostName,
     addresses: &Addresses,
     mut frames: Messages,
 ) -> Result<Option<(Frame, Messages)>, Failed> {
     // While the frame waits, the client fills the stream's window behind it.
-    let Some((bytes, reservation)) = frames.next(broker, STREAM_WINDOW as usize).await? else {
+    let Some((bytes, reservation)) = frames.next(STREAM_WINDOW as usize).await? else {
         return Ok(None);
     };
     let frame = v1::PublishStreamRequest::decode(bytes);

@@ -1,29 +1,40 @@
-//! Receives publishes within the node's memory limit.
+//! Receives requests within the node's memory budget.
 //!
 //! tonic would read each message whole before the node can refuse it, and keep a buffer of that size for
-//! every stream. So this module reads the calls that carry messages: it reads the length prefix,
-//! [reserves](Broker::reserve) memory or refuses the call as overloaded, and then reads the message.
+//! every stream. So this module reads the requests: it reads the length prefix, reserves memory, and then reads
+//! the message. If there is no memory, a publish is refused as overloaded, and any other request waits.
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::StreamExt as _;
 use futures_util::future::{BoxFuture, Either};
+use futures_util::stream::BoxStream;
 use http_body_util::{BodyExt as _, Full};
-use quorate_node::{Broker, BrokerError, Reservation};
+use quorate_node::BrokerError;
+use quorate_node::memory::{Account, Charge, Use};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Request, Status};
 use tower::Service;
 
 use crate::addresses::Addresses;
+use crate::caller::Caller;
+use crate::fields::{self, Nested};
 use crate::{REQUEST_BYTES_MAX, error};
 
 /// A flag for compression, and the length of the message (gRPC's Length-Prefixed-Message).
 const PREFIX_BYTES: usize = 5;
 /// A message that has begun and makes no progress for this long loses its reservation, and its call ends.
 const STALL: Duration = Duration::from_secs(5);
+
+/// A message of up to this many bytes never waits for memory, and its fields are not counted.
+const SMALL_BYTES: usize = 4096;
+
+/// The memory of a received message.
+pub(crate) type Reservation = (Charge, Option<Charge>);
 
 /// Why no message was received.
 pub(crate) enum Failed {
@@ -33,25 +44,33 @@ pub(crate) enum Failed {
     Transport(Status),
 }
 
+impl Failed {
+    fn into_status(self) -> Status {
+        match self {
+            Self::Refused(error) => error::status(&error, &Addresses::default()),
+            Self::Transport(status) => status,
+        }
+    }
+}
+
 /// The request body of one call.
 pub(crate) struct Messages {
     body: Body,
+    account: Arc<Account>,
+    nested: Option<&'static Nested>,
+    is_publish: bool,
     /// Read from the body, and not taken yet.
     unread: Bytes,
 }
 
 impl Messages {
-    /// Those of a `PublishStream`, which [`Receive`] has kept from tonic.
+    /// Those of a streaming call, which [`Receive`] has kept from tonic.
     pub(crate) fn of<T>(request: &Request<T>) -> Option<Self> {
         request.extensions().get::<Withheld>()?.0.lock().ok()?.take()
     }
 
     /// The next message, with a reservation for it and for `extra_bytes`. None at the end of the body.
-    pub(crate) async fn next(
-        &mut self,
-        broker: &Broker,
-        extra_bytes: usize,
-    ) -> Result<Option<(Bytes, Reservation)>, Failed> {
+    pub(crate) async fn next(&mut self, extra_bytes: usize) -> Result<Option<(Bytes, Reservation)>, Failed> {
         if !self.fill().await? {
             return Ok(None);
         }
@@ -67,8 +86,33 @@ impl Messages {
                 "the request has {length} bytes, the limit is {REQUEST_BYTES_MAX}; send it in smaller parts"
             ))));
         }
-        let reservation = broker.reserve(length + extra_bytes).map_err(Failed::Refused)?;
-        Ok(Some((self.take(length).await?, reservation)))
+        let reserved = match length + extra_bytes {
+            bytes @ ..=SMALL_BYTES => self.account.charge(Use::Input, bytes),
+            bytes if self.is_publish => self
+                .account
+                .try_reserve(Use::Input, bytes)
+                .map_err(Failed::Refused)?,
+            bytes => self.account.reserve(Use::Input, bytes).await,
+        };
+        let message = self.take(length).await?;
+        let parsed =
+            (length > SMALL_BYTES).then(|| self.account.charge_fields(fields::count(&message, self.nested)));
+        let parsed = parsed.transpose().map_err(Failed::Refused)?;
+        Ok(Some((message, (reserved.used_for(Use::Work), parsed))))
+    }
+
+    /// The decoded messages. The stream ends after an error.
+    pub(crate) fn decoded<T: prost::Message + Default + 'static>(
+        self,
+    ) -> BoxStream<'static, Result<T, Status>> {
+        let next = async |mut messages: Self| {
+            let message = messages.next(0).await.map_err(Failed::into_status)?;
+            let decoded = message.map(|(message, _)| T::decode(message)).transpose();
+            Ok(decoded
+                .map_err(|error| Status::internal(error.to_string()))?
+                .map(|decoded| (decoded, messages)))
+        };
+        futures_util::stream::try_unfold(self, next).fuse().boxed()
     }
 
     async fn take(&mut self, count: usize) -> Result<Bytes, Failed> {
@@ -110,23 +154,13 @@ impl Messages {
     }
 }
 
-impl From<Body> for Messages {
-    fn from(body: Body) -> Self {
-        let unread = Bytes::new();
-        Self { body, unread }
-    }
-}
-
 /// As an extension of a request, which must be `Clone` and `Sync`.
 #[derive(Clone)]
 struct Withheld(Arc<Mutex<Option<Messages>>>);
 
 /// A service in front of tonic's.
 #[derive(Clone)]
-pub(crate) struct Receive<S> {
-    pub(crate) broker: Broker,
-    pub(crate) inner: S,
-}
+pub(crate) struct Receive<S>(pub(crate) S);
 
 impl<S> Service<http::Request<Body>> for Receive<S>
 where
@@ -138,32 +172,41 @@ where
     type Future = Either<S::Future, BoxFuture<'static, Result<S::Response, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
+        self.0.poll_ready(context)
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        match request.uri().path().strip_prefix("/quorate.v1.Broker/") {
-            Some("PublishStream") => {
-                let messages = Messages::from(std::mem::take(request.body_mut()));
-                request
-                    .extensions_mut()
-                    .insert(Withheld(Arc::new(Mutex::new(Some(messages)))));
-                Either::Left(self.inner.call(request))
-            }
-            Some("Publish" | "Transact") => {
-                let fresh = self.clone();
-                Either::Right(Box::pin(std::mem::replace(self, fresh).unary(request)))
-            }
-            _ => Either::Left(self.inner.call(request)),
+        let Some(Caller(caller)) = request.extensions().get().cloned() else {
+            return Either::Left(self.0.call(request));
+        };
+        let body = std::mem::take(request.body_mut());
+        let method = request.uri().path().rsplit('/').next().unwrap_or_default();
+        let messages = Messages {
+            body,
+            account: caller.broker.account().clone(),
+            nested: Nested::of(method),
+            is_publish: matches!(method, "Publish" | "PublishStream" | "Transact"),
+            unread: Bytes::new(),
+        };
+        if matches!(method, "PublishStream" | "Consume") {
+            request
+                .extensions_mut()
+                .insert(Withheld(Arc::new(Mutex::new(Some(messages)))));
+            return Either::Left(self.0.call(request));
         }
+        let fresh = self.clone();
+        Either::Right(Box::pin(std::mem::replace(self, fresh).unary(request, messages)))
     }
 }
 
 impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Receive<S> {
     /// Holds the reservation until the call is answered.
-    async fn unary(mut self, mut request: http::Request<Body>) -> Result<S::Response, S::Error> {
-        let mut messages = Messages::from(std::mem::take(request.body_mut()));
-        let _reservation = match messages.next(&self.broker, 0).await {
+    async fn unary(
+        mut self,
+        mut request: http::Request<Body>,
+        mut messages: Messages,
+    ) -> Result<S::Response, S::Error> {
+        let _reservation = match messages.next(0).await {
             Ok(Some((message, reservation))) => {
                 let mut framed = BytesMut::with_capacity(PREFIX_BYTES + message.len());
                 framed.put_u8(0);
@@ -174,11 +217,9 @@ impl<S: Service<http::Request<Body>, Response = http::Response<Body>>> Receive<S
             }
             // tonic reports the empty body.
             Ok(None) => None,
-            Err(Failed::Refused(error)) => {
-                return Ok(error::status(&error, &Addresses::default()).into_http());
-            }
-            Err(Failed::Transport(status)) => return Ok(status.into_http()),
+            Err(failed) => return Ok(failed.into_status().into_http()),
         };
-        self.inner.call(request).await
+        drop(messages);
+        self.0.call(request).await
     }
 }

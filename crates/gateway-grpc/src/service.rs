@@ -164,7 +164,8 @@ impl v1::broker_server::Broker for Service {
     async fn consume(&self, request: Request<Streaming<v1::ConsumeRequest>>) -> Answer<Self::ConsumeStream> {
         let addresses = Addresses::of(&request);
         let (broker, vhost) = Caller::in_vhost(&request).await?;
-        let stream = consume::run(broker, vhost, addresses, request.into_inner());
+        let requests = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
+        let stream = consume::run(broker, vhost, addresses, requests.decoded());
         Ok(Response::new(Box::pin(stream)))
     }
 

@@ -1,13 +1,34 @@
-//! HTTP/1.1 on a node's listener, for the health port and for the HTTP API.
+//! HTTP on a node's listener, for the health port and for the HTTP API.
 
-use std::io;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
-use axum::extract::connect_info::Connected;
-use axum::http::{HeaderMap, HeaderValue, header};
-use axum::serve::IncomingStream;
-use quorate_node::access::{Credentials, Origin};
-use quorate_node::listener::{Accepted, Listener, Opening};
+use axum::body::Body;
+use axum::http::{HeaderMap, HeaderValue, Request, header};
+use futures_util::FutureExt as _;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
+use quorate_node::access::{LoggedIn, Logins};
+use quorate_node::listener::{Listener, Opening, Task};
+use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
+use quorate_node::socket::{ChargedBody, Control, LOGIN_WITHIN, Socket};
+use quorate_node::{Broker, BrokerError};
+use tower::ServiceExt as _;
+
+/// How long a client may take for the head of a request, including the idle time before it.
+const HEAD_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum bytes of a request's head after the login: a URL has up to 64 KiB.
+const HEAD_BYTES_MAX: usize = 2 * ALLOWANCE_BYTES;
+/// A socket without a login takes no further request this long before the node closes it, so that none is cut off.
+const LAST_REQUEST_BEFORE: Duration = Duration::from_secs(3);
+/// Concurrent requests of an HTTP/2 connection.
+const STREAMS_MAX: u32 = 100;
+/// Interval and timeout of HTTP/2 pings.
+const PING_EVERY: Duration = Duration::from_secs(10);
 
 /// The head of the first request.
 const OPENING: Opening = Opening {
@@ -20,63 +41,106 @@ const OPENING: Opening = Opening {
     needs_tls: b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\nthis port needs TLS; use https://\n",
 };
 
-struct Connections(Listener);
-
-/// The other end of a connection. Handlers get it as `ConnectInfo`.
-#[derive(Clone, Debug)]
+/// The other end of a connection. Handlers get it as an extension of the request.
 pub struct Client {
-    /// Its protocol and address.
-    pub origin: Origin,
-    /// The common name of its verified certificate.
-    pub certificate_name: Option<String>,
+    /// The logins of its requests.
+    pub logins: Logins,
+    /// Its socket.
+    pub socket: Arc<Control>,
+}
+
+/// The memory of a request, as its extension. It counts until the handler has responded.
+#[derive(Clone, Default)]
+pub struct RequestMemory(Arc<Mutex<Vec<Charge>>>);
+
+impl RequestMemory {
+    /// Adds a charge.
+    pub fn hold(&self, charge: Charge) {
+        self.0.lock().push(charge);
+    }
 }
 
 impl Client {
-    /// The credentials of a request: its `Authorization` header, or else the certificate.
-    #[must_use]
-    pub fn credentials(&self, headers: &HeaderMap) -> Credentials {
-        let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        Credentials::from_authorization(authorization, self.certificate_name.as_deref())
+    /// The login of a request: by its `Authorization` header, or else by the certificate.
+    ///
+    /// # Errors
+    ///
+    /// If the login is refused, or this node cannot check it.
+    pub async fn login(&self, headers: &HeaderMap) -> Result<Arc<LoggedIn>, BrokerError> {
+        self.logins.login(authorization(headers)).await
     }
+}
+
+/// The value of the `Authorization` header.
+#[must_use]
+pub fn authorization(headers: &HeaderMap) -> Option<&[u8]> {
+    headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes)
 }
 
 /// Serves a router until `shutdown` resolves and the in-flight requests finish.
-///
-/// # Errors
-///
-/// When the listener itself fails.
-pub async fn serve_router(
-    listener: Listener,
-    router: Router,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let service = router.into_make_service_with_connect_info::<Client>();
-    axum::serve(Connections(listener.with_opening(OPENING)), service)
-        .with_graceful_shutdown(shutdown)
-        .await
+#[inline(never)]
+#[must_use]
+pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown: Task) -> Task {
+    let shutdown = shutdown.shared();
+    let stop = Box::pin(shutdown.clone());
+    let serve =
+        move |socket| -> Task { Box::pin(serve_socket(socket, router.clone(), Box::pin(shutdown.clone()))) };
+    listener
+        .with_opening(OPENING)
+        .serve(broker, "http", stop, Box::new(serve))
 }
 
-impl Connected<IncomingStream<'_, Connections>> for Client {
-    fn connect_info(stream: IncomingStream<'_, Connections>) -> Self {
-        Self {
-            origin: Origin {
-                protocol: "http",
-                address: *stream.remote_addr(),
-            },
-            certificate_name: stream.io().certificate_name().map(str::to_owned),
+async fn serve_socket(socket: Socket, router: Router, shutdown: Task) {
+    let control = socket.control().clone();
+    control.set_multiplexed(true);
+    let client = Arc::new(Client {
+        logins: Logins::new(socket.broker().clone()),
+        socket: control.clone(),
+    });
+    let revoked = client.clone();
+    let service = hyper::service::service_fn(move |request| respond(client.clone(), router.clone(), request));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_WITHIN)
+        .max_buf_size(HEAD_BYTES_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .keep_alive_interval(PING_EVERY)
+        .keep_alive_timeout(PING_EVERY);
+    let mut connection =
+        std::pin::pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
+    let without_login = async {
+        tokio::time::sleep(LOGIN_WITHIN - LAST_REQUEST_BEFORE).await;
+        while !control.account().needs_login() && !revoked.logins.has_revoked() {
+            tokio::time::sleep(LAST_REQUEST_BEFORE).await;
         }
+    };
+    tokio::select! {
+        _ = &mut connection => return,
+        () = shutdown => {}
+        () = without_login => {}
     }
+    connection.as_mut().graceful_shutdown();
+    // An error is the client's.
+    let _ = connection.await;
 }
 
-impl axum::serve::Listener for Connections {
-    type Io = Accepted;
-    type Addr = std::net::SocketAddr;
-
-    async fn accept(&mut self) -> (Accepted, Self::Addr) {
-        self.0.accept().await
-    }
-
-    fn local_addr(&self) -> io::Result<Self::Addr> {
-        self.0.local_addr()
-    }
+async fn respond(
+    client: Arc<Client>,
+    router: Router,
+    mut request: Request<Incoming>,
+) -> Result<axum::response::Response<ChargedBody<Body>>, Infallible> {
+    // The head is parsed, and whoever reads the body charges it.
+    client.socket.consume_input(usize::MAX);
+    let account = client.socket.account().clone();
+    account.wait_for_space(Use::Output, ALLOWANCE_BYTES / 2).await;
+    let memory = RequestMemory::default();
+    request.extensions_mut().insert(client);
+    request.extensions_mut().insert(memory.clone());
+    let response = router.oneshot(request).await?;
+    Ok(response.map(|body| ChargedBody::new(body, account, None)))
 }

@@ -9,37 +9,32 @@
 //! Health and readiness are separate because a node that has lost its majority is alive but not ready, and
 //! restarting it would only make things worse.
 
-use std::future::Future;
-use std::io;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use quorate_node::listener::Listener;
+use quorate_node::listener::{Listener, Task};
 use quorate_node::types::Role;
-use quorate_node::{Broker, BrokerError};
+use quorate_node::{Broker, Class};
 
 mod connections;
 mod exposition;
 
-pub use connections::{Client, serve_router};
+pub use connections::{Client, RequestMemory, authorization, serve_router};
 
 /// Answers on `listener` until `shutdown` resolves.
-///
-/// # Errors
-///
-/// When the listener itself fails.
-pub async fn serve(
-    listener: Listener,
-    broker: Broker,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let service = router(Arc::new(broker.clone()))
-        .merge(Router::new().route("/metrics", get(metrics)).with_state(broker));
-    serve_router(listener, service, shutdown).await
+#[inline(never)]
+#[must_use]
+pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
+    let service = router(Arc::new(broker.clone())).merge(
+        Router::new()
+            .route("/metrics", get(metrics))
+            .with_state(broker.clone()),
+    );
+    serve_router(listener, broker, service, shutdown)
 }
 
 /// What the pages need to know about a node.
@@ -70,20 +65,18 @@ async fn ready(State(node): State<Arc<dyn Vitals>>) -> impl IntoResponse {
 
 async fn metrics(
     State(broker): State<Broker>,
-    ConnectInfo(client): ConnectInfo<Client>,
+    Extension(client): Extension<Arc<Client>>,
     headers: HeaderMap,
 ) -> Response {
-    let allowed = async || {
-        broker
-            .login(&client.credentials(&headers), client.origin)
-            .await?
-            .require_role(Role::Monitor)
-    };
+    let allowed = async || client.login(&headers).await?.broker.require_role(Role::Monitor);
     // Until authentication is enabled, the page is open even to a scraper that sends credentials for a proxy.
     if broker.require_role(Role::Monitor).is_err() {
         match allowed().await {
             Ok(()) => {}
-            Err(error @ BrokerError::AccessRefused(_)) => {
+            Err(error) if error.reason().class().is_passing() => {
+                return (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response();
+            }
+            Err(error) if error.reason().class() == Class::Denied => {
                 return (StatusCode::FORBIDDEN, format!("{error}\n")).into_response();
             }
             Err(error) => {

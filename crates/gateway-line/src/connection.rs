@@ -2,21 +2,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write as _;
-use std::net::SocketAddr;
+
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_node::access::{LOGIN_BYTES_MAX, LOGIN_WITHIN, Origin};
+use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::broker::{Publication, Publish, Published};
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::connection::{Availability, Connection as Handle, Pending, Subscription};
+use quorate_node::connection::{Availability, Connection as Handle, Pending};
 use quorate_node::content::Content;
-use quorate_node::listener::{Accepted, Buffered, Step};
-use quorate_node::session::Event;
+use quorate_node::session::{Event, Leases, Subscription};
+use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::{ConsumerId, Rejection, Reply, Role, Settlement, Target, Token, Verdict};
 use quorate_node::{Broker, BrokerError, Reason};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use crate::request::{self, Request, encode, invalid};
 
@@ -31,8 +30,7 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 struct Connection {
     socket: Buffered,
     broker: Broker,
-    origin: Origin,
-    certificate_name: Option<String>,
+
     /// None until it has logged in.
     handle: Option<Handle>,
     answers: VecDeque<Answer>,
@@ -58,22 +56,17 @@ enum End {
     Refused(Reason, String),
 }
 
-pub(crate) async fn serve(socket: Accepted, address: SocketAddr, broker: Broker) {
+pub(crate) async fn serve(socket: Socket) {
     let mut connection = Box::new(Connection {
-        certificate_name: socket.certificate_name().map(str::to_owned),
+        broker: socket.broker().clone(),
         socket: Buffered::new(socket),
-        broker,
-        origin: Origin {
-            protocol: "line",
-            address,
-        },
         handle: None,
         answers: VecDeque::new(),
         subscriptions: 0,
         held: BTreeMap::new(),
         deliveries: 0,
     });
-    if connection.certificate_name.is_some() || connection.broker.require_role(Role::User).is_ok() {
+    if connection.broker.certificate_name().is_some() || connection.broker.require_role(Role::User).is_ok() {
         // A failure is repeated, and told, at the first request.
         let _ = Box::pin(connection.login(None)).await;
     }
@@ -83,14 +76,12 @@ pub(crate) async fn serve(socket: Accepted, address: SocketAddr, broker: Broker)
 
 impl Connection {
     async fn run(&mut self) -> Result<std::convert::Infallible, End> {
-        let login_by = Instant::now() + LOGIN_WITHIN;
         loop {
             self.write_answers();
             self.take_requests().await?;
-            self.write_answers();
-            self.deliver().await?;
+            self.deliver()?;
             let mut availability = self.handle.as_ref().map(Handle::availability);
-            if let Some(Availability::Closed(why)) =
+            if let Some(Availability::Closed(_, why)) =
                 availability.as_mut().map(|now| now.borrow_and_update().clone())
             {
                 return Err(End::Refused(Reason::SessionLost, why));
@@ -98,20 +89,17 @@ impl Connection {
             let (may_read, can_deliver) = (self.answers.len() < IN_FLIGHT_MAX, self.socket.can_deliver());
             tokio::select! {
                 Some(()) = async { self.answers.front_mut()?.wait().await; Some(()) } => {}
-                Some(()) = async { self.handle.as_ref()?.wait_for_event().await; Some(()) }, if can_deliver => {}
+                Some(()) = async { self.handle.as_mut()?.wait_for_event(can_deliver).await; Some(()) } => {}
                 Some(_) = async { Some(watch::Receiver::changed(availability.as_mut()?).await) } => {}
-                () = tokio::time::sleep_until(login_by), if self.handle.is_none() => {
-                    return Err(End::Refused(Reason::LoginRefused, format!("no AUTH within {LOGIN_WITHIN:?}")));
-                }
                 step = self.socket.step(may_read) => if step == Step::Closed {
-                    return Err(End::Closed);
+                    return Err(self.socket.control().closed().cloned().map_or(End::Closed, End::from));
                 },
             }
         }
     }
 
     async fn take_requests(&mut self) -> Result<(), End> {
-        loop {
+        while !self.socket.is_output_full() {
             let limit = if self.handle.is_some() {
                 BODY_BYTES_MAX
             } else {
@@ -131,7 +119,9 @@ impl Connection {
             };
             self.answers
                 .push_back(answer.unwrap_or_else(|error| Answer::Known(Err(error))));
+            self.write_answers();
         }
+        Ok(())
     }
 
     async fn on_request(&mut self, request: Request) -> Result<Answer, BrokerError> {
@@ -162,10 +152,7 @@ impl Connection {
     }
 
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
-        let (broker, vhost) = self
-            .broker
-            .login_to_vhost(password, self.certificate_name.as_deref(), self.origin)
-            .await?;
+        let (broker, vhost) = self.broker.login_to_vhost(password).await?;
         self.handle = Some(broker.connect(vhost, String::new()).await?);
         Ok(())
     }
@@ -228,10 +215,12 @@ impl Connection {
                     consumer,
                     queue,
                     credit,
-                    lease: None,
+                    leases: Leases::Held {
+                        timeout: None,
+                        is_exclusive: false,
+                    },
                     name,
                     priority: 0,
-                    exclusive: false,
                 })
                 .await
         };
@@ -259,18 +248,15 @@ impl Connection {
         ))
     }
 
-    async fn deliver(&mut self) -> Result<(), End> {
+    fn deliver(&mut self) -> Result<(), End> {
         let Some(handle) = &mut self.handle else {
             return Ok(());
         };
-        if handle.is_detached() {
-            self.socket.during(Box::pin(handle.reattach())).await?;
-        }
         while self.socket.can_deliver()
             && let Some(event) = handle.next_event()
         {
-            let leased = match event {
-                Event::Deliver { leased, .. } => leased,
+            let (leased, Content { body, dedup_id, .. }) = match event {
+                Event::Deliver { leased, content, .. } => (leased, content),
                 // There is no line for it that a client would not take for an answer.
                 Event::Cancelled { queue, .. } => {
                     return Err(End::Refused(
@@ -278,9 +264,6 @@ impl Connection {
                         format!("queue {queue} was deleted"),
                     ));
                 }
-            };
-            let Some(Content { body, dedup_id, .. }) = handle.content(&leased).await else {
-                continue;
             };
             if self.held.len() == HELD_MAX {
                 return Err(End::Refused(
@@ -358,7 +341,7 @@ impl Connection {
                 "the last request is incomplete; a line, and a body, ends with a newline",
             ),
             End::Refused(reason, text) => {
-                tracing::info!(client = %self.origin.address, reason = ?text, "closing a line protocol connection");
+                tracing::info!(client = %self.socket.control().origin().address, reason = ?text, "closing a line protocol connection");
                 self.write_error(reason, &text);
             }
         }

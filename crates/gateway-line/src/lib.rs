@@ -26,6 +26,8 @@ const OPENING: Opening = Opening {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let serve = move |socket, address| connection::serve(socket, address, broker.clone());
-    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
+    let serve = |socket| -> Task { Box::pin(connection::serve(socket)) };
+    listener
+        .with_opening(OPENING)
+        .serve(broker, "line", shutdown, Box::new(serve))
 }

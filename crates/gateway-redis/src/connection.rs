@@ -1,15 +1,12 @@
 //! The loop of one connection, and the commands that are about the connection.
 
-use std::net::SocketAddr;
-
 use bytes::Bytes;
-use quorate_node::access::{LOGIN_BYTES_MAX, LOGIN_WITHIN, Origin};
+use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::listener::{Accepted, Buffered, Step};
 use quorate_node::pubsub::{Kind, PubSub};
+use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::Role;
 use quorate_node::{Broker, BrokerError};
-use tokio::time::Instant;
 
 use crate::clients::Listed;
 use crate::error::{Error, Result, shown};
@@ -26,24 +23,16 @@ pub(crate) struct Connection {
     /// None until it has logged in.
     pub(crate) handle: Option<PubSub>,
     broker: Broker,
-    origin: Origin,
-    certificate_name: Option<String>,
-    login_by: Instant,
 }
 
-pub(crate) async fn serve(socket: Accepted, address: SocketAddr, broker: Broker, listed: Listed) {
+pub(crate) async fn serve(socket: Socket, listed: Listed) {
+    let (broker, address) = (socket.broker().clone(), socket.control().origin().address);
     let mut connection = Connection {
-        certificate_name: socket.certificate_name().map(str::to_owned),
         socket: Buffered::new(socket),
         is_resp3: false,
         listed,
         handle: None,
         broker,
-        origin: Origin {
-            protocol: "redis",
-            address,
-        },
-        login_by: Instant::now() + LOGIN_WITHIN,
     };
     // A failure is repeated, and told, at the first command.
     let _ = connection.login_without_password().await;
@@ -90,11 +79,11 @@ impl Connection {
                 Some(()) = async { self.handle.as_ref()?.wait(can_deliver).await; Some(()) } => {}
                 Some(_) = async { Some(availability.as_mut()?.changed().await) } => {}
                 () = self.listed.killed() => return Ok(()),
-                () = tokio::time::sleep_until(self.login_by), if self.handle.is_none() => {
-                    return Err(Error(format!("NOAUTH no AUTH within {LOGIN_WITHIN:?}")));
-                }
                 step = self.socket.step(true) => if step == Step::Closed {
-                    return Ok(());
+                    return match self.socket.control().closed() {
+                        Some(BrokerError::LoginRefused(why)) => Err(Error(format!("NOAUTH {why}"))),
+                        closed => closed.map_or(Ok(()), |why| Err(why.clone().into())),
+                    };
                 },
             }
         }
@@ -141,7 +130,7 @@ impl Connection {
             // Channels do not belong to a database, and there are no keys to flush.
             (b"SELECT", [_]) | (b"FLUSHDB", _) => self.reply().simple("OK"),
             (b"RESET", []) => {
-                (self.handle, self.is_resp3, self.login_by) = (None, false, Instant::now() + LOGIN_WITHIN);
+                (self.handle, self.is_resp3) = (None, false);
                 self.listed.reset();
                 let _ = self.login_without_password().await;
                 self.reply().simple("RESET");
@@ -223,17 +212,14 @@ impl Connection {
         if self.handle.is_some() {
             return Ok(());
         }
-        if self.certificate_name.is_none() && self.broker.require_role(Role::User).is_err() {
+        if self.broker.certificate_name().is_none() && self.broker.require_role(Role::User).is_err() {
             return Err(Error("NOAUTH Authentication required.".to_owned()));
         }
         Ok(Box::pin(self.login(None)).await?)
     }
 
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
-        let (broker, vhost) = self
-            .broker
-            .login_to_vhost(password, self.certificate_name.as_deref(), self.origin)
-            .await?;
+        let (broker, vhost) = self.broker.login_to_vhost(password).await?;
         self.listed
             .set_owner(self.handle.insert(broker.connect_pubsub(vhost).await?).client());
         Ok(())

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 use quorate_node::Broker;
 use quorate_node::listener::{Listener, Opening, Task};
+use quorate_node::socket::Socket;
 
 const OPENING: Opening = Opening {
     is_complete: None,
@@ -34,7 +35,11 @@ const OPENING: Opening = Opening {
 #[inline(never)]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
     let clients = Arc::new(clients::Clients::default());
-    let serve =
-        move |socket, address| connection::serve(socket, address, broker.clone(), clients.add(address));
-    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
+    let serve = move |socket: Socket| -> Task {
+        let listed = clients.add(socket.control().origin().address);
+        Box::pin(connection::serve(socket, listed))
+    };
+    listener
+        .with_opening(OPENING)
+        .serve(broker, "redis", shutdown, Box::new(serve))
 }

@@ -12,7 +12,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use quorate_client::Reason;
+use quorate_node::Reason;
 use quorate_node::types::Role;
 
 use crate::Web;
@@ -92,7 +92,15 @@ impl Sites {
 }
 
 /// A layer around all routes.
-pub(crate) async fn guard(State(web): State<Arc<Web>>, request: Request, next: Next) -> Result<Response> {
+pub(crate) async fn guard(State(web): State<Arc<Web>>, mut request: Request, next: Next) -> Result<Response> {
+    // HTTP/2 has the host in the target and not in a header. In HTTP/1.1 too the target takes precedence.
+    if let Some(host) = request
+        .uri()
+        .authority()
+        .and_then(|host| host.as_str().parse().ok())
+    {
+        request.headers_mut().insert(header::HOST, host);
+    }
     let headers = request.headers();
     let (host, origin) = (text(headers, "host"), headers.get(header::ORIGIN).cloned());
     if headers.contains_key(header::HOST)

@@ -1,22 +1,21 @@
-//! The login and the vhost of a request, and the client that acts for them.
+//! The login and the vhost of a request, and the handle or the client that acts for them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use parking_lot::Mutex;
-use quorate_client::{Client, Reason};
-use quorate_gateway_http::Client as Peer;
-use quorate_node::Broker;
-use quorate_node::access::Credentials;
+use quorate_client::Client;
+use quorate_gateway_http::{Client as Peer, authorization};
+use quorate_node::access::{Credentials, LoggedIn};
+use quorate_node::connection::Connection;
 use quorate_node::relay::RelayedClient;
-use quorate_node::types::VhostName;
+use quorate_node::types::{ExchangeName, QueueName, VhostName};
+use quorate_node::{Broker, BrokerError, Reason};
 use serde::Deserialize;
-use tokio::io::DuplexStream;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::Web;
@@ -27,25 +26,25 @@ const CALL_WITHIN: Duration = Duration::from_secs(15);
 /// Most clients that are kept for further requests, and for how long.
 const CLIENTS_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_secs(30);
-const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Dropping it breaks its connections. What its consumers hold then counts as failed attempts, as for any worker that
-/// crashes, so it has to be dropped before them, unless they were closed.
-pub(crate) struct OwnClient {
-    _alive: watch::Sender<()>,
-    pub(crate) client: Client,
+/// The node's handle for the sender of a request, in the vhost that the query names. It publishes, leases and settles.
+pub(crate) struct Messenger {
+    pub(crate) broker: Broker,
+    pub(crate) vhost: VhostName,
 }
 
-/// A client that acts for the sender of a request, in the vhost that the query names.
+/// A client that administers the vhost that the query names, for the sender of a request.
 pub(crate) struct Caller(pub(crate) Client);
+
+/// A client for the calls that concern no vhost. They do not count against connection quotas, so a quota can be lifted.
+pub(crate) struct ClusterCaller(pub(crate) Client);
 
 /// Who has connected, before a login.
 pub(crate) struct Visitor {
     pub(crate) web: Arc<Web>,
-    peer: Peer,
+    pub(crate) peer: Arc<Peer>,
     pub(crate) vhost: String,
-    /// What the request has shown.
-    pub(crate) credentials: Credentials,
+    authorization: Option<Vec<u8>>,
 }
 
 /// Requests of one caller share a client: each new one costs connections, and an entry in the replicated state.
@@ -71,21 +70,39 @@ impl FromRequestParts<Arc<Web>> for Visitor {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Self> {
-        let Some(ConnectInfo(peer)) = parts.extensions.get::<ConnectInfo<Peer>>().cloned() else {
+        let Some(peer) = parts.extensions.get::<Arc<Peer>>().cloned() else {
             return Err(Problem::new(Reason::Internal, "the request has no connection"));
         };
         let InVhost { vhost } =
             serde_html_form::from_str(parts.uri.query().unwrap_or_default()).map_err(Problem::invalid)?;
         Ok(Self {
             web: web.clone(),
-            credentials: peer.credentials(&parts.headers),
+            authorization: authorization(&parts.headers).map(<[u8]>::to_vec),
             peer,
             vhost: vhost.unwrap_or_else(|| "/".to_owned()),
         })
     }
 }
 
+impl FromRequestParts<Arc<Web>> for Messenger {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Self> {
+        Visitor::from_request_parts(parts, web).await?.enter().await
+    }
+}
+
 impl FromRequestParts<Arc<Web>> for Caller {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Self> {
+        let visitor = Visitor::from_request_parts(parts, web).await?;
+        visitor.enter().await?;
+        visitor.login().await.map(Self)
+    }
+}
+
+impl FromRequestParts<Arc<Web>> for ClusterCaller {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, web: &Arc<Web>) -> Result<Self> {
@@ -97,14 +114,56 @@ impl FromRequestParts<Arc<Web>> for Caller {
     }
 }
 
+impl Messenger {
+    pub(crate) fn queue(&self, name: &str) -> Result<QueueName> {
+        Ok(QueueName::in_vhost(&self.vhost, name).map_err(|error| invalid("queue", &error))?)
+    }
+
+    pub(crate) fn exchange(&self, name: &str) -> Result<ExchangeName> {
+        Ok(ExchangeName::in_vhost(&self.vhost, name).map_err(|error| invalid("exchange", &error))?)
+    }
+}
+
 impl Visitor {
+    pub(crate) fn credentials(&self) -> Credentials {
+        self.peer.logins.credentials(self.authorization.as_deref())
+    }
+
+    pub(crate) async fn logged_in(&self) -> Result<Arc<LoggedIn>> {
+        Ok(self.peer.logins.login(self.authorization.as_deref()).await?)
+    }
+
+    /// This node's handle for the caller, for reads that any node serves.
+    pub(crate) async fn broker(&self) -> Result<Broker> {
+        Ok(self.logged_in().await?.broker.clone())
+    }
+
+    /// Logs in, and counts the socket against the quotas of the vhost and the user.
+    pub(crate) async fn enter(&self) -> Result<Messenger> {
+        let (login, vhost) = (self.logged_in().await?, vhost_name(&self.vhost)?);
+        login.enter(&vhost).await?;
+        Ok(Messenger {
+            broker: login.on_any_node(),
+            vhost,
+        })
+    }
+
+    /// A connection for one event stream or WebSocket.
+    pub(crate) async fn connect(&self, login: &LoggedIn) -> Result<Connection, BrokerError> {
+        self.peer.logins.leave_vhosts();
+        login
+            .broker
+            .connect(vhost_name(&self.vhost)?, String::new())
+            .await
+    }
+
     /// A client that is shared with the caller's other requests.
     pub(crate) async fn login(&self) -> Result<Client> {
         let key = self.check().await?;
         let mut clients = self.web.clients.0.lock();
         let client = match clients.remove(&key) {
             Some((client, _)) => client,
-            None => self.new_client(&key, |relay| relay)?,
+            None => self.new_client(&key)?,
         };
         if clients.len() >= CLIENTS_MAX
             && let Some(oldest) = clients
@@ -118,56 +177,27 @@ impl Visitor {
         Ok(client)
     }
 
-    /// A client for one stream or WebSocket.
-    pub(crate) async fn login_alone(&self) -> Result<OwnClient> {
-        let (alive, ended) = watch::channel(());
-        let client = self.new_client(&self.check().await?, move |mut relay| {
-            let ((near, mut far), mut ended) = (tokio::io::duplex(BUFFER_BYTES), ended.clone());
-            tokio::spawn(async move {
-                tokio::select! {
-                    biased;
-                    _ = ended.changed() => {}
-                    _ = tokio::io::copy_bidirectional(&mut far, &mut relay) => {}
-                }
-            });
-            near
-        })?;
-        Ok(OwnClient {
-            _alive: alive,
-            client,
-        })
-    }
-
-    /// This node's handle for the caller, for reads that any node serves.
-    pub(crate) async fn broker(&self) -> Result<Broker> {
-        Ok(Box::pin(self.web.broker.login(&self.credentials, self.peer.origin)).await?)
-    }
-
     /// This node checks the credentials first, so that wrong ones cost no connection, and no body is read for them.
     async fn check(&self) -> Result<Key> {
-        self.broker().await?;
-        let (user, secret) = match &self.credentials {
-            Credentials::Password(user, password) => (Some(user.clone()), Some(password.0.clone())),
-            Credentials::Token(token) => (None, Some(token.0.clone())),
+        self.logged_in().await?;
+        let (user, secret) = match self.credentials() {
+            Credentials::Password(user, password) => (Some(user), Some(password.0)),
+            Credentials::Token(token) => (None, Some(token.0)),
             Credentials::None | Credentials::Certificate(_) | Credentials::Foreign => (None, None),
         };
         Ok(Key {
-            ip: self.peer.origin.address.ip(),
-            certificate_name: self.peer.certificate_name.clone(),
+            ip: self.peer.socket.origin().address.ip(),
+            certificate_name: self.peer.socket.certificate_name().map(str::to_owned),
             user,
             secret,
             vhost: self.vhost.clone(),
         })
     }
 
-    fn new_client(
-        &self,
-        key: &Key,
-        wrap: impl Fn(DuplexStream) -> DuplexStream + Clone + Send + Sync + 'static,
-    ) -> Result<Client> {
+    fn new_client(&self, key: &Key) -> Result<Client> {
         let broker = self.web.broker.clone();
         let client = RelayedClient {
-            address: self.peer.origin.address,
+            address: self.peer.socket.origin().address,
             certificate_name: key.certificate_name.clone(),
         };
         let builder = Client::builder()
@@ -180,8 +210,8 @@ impl Visitor {
             (_, None) => builder,
         };
         let connect = move |address: String| {
-            let (broker, client, wrap) = (broker.clone(), client.clone(), wrap.clone());
-            async move { broker.open_relay(&address, client).await.map(wrap) }
+            let (broker, client) = (broker.clone(), client.clone());
+            async move { broker.open_relay(&address, client).await }
         };
         Ok(builder.connector(connect).connect_lazy()?)
     }
@@ -189,9 +219,20 @@ impl Visitor {
 
 /// Fails unless the vhost exists and the caller may use it.
 pub(crate) async fn existing_vhost(broker: &Broker, name: &str) -> Result<VhostName> {
-    let vhost = VhostName::new(name).map_err(|error| Problem::invalid(format_args!("vhost: {error}")))?;
+    let vhost = vhost_name(name)?;
     broker.check_vhost(&vhost).await?;
     Ok(vhost)
+}
+
+fn vhost_name(name: &str) -> Result<VhostName, BrokerError> {
+    VhostName::new(name).map_err(|error| invalid("vhost", &error))
+}
+
+fn invalid(field: &'static str, problem: &dyn ToString) -> BrokerError {
+    BrokerError::Invalid {
+        field,
+        problem: problem.to_string(),
+    }
 }
 
 impl Clients {

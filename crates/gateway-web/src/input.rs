@@ -1,13 +1,16 @@
 //! Queries and bodies. A parameter or a field that is not known is refused, so that a misspelt one is not ignored.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use quorate_client::Reason;
+use quorate_gateway_http::{Client as Peer, RequestMemory};
 use quorate_node::config::BODY_BYTES_MAX;
+use quorate_node::memory::{Account, Use};
+use quorate_node::{BrokerError, Reason};
 use serde::de::DeserializeOwned;
 
 use crate::problem::{Problem, Result};
@@ -43,7 +46,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Input<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self> {
-        let body = read(request, JSON_BYTES_MAX).await?;
+        let body = read(request, JSON_BYTES_MAX, count_fields).await?;
         let parsed = serde_json::from_slice(if body.is_empty() { b"{}" } else { &body });
         parsed
             .map(Self)
@@ -55,11 +58,15 @@ impl<S: Sync> FromRequest<S> for Raw {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self> {
-        read(request, BODY_BYTES_MAX).await.map(Self)
+        read(request, BODY_BYTES_MAX, |_| 0).await.map(Self)
     }
 }
 
-async fn read(request: Request, bytes_max: usize) -> Result<Bytes> {
+/// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
+async fn read(request: Request, bytes_max: usize, count_fields: fn(&[u8]) -> usize) -> Result<Bytes> {
+    let (account, memory) =
+        memory_of(&request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
+    let mut received = account.charge(Use::Input, 0);
     let too_large = || {
         Problem::new(
             Reason::MessageTooLarge,
@@ -75,12 +82,43 @@ async fn read(request: Request, bytes_max: usize) -> Result<Bytes> {
         .await
         .map_err(paused)?
     {
-        body.extend_from_slice(&part.map_err(Problem::invalid)?);
-        if body.len() > bytes_max {
+        let part = part.map_err(Problem::invalid)?;
+        if body.len() + part.len() > bytes_max {
             return Err(too_large());
         }
+        // The connection is not read meanwhile, so its end would go unnoticed.
+        let has_space = tokio::time::timeout(PAUSE_MAX, account.wait_for_space(Use::Input, part.len())).await;
+        has_space.map_err(|_| BrokerError::Overloaded)?;
+        body.extend_from_slice(&part);
+        received.set(body.len());
     }
+    memory.hold(account.charge(Use::Work, 2 * body.len()));
+    memory.hold(account.charge_fields(count_fields(&body))?);
     Ok(body.into())
+}
+
+fn memory_of(request: &Request) -> Option<(Arc<Account>, RequestMemory)> {
+    let extensions = request.extensions();
+    Some((
+        extensions.get::<Arc<Peer>>()?.socket.account().clone(),
+        extensions.get().cloned()?,
+    ))
+}
+
+/// The fields that a JSON text counts for, without parsing it. An object takes as much memory as several values.
+pub(crate) fn count_fields(json: &[u8]) -> usize {
+    let (mut fields, mut is_in_string, mut is_escaped) = (0, false, false);
+    for byte in json {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => is_escaped = is_in_string,
+            b',' | b'[' if !is_in_string => fields += 2,
+            b'{' if !is_in_string => fields += 16,
+            _ => {}
+        }
+    }
+    fields
 }
 
 /// A duration as JSON has it.
@@ -110,4 +148,17 @@ pub(crate) fn header_pair(pair: &str) -> Result<(String, String)> {
         .split_once('=')
         .ok_or_else(|| Problem::invalid("header: write name=value"))?;
     Ok((name.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_is_outside_strings_counts_as_fields() {
+        assert_eq!(
+            count_fields(br#"{"body":"{[,\"{[,\\","tokens":["a","b"]}"#),
+            16 + 3 * 2
+        );
+    }
 }

@@ -1,17 +1,17 @@
 //! The HTTP API: `/topics/NAME`, `/api/v1`, server-sent events and a WebSocket. `docs/http.md` describes it.
 //!
-//! Like the command line, it makes its calls through a [`quorate_client::Client`], whose
-//! connections are [relayed](quorate_node::relay) to this node and to the others. So every node serves, a leader change is
-//! a pause, each call is checked by the node that executes it, and the answers are the command line's JSON.
+//! Every node serves it. Publishes, leases, settlements and streams use the node's handle, which forwards them to the
+//! leader. Administration goes through a [`quorate_client::Client`], as on the command line, whose connections are
+//! [relayed](quorate_node::relay) to this node and to the others. The answers are the command line's JSON.
 //!
 //! | file | what it is |
 //! | --- | --- |
 //! | `browsers` | which web pages may call: `Origin`, `Host`, CORS |
-//! | `caller` | the login and the vhost of a request, and the client that acts for them |
+//! | `caller` | the login and the vhost of a request, and the handle or client that acts for them |
 //! | `input` | queries and JSON bodies |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
-//! | `socket` | the WebSocket |
+//! | `socket`, `frames` | the WebSocket's requests, and its frames |
 //! | `management` | the read-only part of RabbitMQ's management API |
 //! | `dashboard` | the files of the dashboard |
 
@@ -23,6 +23,7 @@ mod api;
 mod browsers;
 mod caller;
 mod dashboard;
+mod frames;
 mod input;
 mod management;
 mod problem;
@@ -38,8 +39,6 @@ use tokio::sync::watch;
 
 pub use self::browsers::Sites;
 
-/// When the node shuts down, requests have this long to end.
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 /// A client that does not take a message within this time is dropped.
 const SEND_WITHIN: Duration = Duration::from_secs(60);
 
@@ -71,11 +70,15 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
             shutdown.await;
             web.is_stopping.send_replace(true);
             web.clients.clear();
-            tokio::time::sleep(SHUTDOWN_GRACE).await;
         };
+        let serve = quorate_gateway_http::serve_router(
+            listener,
+            web.broker.clone(),
+            router,
+            Box::pin(web.stopping()),
+        );
         tokio::select! {
-            _ = quorate_gateway_http::serve_router(listener, router, web.stopping()) => {}
-            () = stop => {}
+            _ = futures_util::future::join(serve, stop) => {}
             () = web.clients.expire() => {}
         }
     })

@@ -6,8 +6,8 @@ use std::fmt::Display;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use quorate_client::{Error, Reason};
-use quorate_node::BrokerError;
+use quorate_client::Error;
+use quorate_node::{BrokerError, Class, Reason};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -34,21 +34,19 @@ pub(crate) struct Problem {
 }
 
 fn status(reason: Reason) -> StatusCode {
-    use Reason::*;
-    match reason {
-        InvalidArgument | HeadersTooLarge => StatusCode::BAD_REQUEST,
-        LoginRefused => StatusCode::UNAUTHORIZED,
-        AccessRefused => StatusCode::FORBIDDEN,
-        QueueNotFound | ExchangeNotFound | MessageNotFound | VhostNotFound | UserNotFound => {
-            StatusCode::NOT_FOUND
+    match (reason, reason.class()) {
+        (Reason::MessageTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
+        (Reason::LimitExceeded | Reason::ConsumerCancelled, _) | (_, Class::Exists | Class::Conflict) => {
+            StatusCode::CONFLICT
         }
-        MessageTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        QueueFull | Overloaded | ResourcesLow => StatusCode::TOO_MANY_REQUESTS,
-        NotLeader | NoLeader | ShuttingDown | UpgradePending => StatusCode::SERVICE_UNAVAILABLE,
-        UnknownOutcome => StatusCode::GATEWAY_TIMEOUT,
-        Internal | Other => StatusCode::INTERNAL_SERVER_ERROR,
-        // The request is well-formed, and the state does not allow it.
-        _ => StatusCode::CONFLICT,
+        (_, Class::Invalid) => StatusCode::BAD_REQUEST,
+        (_, Class::Unauthenticated) => StatusCode::UNAUTHORIZED,
+        (_, Class::Denied) => StatusCode::FORBIDDEN,
+        (_, Class::NotFound) => StatusCode::NOT_FOUND,
+        (_, Class::Exhausted) => StatusCode::TOO_MANY_REQUESTS,
+        (_, Class::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
+        (_, Class::Unknown) => StatusCode::GATEWAY_TIMEOUT,
+        (_, Class::Internal) => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }
 
@@ -65,7 +63,7 @@ impl Problem {
         Self {
             title: status.canonical_reason().unwrap_or_default(),
             status: status.as_u16(),
-            reason: reason.as_str(),
+            reason: reason.name(),
             detail,
             retryable: matches!(status.as_u16(), 429 | 503 | 504),
             may_have_applied: reason == Reason::UnknownOutcome,
@@ -79,28 +77,32 @@ impl From<Error> for Problem {
         match error {
             Error::Refused(refusal) => Self {
                 context: refusal.context,
-                ..Self::new(refusal.reason, refusal.message)
+                ..Self::new(
+                    Reason::named(refusal.reason.as_str()).unwrap_or(Reason::Internal),
+                    refusal.message,
+                )
             },
             Error::Invalid(problem) => Self::invalid(problem),
             Error::Unknown { .. } => Self::new(Reason::UnknownOutcome, error.to_string()),
-            _ => Self::new(Reason::NoLeader, error.to_string()),
+            Error::Unreachable { .. } => Self::new(Reason::NoLeader, error.to_string()),
+            _ => Self::new(Reason::Internal, error.to_string()),
         }
     }
 }
 
-/// Of a login or a read, which is all that this gateway asks of its own node.
 impl From<BrokerError> for Problem {
     fn from(error: BrokerError) -> Self {
-        let reason = match error.reason() {
-            quorate_node::Reason::LoginRefused => Reason::LoginRefused,
-            quorate_node::Reason::AccessRefused => Reason::AccessRefused,
-            quorate_node::Reason::VhostNotFound => Reason::VhostNotFound,
-            quorate_node::Reason::QueueNotFound => Reason::QueueNotFound,
-            quorate_node::Reason::UpgradePending => Reason::UpgradePending,
-            quorate_node::Reason::Overloaded => Reason::Overloaded,
-            _ => Reason::NoLeader,
+        let (reason, detail) = match &error {
+            // An HTTP client has no request id to repeat, and cannot follow the native API's redirect.
+            BrokerError::Unknown(why) => (Reason::UnknownOutcome, format!("the outcome is unknown: {why}")),
+            BrokerError::NotLeader(_) => (Reason::NoLeader, error.to_string()),
+            _ => (error.reason(), error.to_string()),
         };
-        Self::new(reason, error.to_string())
+        Self {
+            context: error.context(),
+            may_have_applied: error.may_have_applied(),
+            ..Self::new(reason, detail)
+        }
     }
 }
 

@@ -4,37 +4,41 @@
 //! wants to recognize the answer. Requests are executed one after the other.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::task::Poll;
+use std::sync::Arc;
 use std::time::Duration;
 
-use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
-use axum::response::Response;
-use futures_util::future::join_all;
-use futures_util::{SinkExt as _, StreamExt as _};
-use quorate_client::{Consumer, Reason};
-use quorate_node::access::{Credentials, LOGIN_WITHIN};
-use quorate_node::types::{Role, Secret};
-use serde::Deserialize;
+use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, LoggedIn};
+use quorate_node::connection::{Availability, Connection as Handle};
+use quorate_node::memory::Use;
+use quorate_node::session::Event;
+use quorate_node::types::{ConsumerId, Role, Secret};
+use quorate_node::{BrokerError, Class, Reason};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::SEND_WITHIN;
-use crate::api::consume::{Action, Settle, Subscription};
+use crate::api::consume::{Action, Delivered, Settle, Subscription};
 use crate::api::publish::Publish;
-use crate::caller::{OwnClient, Visitor};
-use crate::input::JSON_BYTES_MAX;
+use crate::caller::{Messenger, Visitor};
+use crate::frames::{End, Frames, Upgrade};
+use crate::input::count_fields;
 use crate::problem::{Problem, Result};
 
 const SUBSCRIPTIONS_MAX: usize = 100;
-/// A ping keeps proxies from closing an idle connection, and finds a client that has gone.
-const PING_EVERY: Duration = Duration::from_secs(20);
+/// How often a socket without a connection to its vhost checks its login.
+const RECHECK_EVERY: Duration = Duration::from_secs(1);
+/// How long a socket that ends waits for the release of its leases.
+const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 
 struct Connection {
     visitor: Visitor,
-    /// None until it has logged in. It is dropped before the consumers.
-    client: Option<OwnClient>,
-    consumers: BTreeMap<String, Consumer>,
+    /// None until it has logged in.
+    login: Option<Arc<LoggedIn>>,
+    /// None while its user may not use the vhost.
+    handle: Option<Handle>,
+    queues: BTreeMap<ConsumerId, String>,
+    last_consumer: u32,
 }
 
 /// A `user` with a `password`, or a `token`.
@@ -46,123 +50,176 @@ struct Login {
     token: Option<String>,
 }
 
+#[derive(Serialize)]
+struct Pushed {
+    delivery: Delivered,
+}
+
 /// Open a WebSocket to publish, subscribe and settle.
 #[utoipa::path(get, path = "/api/v1/ws", operation_id = "websocket", responses((status = 101, description = "The WebSocket.")))]
-pub(crate) async fn open(visitor: Visitor, upgrade: WebSocketUpgrade) -> Result<Response> {
+pub(crate) async fn open(visitor: Visitor, upgrade: Upgrade) -> Result<axum::response::Response> {
     // A page cannot set headers on a WebSocket, so it may log in with its first message.
-    let logs_in_later = matches!(visitor.credentials, Credentials::None)
+    let logs_in_later = matches!(visitor.credentials(), Credentials::None)
         && visitor.web.broker.require_role(Role::User).is_err();
-    let client = if logs_in_later {
+    let login = if logs_in_later {
         None
     } else {
-        Some(visitor.login_alone().await?)
+        Some(visitor.logged_in().await?)
     };
-    let connection = Connection {
+    let socket = visitor.peer.socket.clone();
+    let mut connection = Connection {
         visitor,
-        client,
-        consumers: BTreeMap::new(),
+        login: None,
+        handle: None,
+        queues: BTreeMap::new(),
+        last_consumer: 0,
     };
-    let upgrade = upgrade
-        .read_buffer_size(4096)
-        .max_frame_size(JSON_BYTES_MAX)
-        .max_message_size(JSON_BYTES_MAX);
-    Ok(upgrade.on_upgrade(|socket| Box::pin(connection.run(socket))))
+    if let Some(login) = login {
+        connection.set_login(login).await?;
+    }
+    Ok(upgrade.accept(socket, |frames| Box::pin(connection.run(frames))))
 }
 
 impl Connection {
-    async fn run(mut self, mut socket: WebSocket) {
-        let start = tokio::time::Instant::now();
-        let mut pings = tokio::time::interval_at(start + PING_EVERY, PING_EVERY);
-        let mut stopping = Box::pin(self.visitor.web.stopping());
-        loop {
-            let outgoing = tokio::select! {
-                incoming = socket.recv() => match incoming {
-                    Some(Ok(Message::Ping(_) | Message::Pong(_))) => continue,
-                    Some(Ok(Message::Close(_))) => break,
-                    Some(Ok(request)) => Message::text(Box::pin(self.answer(&request.into_data())).await.to_string()),
-                    None | Some(Err(_)) => return,
-                },
-                event = next_event(&mut self.consumers) => Message::text(event.to_string()),
-                _ = pings.tick() => Message::Ping(Default::default()),
-                () = tokio::time::sleep_until(start + LOGIN_WITHIN), if self.client.is_none() => break,
-                () = &mut stopping => break,
-            };
-            if !matches!(
-                tokio::time::timeout(SEND_WITHIN, socket.send(outgoing)).await,
-                Ok(Ok(()))
-            ) {
-                return;
-            }
+    async fn run(mut self, mut frames: Frames) {
+        let Err(end) = self.serve(&mut frames).await;
+        // Otherwise the connection is dropped, and its leases count as failed attempts.
+        if let (Some(mut handle), End::Closed(..)) = (self.handle.take(), &end) {
+            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
         }
-        join_all(
-            std::mem::take(&mut self.consumers)
-                .into_values()
-                .map(Consumer::close),
-        )
-        .await;
-        let _ = tokio::time::timeout(Duration::from_secs(1), socket.close()).await;
+        drop(self);
+        frames.close(end).await;
     }
 
-    async fn answer(&mut self, request: &[u8]) -> Value {
-        let (id, result) = match serde_json::from_slice::<Map<String, Value>>(request) {
-            Ok(mut fields) => (fields.remove("id"), self.execute(fields).await),
-            Err(error) => (
-                None,
-                Err(Problem::invalid(format_args!(
-                    "a request is a JSON object: {error}"
-                ))),
-            ),
+    async fn serve(&mut self, frames: &mut Frames) -> Result<std::convert::Infallible, End> {
+        let mut stopping = Box::pin(self.visitor.web.stopping());
+        loop {
+            let mut availability = self.handle.as_ref().map(Handle::availability);
+            if let Some(Availability::Closed(reason, text)) =
+                availability.as_mut().map(|now| now.borrow_and_update().clone())
+            {
+                self.end_subscriptions(frames, reason, text).await?;
+                continue;
+            }
+            let (can_deliver, has_handle) = (!frames.is_sending(), self.handle.is_some());
+            tokio::select! {
+                request = frames.step() => if let Some(request) = request? {
+                    let answer = self.answer(&request).await?;
+                    frames.send(&answer);
+                },
+                Some(()) = async { self.handle.as_mut()?.wait_for_event(can_deliver).await; Some(()) } => self.deliver(frames),
+                Some(_) = async { Some(availability.as_mut()?.changed().await) } => {}
+                () = tokio::time::sleep(RECHECK_EVERY), if !has_handle => {
+                    if let Some(Err(refused)) = self.login.as_ref().map(|login| login.broker.require_role(Role::User)) {
+                        return Err(End::Closed(CloseCode::Policy, refused.to_string()));
+                    }
+                }
+                () = &mut stopping => return Err(End::Closed(CloseCode::Away, BrokerError::ShuttingDown.to_string())),
+            }
+        }
+    }
+
+    fn deliver(&mut self, frames: &mut Frames) {
+        let (Some(handle), Some(login), false) = (&mut self.handle, &self.login, frames.is_sending()) else {
+            return;
         };
-        match result {
+        match handle.next_event() {
+            Some(Event::Deliver { leased, content, .. }) => frames.send(&Pushed {
+                delivery: Delivered::new(&login.broker, leased, content),
+            }),
+            Some(Event::Cancelled { consumer, queue }) => {
+                let problem = Problem::from(BrokerError::ConsumerCancelled(queue));
+                frames.send(&json!({ "unsubscribed": self.queues.remove(&consumer), "problem": problem }));
+            }
+            None => {}
+        }
+    }
+
+    /// The node has closed the connection. The socket stays open if only a permission or the vhost is gone.
+    async fn end_subscriptions(
+        &mut self,
+        frames: &mut Frames,
+        reason: Reason,
+        text: String,
+    ) -> Result<(), End> {
+        for queue in std::mem::take(&mut self.queues).into_values() {
+            frames.send(&json!({ "unsubscribed": queue, "problem": Problem::new(reason, &text) }));
+        }
+        match reason.class() {
+            Class::Denied | Class::NotFound => {}
+            Class::Unauthenticated => return Err(End::Closed(CloseCode::Policy, text)),
+            _ => return Err(End::Closed(CloseCode::Again, text)),
+        }
+        if let Some(mut handle) = self.handle.take() {
+            let _ = tokio::time::timeout(RELEASE_WITHIN, handle.close()).await;
+        }
+        Ok(())
+    }
+
+    async fn answer(&mut self, request: &[u8]) -> Result<Value, End> {
+        if self.login.is_none() && request.len() > LOGIN_BYTES_MAX {
+            return Err(End::too_large_before_login());
+        }
+        let account = self.visitor.peer.socket.account().clone();
+        let _parsed = account.charge(Use::Work, 2 * request.len());
+        let parse = || {
+            let charge = account.charge_fields(count_fields(request))?;
+            let not_an_object = |error| Problem::invalid(format_args!("a request is a JSON object: {error}"));
+            Ok((
+                serde_json::from_slice::<Map<String, Value>>(request).map_err(not_an_object)?,
+                charge,
+            ))
+        };
+        let (id, result) = match parse() {
+            Ok((mut fields, _charge)) => (fields.remove("id"), Box::pin(self.execute(fields)).await),
+            Err(problem) => (None, Err(problem)),
+        };
+        Ok(match result {
             Ok(result) => json!({ "id": id, "result": result }),
             Err(problem) => json!({ "id": id, "problem": problem }),
-        }
+        })
     }
 
     async fn execute(&mut self, mut fields: Map<String, Value>) -> Result<Value> {
         let op = text(&mut fields, "op")?;
         if op == "login" {
-            if !self.consumers.is_empty() {
-                return Err(Problem::invalid("login comes before subscribe"));
-            }
-            self.visitor.credentials = match parse(fields)? {
-                Login {
-                    user: Some(user),
-                    password: Some(password),
-                    token: None,
-                } => Credentials::Password(user, Secret(password.into())),
-                Login {
-                    user: None,
-                    password: None,
-                    token: Some(token),
-                } => Credentials::Token(Secret(token.into())),
-                _ => return Err(Problem::invalid("give a user and a password, or a token")),
-            };
-            self.client = Some(self.visitor.login_alone().await?);
-            return Ok(json!({}));
+            return self.log_in(parse(fields)?).await.map(|()| json!({}));
         }
-        let OwnClient { client, .. } = self
-            .client
-            .as_ref()
-            .ok_or_else(|| Problem::new(Reason::LoginRefused, "send the op login first"))?;
+        let login = self.login.clone();
+        let login = login.ok_or_else(|| Problem::new(Reason::LoginRefused, "send the op login first"))?;
+        let handle = match self.handle.take() {
+            Some(handle) => handle,
+            None => self.visitor.connect(&login).await?,
+        };
+        let handle = self.handle.insert(handle);
+        let messenger = Messenger {
+            broker: login.broker.on_any_node(),
+            vhost: handle.client().vhost.clone(),
+        };
         let action = match op.as_str() {
-            "publish" => return parse::<Publish>(fields)?.send(client).await,
+            "publish" => return parse::<Publish>(fields)?.send(&messenger).await,
             "subscribe" => {
                 let queue = text(&mut fields, "queue")?;
-                if self.consumers.contains_key(&queue) || self.consumers.len() == SUBSCRIPTIONS_MAX {
+                if self.queues.values().any(|known| *known == queue) || self.queues.len() == SUBSCRIPTIONS_MAX
+                {
                     let limit = format!(
                         "a WebSocket subscribes to at most {SUBSCRIPTIONS_MAX} queues, and to each once"
                     );
                     return Err(Problem::new(Reason::LimitExceeded, limit));
                 }
-                let consumer = parse::<Subscription>(fields)?.open(client, queue.clone()).await?;
-                self.consumers.insert(queue.clone(), consumer);
+                self.last_consumer = self.last_consumer.checked_add(1).unwrap_or(1);
+                let consumer = ConsumerId(self.last_consumer);
+                parse::<Subscription>(fields)?
+                    .open(handle, consumer, &queue)
+                    .await?;
+                self.queues.insert(consumer, queue.clone());
                 return Ok(json!({ "queue": queue }));
             }
             "unsubscribe" => {
                 let queue = text(&mut fields, "queue")?;
-                if let Some(consumer) = self.consumers.remove(&queue) {
-                    consumer.close().await;
+                if let Some((&consumer, _)) = self.queues.iter().find(|(_, known)| **known == queue) {
+                    self.queues.remove(&consumer);
+                    handle.unsubscribe(consumer).await?;
                 }
                 return Ok(json!({ "queue": queue }));
             }
@@ -177,30 +234,38 @@ impl Connection {
                 ));
             }
         };
-        parse::<Settle>(fields)?.send(action, client).await
+        parse::<Settle>(fields)?.send(action, &messenger.broker).await
     }
-}
 
-/// A delivery, or the end of a subscription. Cancel-safe. Of several queues that have one, the first by name is taken.
-async fn next_event(consumers: &mut BTreeMap<String, Consumer>) -> Value {
-    let (queue, next) = poll_fn(|context| {
-        let ready =
-            consumers
-                .iter_mut()
-                .find_map(|(queue, consumer)| match consumer.poll_next_unpin(context) {
-                    Poll::Ready(next) => Some((queue.clone(), next)),
-                    Poll::Pending => None,
-                });
-        ready.map_or(Poll::Pending, Poll::Ready)
-    })
-    .await;
-    let problem = match next {
-        Some(Ok(delivery)) => return json!({ "delivery": quorate_json::delivery(&delivery) }),
-        Some(Err(error)) => error.into(),
-        None => Problem::new(Reason::ConsumerCancelled, "the subscription has ended"),
-    };
-    consumers.remove(&queue);
-    json!({ "unsubscribed": queue, "problem": problem })
+    async fn log_in(&mut self, login: Login) -> Result<()> {
+        if !self.queues.is_empty() {
+            return Err(Problem::invalid("login comes before subscribe"));
+        }
+        let credentials = match (login.user, login.password, login.token) {
+            (Some(user), Some(password), None) => Credentials::Password(user, Secret(password.into())),
+            (None, None, Some(token)) => Credentials::Token(Secret(token.into())),
+            _ => return Err(Problem::invalid("give a user and a password, or a token")),
+        };
+        let broker = self.visitor.peer.logins.anonymous().login(&credentials).await?;
+        self.set_login(Arc::new(broker.into())).await
+    }
+
+    /// A user who may not use the vhost is logged in, and is refused at each request.
+    async fn set_login(&mut self, login: Arc<LoggedIn>) -> Result<()> {
+        self.handle = match self.visitor.connect(&login).await {
+            Err(error)
+                if matches!(
+                    error.reason().class(),
+                    Class::Denied | Class::NotFound | Class::Invalid
+                ) =>
+            {
+                None
+            }
+            connected => Some(connected?),
+        };
+        self.login = Some(login);
+        Ok(())
+    }
 }
 
 fn text(fields: &mut Map<String, Value>, name: &str) -> Result<String> {

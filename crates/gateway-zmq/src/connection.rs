@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use quorate_node::Broker;
-use quorate_node::access::{LOGIN_BYTES_MAX, LOGIN_WITHIN, Origin};
+use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::listener::{Accepted, Buffered, Step};
 use quorate_node::pubsub::{Kind, Message, PubSub};
+use quorate_node::socket::{Buffered, LOGIN_WITHIN, Socket, Step};
+
+use tokio::time::Instant;
 
 use crate::Peers;
 use crate::frame::{self, Frame};
@@ -34,25 +36,14 @@ struct Connection {
     parts: Vec<Bytes>,
     /// A socket may subscribe to a prefix several times, and has to cancel it as often.
     prefixes: BTreeMap<Bytes, usize>,
+    /// How long the peer may stay silent, by its last PING, and when that ends.
+    ttl: Option<(Duration, Instant)>,
 }
 
-pub(crate) async fn serve(socket: Accepted, address: SocketAddr, peers: Peers, broker: Broker) {
-    let certificate_name = socket.certificate_name().map(str::to_owned);
+pub(crate) async fn serve(socket: Socket, peers: Peers) {
+    let (broker, address) = (socket.broker().clone(), socket.control().origin().address);
     let mut socket = Buffered::new(socket);
-    let login = async |password: Option<(Bytes, Bytes)>| {
-        let password = password
-            .as_ref()
-            .map(|(user, password)| (&user[..], &password[..]));
-        let origin = Origin {
-            protocol: "zeromq",
-            address,
-        };
-        let (broker, vhost) = broker
-            .login_to_vhost(password, certificate_name.as_deref(), origin)
-            .await?;
-        Ok(broker.connect_pubsub(vhost).await?)
-    };
-    let opened = tokio::time::timeout(LOGIN_WITHIN, Box::pin(handshake(&mut socket, peers, login))).await;
+    let opened = tokio::time::timeout(LOGIN_WITHIN, Box::pin(handshake(&mut socket, peers, &broker))).await;
     let End(why) = match opened.unwrap_or_else(|_| Err("the handshake took too long".into())) {
         Ok(handle) => {
             let mut connection = Connection {
@@ -61,6 +52,7 @@ pub(crate) async fn serve(socket: Accepted, address: SocketAddr, peers: Peers, b
                 peers,
                 parts: Vec::new(),
                 prefixes: BTreeMap::new(),
+                ttl: None,
             };
             let Err(end) = Box::pin(connection.run()).await;
             socket = connection.socket;
@@ -75,11 +67,7 @@ pub(crate) async fn serve(socket: Accepted, address: SocketAddr, peers: Peers, b
     socket.close().await;
 }
 
-async fn handshake<F: Future<Output = Result<PubSub, End>>>(
-    socket: &mut Buffered,
-    peers: Peers,
-    login: impl FnOnce(Option<(Bytes, Bytes)>) -> F,
-) -> Result<PubSub, End> {
+async fn handshake(socket: &mut Buffered, peers: Peers, broker: &Broker) -> Result<PubSub, End> {
     let is_plain = greet(socket).await?;
     let password = if is_plain {
         let mut hello = command(socket, "HELLO").await?;
@@ -91,10 +79,19 @@ async fn handshake<F: Future<Output = Result<PubSub, End>>>(
     } else {
         None
     };
-    // The status is that of RFC 27, which libzmq reports to a socket's monitor.
-    let handle = login(password)
-        .await
-        .inspect_err(|_| frame::put_command(&mut socket.output, "ERROR", b"\x03400"))?;
+    let login = async {
+        let password = password
+            .as_ref()
+            .map(|(user, password)| (&user[..], &password[..]));
+        let (broker, vhost) = broker.login_to_vhost(password).await?;
+        broker.connect_pubsub(vhost).await
+    };
+    let handle = login.await.inspect_err(|error| {
+        // After an ERROR, libzmq never connects again. The status is that of RFC 27, which it reports to a socket's monitor.
+        if !error.reason().class().is_passing() {
+            frame::put_command(&mut socket.output, "ERROR", b"\x03400");
+        }
+    })?;
     if is_plain {
         frame::put_command(&mut socket.output, "WELCOME", b"");
     }
@@ -160,7 +157,7 @@ async fn command(socket: &mut Buffered, expected: &str) -> Result<Bytes, End> {
 
 async fn step(socket: &mut Buffered) -> Result<(), End> {
     match socket.step(true).await {
-        Step::Closed => Err(End(None)),
+        Step::Closed => Err(End(socket.control().closed().map(ToString::to_string))),
         Step::Read | Step::Wrote => Ok(()),
     }
 }
@@ -169,11 +166,12 @@ impl Connection {
     async fn run(&mut self) -> Result<std::convert::Infallible, End> {
         let mut availability = self.handle.availability();
         loop {
-            while let Some(frame) = frame::take(
-                &mut self.socket.input,
-                MESSAGE_BYTES_MAX - self.parts.iter().map(Bytes::len).sum::<usize>(),
-            )? {
+            while !self.socket.is_output_full()
+                && let Some(frame) =
+                    frame::take(&mut self.socket.input, MESSAGE_BYTES_MAX - self.socket.retained)?
+            {
                 self.on_frame(frame).await?;
+                self.ttl = self.ttl.map(|(ttl, _)| (ttl, Instant::now() + ttl));
             }
             if let Some(why) = self.handle.closed() {
                 return Err(why.into());
@@ -187,6 +185,9 @@ impl Connection {
             tokio::select! {
                 () = self.handle.wait(self.socket.can_deliver()) => {}
                 _ = availability.changed() => {}
+                Some(()) = async { tokio::time::sleep_until(self.ttl?.1).await; Some(()) } => {
+                    return Err("the peer was silent for the TTL of its last PING".into());
+                }
                 stepped = step(&mut self.socket) => stepped?,
             }
         }
@@ -195,11 +196,7 @@ impl Connection {
     async fn on_frame(&mut self, frame: Frame) -> Result<(), End> {
         match (frame, self.peers) {
             (Frame::Command { name, data }, peers) => match (&name[..], peers) {
-                (b"PING", _) => frame::put_command(
-                    &mut self.socket.output,
-                    "PONG",
-                    data.get(2..data.len().min(18)).unwrap_or_default(),
-                ),
+                (b"PING", _) => self.on_ping(&data),
                 (b"SUBSCRIBE", Peers::Subscribers) => self.subscribe(data)?,
                 (b"CANCEL", Peers::Subscribers) => self.cancel(&data),
                 _ => {}
@@ -213,8 +210,10 @@ impl Connection {
                 return Err(format!("a message has at most {PARTS_MAX} parts").into());
             }
             (Frame::Part { body, is_last }, Peers::Publishers) => {
+                self.socket.retained += body.len();
                 self.parts.push(body);
                 if is_last {
+                    self.socket.retained = 0;
                     let frames = std::mem::take(&mut self.parts);
                     self.socket
                         .during(self.handle.publish(Message {
@@ -228,9 +227,18 @@ impl Connection {
         Ok(())
     }
 
+    /// RFC 37: a TTL in tenths of a second, and a context to send back.
+    fn on_ping(&mut self, data: &[u8]) {
+        let (tenths, context) = data.split_first_chunk().unwrap_or((&[0; 2], &[]));
+        let ttl = Duration::from_millis(100) * u16::from_be_bytes(*tenths).into();
+        self.ttl = (!ttl.is_zero()).then(|| (ttl, Instant::now() + ttl));
+        frame::put_command(&mut self.socket.output, "PONG", &context[..context.len().min(16)]);
+    }
+
     fn subscribe(&mut self, prefix: Bytes) -> Result<(), End> {
         self.handle.subscribe(Kind::Prefix, &prefix)?;
-        *self.prefixes.entry(prefix).or_default() += 1;
+        // A slice would keep its whole read buffer.
+        *self.prefixes.entry(Bytes::copy_from_slice(&prefix)).or_default() += 1;
         Ok(())
     }
 

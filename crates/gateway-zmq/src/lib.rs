@@ -36,6 +36,8 @@ pub enum Peers {
 /// Serves clients until `shutdown` resolves and their connections are closed.
 #[inline(never)]
 pub fn serve(listener: Listener, peers: Peers, broker: Broker, shutdown: Task) -> Task {
-    let serve = move |socket, address| connection::serve(socket, address, peers, broker.clone());
-    Box::pin(listener.with_opening(OPENING).serve(shutdown, serve))
+    let serve = move |socket| -> Task { Box::pin(connection::serve(socket, peers)) };
+    listener
+        .with_opening(OPENING)
+        .serve(broker, "zeromq", shutdown, Box::new(serve))
 }

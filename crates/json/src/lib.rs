@@ -6,25 +6,26 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `lib` | queues, exchanges, messages and their traces |
+//! | `messages` | deliveries, and the results of publishes and settlements |
 //! | `cluster` | the status of the nodes |
 //! | `access` | users, permissions, tokens and quotas |
 
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use quorate_client::{
-    Binding, Commit, Connections, Consumers, DeadLetterInfo, Delivery, Destination, Error, ExchangeInfo,
-    ExchangeKind, Explanation, ImportReport, LeaseInfo, MessageInfo, OperateResult, Overflow, Published,
-    QueueDetails, QueueInfo, QueueSettings, Reason, Route, Settled, Trace, TraceEvent,
+    Binding, Commit, Connections, Consumers, Destination, Error, ExchangeInfo, ExchangeKind, Explanation,
+    ImportReport, LeaseInfo, MessageInfo, OperateResult, Overflow, QueueDetails, QueueInfo, QueueSettings,
+    Reason, Route, Trace, TraceEvent,
 };
 use serde_json::{Value, json};
 
 mod access;
 mod cluster;
+pub mod messages;
 
 pub use access::{permissions, quota, quota_owner, token, user};
 pub use cluster::{Answers, cluster_status, leader, machine_version, member_id, node};
+pub use messages::{delivery, published, settlement};
 
 /// A value on one line.
 pub fn text(value: &Value) -> String {
@@ -45,10 +46,15 @@ pub fn escape_controls(text: String) -> String {
 }
 
 /// Adds where a change stands in the log.
-pub fn with_commit(mut value: Value, commit: &Commit) -> Value {
-    value["log_index"] = commit.log_index.into();
-    value["term"] = commit.term.into();
-    value["cluster_time_ms"] = commit.cluster_time_ms.into();
+pub fn with_commit(value: Value, commit: &Commit) -> Value {
+    at_position(value, commit.log_index, commit.term, commit.cluster_time_ms)
+}
+
+/// [`with_commit`] from its parts.
+pub fn at_position(mut value: Value, log_index: u64, term: u64, cluster_time_ms: u64) -> Value {
+    value["log_index"] = log_index.into();
+    value["term"] = term.into();
+    value["cluster_time_ms"] = cluster_time_ms.into();
     value
 }
 
@@ -195,18 +201,6 @@ pub fn binding(binding: &Binding) -> Value {
     })
 }
 
-/// What came of a publish, with the messages that were not taken as such.
-pub fn published(published: &Published) -> Value {
-    json!({
-        "message_ids": published.message_ids,
-        "unroutable": published.unroutable,
-        "duplicates": published.duplicates.iter().map(|duplicate| json!({
-            "place": duplicate.place,
-            "state": duplicate.state.as_str(),
-        })).collect::<Vec<_>>(),
-    })
-}
-
 /// A message in a queue, with its content if that was asked for.
 pub fn message(message: &MessageInfo) -> Value {
     let mut value = json!({
@@ -231,7 +225,7 @@ pub fn message(message: &MessageInfo) -> Value {
             "since_ms": dead.since_ms,
             "backlog": dead.backlog,
         })),
-        "dead_letter": message.dead_letter.as_ref().map(dead_letter),
+        "dead_letter": message.dead_letter.as_ref().map(messages::DeadLetter::from),
         "redrive": message.redrive,
     });
     if let Some(content) = &message.body {
@@ -252,17 +246,6 @@ fn lease(lease: &LeaseInfo) -> Value {
         "since_ms": lease.since_ms,
         "until_ms": lease.until_ms,
         "fence": lease.fence,
-    })
-}
-
-fn dead_letter(info: &DeadLetterInfo) -> Value {
-    json!({
-        "origin_queue": info.origin_queue,
-        "reason": info.reason,
-        "attempts": info.attempts,
-        "first_error": info.first_error,
-        "last_error": info.last_error,
-        "at_ms": info.at_ms,
     })
 }
 
@@ -359,46 +342,9 @@ fn id(id: u64) -> String {
     id.to_string()
 }
 
-/// A leased message, with the token that settles it.
-pub fn delivery(delivery: &Delivery) -> Value {
-    let mut value = json!({
-        "message_id": delivery.message_id(),
-        "queue": delivery.queue(),
-        "token": delivery.token(),
-        "fence": delivery.fence(),
-        "attempt": delivery.attempt(),
-        "redelivered": delivery.redelivered(),
-        "leased_until_ms": delivery.leased_until_ms(),
-        "published_at_ms": delivery.published_at_ms(),
-        "headers": delivery.headers(),
-        "exchange": delivery.exchange(),
-        "routing_key": delivery.routing_key(),
-        "priority": delivery.priority(),
-        "group": delivery.group(),
-        "dedup_id": delivery.dedup_id(),
-        "last_error": delivery.last_error(),
-        "dead_letter": delivery.dead_letter_info().as_ref().map(dead_letter),
-    });
-    let (field, body) = body_field(delivery.body());
-    value[field] = body;
-    value
-}
-
 /// A duration as JSON has it.
 pub fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// What came of settling one lease. `done` is the word for success, such as `acked`.
-pub fn settlement(token: &str, done: &str, result: &Result<Settled, Error>) -> Value {
-    match result {
-        Ok(settled) => json!({
-            "token": token,
-            "result": done,
-            "leased_until_ms": settled.leased_until_ms,
-        }),
-        Err(error) => with_error(json!({ "token": token }), error),
-    }
 }
 
 /// What came of an operation on one message. `done` is the word for success, such as `moved`.
@@ -411,9 +357,9 @@ pub fn operated(result: &OperateResult, done: &str) -> Value {
 }
 
 fn body_field(body: &[u8]) -> (&'static str, Value) {
-    match std::str::from_utf8(body) {
-        Ok(text) => ("body", text.into()),
-        Err(_) => ("body_base64", STANDARD.encode(body).into()),
+    match body.into() {
+        messages::Body::Text(text) => ("body", text.into()),
+        messages::Body::Base64(text) => ("body_base64", text.into()),
     }
 }
 

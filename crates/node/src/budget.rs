@@ -1,4 +1,4 @@
-//! A byte budget that the callers of a node share.
+//! A byte budget for the requests that wait in the batcher or the pipeline.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub(crate) struct ByteBudget {
 
 /// Reserved bytes of a budget, released on drop.
 #[derive(Debug)]
-pub struct Reservation {
+pub(crate) struct Reservation {
     _permit: OwnedSemaphorePermit,
 }
 
@@ -27,7 +27,7 @@ impl ByteBudget {
     }
 
     /// Takes bytes, or the whole budget if that is less, without waiting.
-    pub(crate) fn try_take(&self, bytes: usize) -> Result<Reservation, BrokerError> {
+    fn try_take(&self, bytes: usize) -> Result<Reservation, BrokerError> {
         let permit = self.free.clone().try_acquire_many_owned(self.permits(bytes));
         permit
             .map(|_permit| Reservation { _permit })

@@ -97,9 +97,9 @@ pub struct Config {
 /// Buffer and batching limits of one node.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Maximum bytes of publishes that gateways are receiving, or holding until `proposal_bytes` has space.
-    /// Further callers are refused at once as overloaded.
-    pub receive_bytes: usize,
+    /// The [budget](crate::memory) of all client connections, in bytes. A quarter of the memory watermark applies if that
+    /// is less.
+    pub connection_bytes: usize,
     /// Maximum bytes of requests and contents that wait for their entry to commit. Further callers wait for a
     /// tenth of their timeout, and are then refused as overloaded.
     pub proposal_bytes: usize,
@@ -119,7 +119,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            receive_bytes: 128 * 1024 * 1024,
+            connection_bytes: 128 * 1024 * 1024,
             proposal_bytes: 64 * 1024 * 1024,
             entry_bytes: 1024 * 1024,
             entry_requests: 4096,

@@ -9,7 +9,7 @@ use quorate_core::ids::{ClientId, NodeId, RequestId, SessionId, Timestamp, Token
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 use crate::position::Position;
-use crate::session::{Event, Outbox};
+use crate::session::{Event, Notice, Outbox};
 
 /// A request that waits for leases.
 pub(crate) type Waiter = (ClientId, u64);
@@ -95,18 +95,26 @@ impl Dispatch {
         LeaseWait {
             dispatch: self.clone(),
             waiter,
+            oldest_unanswered: request.oldest_unanswered,
             receiver,
             answered: false,
         }
     }
 
-    /// Forgets the waits that a client has abandoned. Applying `request` has dropped them from the state, so
-    /// they get no more leases.
-    pub(crate) fn forget_given_up(&self, request: RequestId) {
-        let given_up = (request.client, 0)..(request.client, request.oldest_unanswered);
-        let gone = &mut self.waiters.lock().gone;
-        while let Some(waiter) = gone.range(given_up.clone()).next().copied() {
-            gone.remove(&waiter);
+    /// Ends the attachment of a session that the leader has detached.
+    pub(crate) fn lose_epoch(&self, session: SessionId, epoch: u64) {
+        if let Some(outbox) = self.sessions.lock().get(&session) {
+            outbox.lose_epoch(epoch);
+        }
+    }
+
+    /// Releases leases that their caller does not get.
+    pub(crate) fn release(&self, leased: &[Leased]) {
+        if !leased.is_empty() {
+            // An error means that the node has stopped.
+            let _ = self
+                .unclaimed
+                .send(leased.iter().map(|leased| leased.token).collect());
         }
     }
 
@@ -118,14 +126,10 @@ impl Dispatch {
             None => waiters.gone.remove(&waiter).then_some(leased),
         };
         drop(waiters);
-        if let Some(leased) = unclaimed.filter(|leased| !leased.is_empty()) {
-            let _ = self
-                .unclaimed
-                .send(leased.into_iter().map(|leased| leased.token).collect());
-        }
+        self.release(&unclaimed.unwrap_or_default());
     }
 
-    fn push(&self, session: SessionId, epoch: u64, event: Event, now: Timestamp) {
+    fn push(&self, session: SessionId, epoch: u64, event: Notice, now: Timestamp) {
         if let Some(outbox) = self.sessions.lock().get(&session) {
             outbox.push(epoch, event, now);
         }
@@ -149,6 +153,7 @@ impl Dispatch {
                         consumer,
                         leased,
                         position,
+                        content: (),
                     };
                     self.push(session, epoch, deliver, position.at);
                 }
@@ -169,9 +174,7 @@ impl Dispatch {
                     self.answer(request, leased, position);
                 }
                 Effect::SessionLost { node, session, epoch } if here == Some(&node) => {
-                    if let Some(outbox) = self.sessions.lock().get(&session) {
-                        outbox.lose_epoch(epoch);
-                    }
+                    self.lose_epoch(session, epoch);
                 }
                 _ => {}
             }
@@ -202,6 +205,7 @@ impl Dispatch {
 pub(crate) struct LeaseWait {
     dispatch: Arc<Dispatch>,
     waiter: Waiter,
+    oldest_unanswered: u64,
     receiver: oneshot::Receiver<(Position, Vec<Leased>)>,
     answered: bool,
 }
@@ -213,6 +217,16 @@ impl LeaseWait {
         let answer = (&mut self.receiver).await.ok();
         self.answered = true;
         answer
+    }
+
+    /// Forgets the waits that the same client has abandoned. Applying this request has dropped them from the state, so
+    /// they get no more leases.
+    pub(crate) fn forget_given_up(&self) {
+        let given_up = (self.waiter.0, 0)..(self.waiter.0, self.oldest_unanswered);
+        let gone = &mut self.dispatch.waiters.lock().gone;
+        while let Some(waiter) = gone.range(given_up.clone()).next().copied() {
+            gone.remove(&waiter);
+        }
     }
 
     /// Ends the wait because the command returned leases at once or was refused.
@@ -228,6 +242,8 @@ impl Drop for LeaseWait {
             let mut waiters = self.dispatch.waiters.lock();
             if waiters.calls.remove(&self.waiter).is_some() {
                 waiters.gone.insert(self.waiter);
+            } else if let Ok((_, leased)) = self.receiver.try_recv() {
+                self.dispatch.release(&leased);
             }
         }
     }

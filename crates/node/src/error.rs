@@ -1,5 +1,6 @@
 //! [`BrokerError`]: why a call failed, whether to retry, and whether it may have been applied.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use quorate_core::ids::QueueName;
@@ -48,6 +49,15 @@ pub enum BrokerError {
     /// The node's buffers are full, or the request timed out waiting for them.
     #[error("the node has more work queued than it accepts; try again in a moment")]
     Overloaded,
+    /// The node cannot serve this client for now, for the given reason.
+    #[error("{0}")]
+    Busy(&'static str),
+    /// This node cannot decide, because its state may be outdated.
+    #[error("this node is not up to date with a cluster; try again in a moment, or use another node")]
+    NotCurrent,
+    /// The client has closed its socket or does not answer.
+    #[error("the client has gone")]
+    ClientGone,
     /// A node is past its disk or memory watermark.
     #[error("publishes are refused for now: {0}; consume or purge messages, or add disk space or memory")]
     ResourcesLow(String),
@@ -68,7 +78,7 @@ pub enum BrokerError {
     ConsumerCancelled(QueueName),
     /// The caller's credentials are missing, wrong or revoked.
     #[error("{0}")]
-    LoginRefused(&'static str),
+    LoginRefused(Cow<'static, str>),
     /// The caller lacks a permission or a role.
     #[error("{0}")]
     AccessRefused(String),
@@ -86,22 +96,7 @@ impl BrokerError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Rejected(rejection) => lacks_capacity(rejection),
-            Self::Invalid { .. }
-            | Self::MessageTooLarge { .. }
-            | Self::HeadersTooLarge { .. }
-            | Self::SessionLost
-            | Self::LoginRefused(_)
-            | Self::AccessRefused(_)
-            | Self::ConsumerCancelled(_) => false,
-            Self::NotLeader(_)
-            | Self::NoLeader
-            | Self::Overloaded
-            | Self::ResourcesLow(_)
-            | Self::ShuttingDown
-            | Self::Diverged(_)
-            | Self::UpgradePending(_)
-            | Self::Unknown(_)
-            | Self::Internal(_) => true,
+            _ => self.reason().class().is_passing(),
         }
     }
 
@@ -115,8 +110,8 @@ impl BrokerError {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::NoLeader | Self::Diverged(_) => Some(Duration::from_millis(50)),
-            Self::Overloaded => Some(Duration::from_millis(100)),
+            Self::NoLeader | Self::NotCurrent | Self::Diverged(_) => Some(Duration::from_millis(50)),
+            Self::Overloaded | Self::Busy(_) => Some(Duration::from_millis(100)),
             Self::ResourcesLow(_) => Some(Duration::from_secs(1)),
             Self::Rejected(rejection) if lacks_capacity(rejection) => Some(Duration::from_millis(250)),
             _ => None,

@@ -9,22 +9,24 @@
 //! | [`connection`] | a client connection, for the protocols that every node serves |
 //! | `pipeline` | sends the commands of those connections to the leader, in order and exactly once |
 //! | [`pubsub`] | pub/sub channels without consensus, and their bridge to queues |
-//! | [`relay`] | connections to the native API of any node, for the HTTP API |
+//! | [`relay`] | connections to the native API of any node, for administration over HTTP |
 //! | [`access`] | authentication and authorization |
 //! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
+//! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
+//! | `shard` | what the node keeps for a Raft group |
 //! | `batcher` | merges the requests of all clients into log entries (group commit) |
 //! | `position`, `counters` | the log position of a request, and counts of proposed entries |
 //! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
 //! | `watermarks` | raises an alarm when disk or memory run short |
 //! | `stalls` | detects pauses of this process |
 //! | `leadership` | commits the first entry of a leadership |
-//! | `lease_ids` | request ids for waiting lease calls that have none |
+//! | `request_ids` | request ids for calls that the node retries itself |
 //! | `clock` | cluster time of a leadership: quorum median, then monotonic |
 //! | `dispatch` | delivers the effects that are addressed to this node |
-//! | [`session`] | connections that hold leases, and their outboxes |
+//! | [`session`] | the consumers and leases of a connection, and the delivery loop |
 //! | `observers` | passes applied entries to dispatch, journal, metrics, pub/sub and audit log |
 //! | `ticker` | proposes a `Tick` when a deadline is due |
-//! | `forward` | forwards requests from a follower to the leader |
+//! | `forward` | forwards requests and their callers to the leader |
 //! | `liveness` | reports node liveness to the state machine |
 //! | [`content`] | the stored format of a message's properties and body |
 //! | [`error`] | errors, and whether a request may be retried or may have been applied |
@@ -55,10 +57,12 @@ pub mod content;
 pub mod error;
 pub mod journal;
 pub mod listener;
+pub mod memory;
 pub mod metrics;
 pub mod pubsub;
 pub mod relay;
 pub mod session;
+pub mod socket;
 pub mod tls;
 
 mod batcher;
@@ -69,7 +73,6 @@ mod counters;
 mod dispatch;
 mod forward;
 mod leadership;
-mod lease_ids;
 mod liveness;
 mod mutant_replies;
 mod node;
@@ -77,6 +80,8 @@ mod observers;
 mod pipeline;
 mod position;
 mod reason;
+mod request_ids;
+mod shard;
 mod stalls;
 mod ticker;
 mod upgrade;
@@ -85,12 +90,12 @@ mod work;
 
 pub use batcher::Sequence;
 pub use broker::Broker;
-pub use budget::Reservation;
+
 pub use config::Config;
 pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
-pub use reason::Reason;
+pub use reason::{Class, Reason};
 
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {
@@ -115,7 +120,7 @@ pub mod types {
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
         SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
-    pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, SPAN_MAX};
+    pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, SPAN_MAX};
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};

@@ -12,59 +12,61 @@
 //! [`Config::node_down_after`]: crate::Config::node_down_after
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::command::{Command, Request};
+use quorate_core::command::{Command, Settlement, Verdict};
+use quorate_core::ids::Token;
+use tokio::sync::mpsc;
 
-use crate::broker::Broker;
-use crate::forward;
+use crate::shard::Shard;
 
 /// Deliveries to a node stop after it has been silent for this long, a few heartbeats. A false alarm costs a
 /// connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
 /// Announces this node's new incarnation.
-pub(crate) async fn announce(broker: Broker) {
+pub(crate) async fn announce(shard: Arc<Shard>) {
     let command = Command::NodeUp {
-        node: broker.consensus().node_id(),
-        incarnation: broker.consensus().incarnation(),
+        node: shard.consensus.node_id(),
+        incarnation: shard.consensus.incarnation(),
     };
-    forward::propose_with_retry(
-        &broker,
-        Request { id: None, command },
-        Duration::from_secs(365 * 24 * 3600),
-    )
-    .await;
-    broker.set_announced();
+    if let Some(index) = shard
+        .propose_own(command, Duration::from_secs(365 * 24 * 3600))
+        .await
+    {
+        shard.dispatch().wait_applied(index).await;
+        shard.announced.send_replace(true);
+    }
 }
 
 /// While leading, looks for nodes that have gone silent.
-pub(crate) async fn watch(broker: Broker, down_after: Duration) {
+pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
     let often = (down_after / 10).max(Duration::from_millis(100));
     let mut interval = tokio::time::interval(often.min(SILENT_AFTER / 4));
     let mut leading_since = None;
     let mut reported_silent = BTreeSet::new();
     loop {
         interval.tick().await;
-        if broker.clock().now().is_none() {
+        if shard.clock.now().is_none() {
             leading_since = None;
             reported_silent.clear();
             continue;
         }
         // A new leader has no acknowledgements yet, so it counts silence from the start of its leadership.
-        let now = broker.consensus().clock().now();
+        let now = shard.consensus.clock().now();
         let leading = now.saturating_duration_since(*leading_since.get_or_insert(now));
         if leading < down_after.min(SILENT_AFTER) {
             continue;
         }
-        let mut known = broker
-            .consensus()
+        let mut known = shard
+            .consensus
             .with_state(quorate_core::Broker::nodes_with_sessions);
-        known.retain(|(node, _)| *node != broker.consensus().node_id());
+        known.retain(|(node, _)| *node != shard.consensus.node_id());
         if known.is_empty() {
             continue;
         }
-        let members = broker.status().members;
+        let members = shard.consensus.status().members;
         for life in known {
             let (node, incarnation) = life;
             let member = members.iter().find(|member| member.node_id == node);
@@ -85,26 +87,26 @@ pub(crate) async fn watch(broker: Broker, down_after: Duration) {
             } else {
                 continue;
             };
-            forward::propose_with_retry(&broker, Request { id: None, command }, Duration::from_secs(1)).await;
+            shard.propose_own(command, Duration::from_secs(1)).await;
         }
     }
 }
 
 /// Ends sessions of this node that have been without a connection for `grace`.
-pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
-    let node = broker.consensus().node_id();
+pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
+    let node = shard.consensus.node_id();
     let mut interval = tokio::time::interval((grace / 4).max(Duration::from_millis(100)));
     // Keyed by session and epoch, because a later attach is another connection.
     let mut abandoned_since = BTreeMap::new();
     loop {
         interval.tick().await;
         // No client can come back while there is no leader.
-        if !broker.consensus().hears_leader() {
+        if !shard.consensus.hears_leader() {
             abandoned_since.clear();
             continue;
         }
-        let incarnation = broker.incarnation();
-        let here = broker.consensus().with_state(|state| {
+        let incarnation = shard.incarnation();
+        let here = shard.consensus.with_state(|state| {
             state
                 .sessions_on(node)
                 .filter_map(|session| state.session(session))
@@ -112,10 +114,10 @@ pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
                 .map(|session| (session.id, session.epoch))
                 .collect::<Vec<_>>()
         });
-        let now = broker.consensus().clock().now();
+        let now = shard.consensus.clock().now();
         abandoned_since = here
             .into_iter()
-            .filter(|(session, _)| !broker.dispatch().holds(*session))
+            .filter(|(session, _)| !shard.dispatch().holds(*session))
             .map(|key| (key, abandoned_since.get(&key).copied().unwrap_or(now)))
             .collect();
         for ((session, epoch), since) in &abandoned_since {
@@ -124,8 +126,25 @@ pub(crate) async fn end_abandoned(broker: Broker, grace: Duration) {
                     session = session.0,
                     "ending a session whose client did not reconnect"
                 );
-                broker.close_session(*session, *epoch).await;
+                let (session, epoch) = (*session, *epoch);
+                shard
+                    .propose_own(Command::CloseSession { session, epoch }, Duration::from_secs(10))
+                    .await;
             }
         }
+    }
+}
+
+/// Releases leases that were granted to callers who have stopped waiting.
+pub(crate) async fn release_unclaimed(shard: Arc<Shard>, mut unclaimed: mpsc::UnboundedReceiver<Vec<Token>>) {
+    while let Some(tokens) = unclaimed.recv().await {
+        let release = |token| Settlement {
+            token,
+            verdict: Verdict::Release,
+        };
+        let settlements = tokens.into_iter().map(release).collect();
+        shard
+            .propose_own(Command::Settle { settlements }, Duration::from_secs(30))
+            .await;
     }
 }

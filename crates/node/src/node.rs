@@ -15,10 +15,14 @@ use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
+use crate::shard::Shard;
 use crate::watermarks::Watermarks;
-use crate::{connection, forward, liveness, ticker, upgrade};
+use crate::{connection, forward, liveness, socket, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
+
+/// Client connections may hold the memory watermark divided by this.
+const CONNECTION_MEMORY_DIVISOR: usize = 4;
 
 /// A running node. Dropping it does not stop it; see [`drain`](Self::drain).
 pub struct Node {
@@ -35,7 +39,7 @@ impl Node {
     }
 
     async fn open_and_join(config: Config) -> Result<Self, StartError> {
-        let (dispatch, mut unclaimed) = Dispatch::new();
+        let (dispatch, unclaimed) = Dispatch::new();
         // The peer listener starts before the broker exists, and refuses forwarded calls until then.
         let forwarded = Arc::new(OnceLock::new());
         let extra = tonic::service::Routes::new(forward::Service(forwarded.clone()).into_server());
@@ -76,24 +80,26 @@ impl Node {
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());
         let (pipeline, commands) = Pipeline::new();
-        let broker = Broker::new(consensus, observers, pipeline, config.limits);
+        let mut limits = config.limits;
+        limits.connection_bytes = limits
+            .connection_bytes
+            .min(watermarks.memory_max() / CONNECTION_MEMORY_DIVISOR);
+        let root = Shard::start(consensus, observers, pipeline, &limits);
+        let broker = Broker::new(root.clone(), limits);
         let _ = forwarded.set(broker.clone());
 
-        let (give_back, watched) = (broker.clone(), broker.clone());
+        let (watched, down_after) = (broker.clone(), config.node_down_after);
         let mut tasks = vec![
-            tokio::spawn(ticker::run(broker.clone())),
+            tokio::spawn(ticker::run(root.clone())),
             tokio::spawn(commands.run(broker.clone())),
-            tokio::spawn(connection::supervise(broker.clone(), config.node_down_after)),
+            tokio::spawn(socket::supervise(broker.clone())),
+            tokio::spawn(connection::supervise(broker.clone(), down_after)),
             tokio::spawn(async move { watched.stalls().watch().await }),
-            tokio::spawn(upgrade::run(broker.clone())),
-            tokio::spawn(liveness::announce(broker.clone())),
-            tokio::spawn(liveness::watch(broker.clone(), config.node_down_after)),
-            tokio::spawn(liveness::end_abandoned(broker.clone(), config.node_down_after)),
-            tokio::spawn(async move {
-                while let Some(tokens) = unclaimed.recv().await {
-                    give_back.release(tokens).await;
-                }
-            }),
+            tokio::spawn(upgrade::run(root.clone())),
+            tokio::spawn(liveness::announce(root.clone())),
+            tokio::spawn(liveness::watch(root.clone(), down_after)),
+            tokio::spawn(liveness::end_abandoned(root.clone(), down_after)),
+            tokio::spawn(liveness::release_unclaimed(root, unclaimed)),
         ];
         if has_resources {
             tasks.push(tokio::spawn(watermarks.watch(broker.consensus().clone())));
@@ -109,13 +115,14 @@ impl Node {
 
     /// Makes a user an administrator with this password, for an operator who is locked out. It takes effect once the
     /// cluster has a leader.
+    #[inline(never)]
     pub fn reset_admin(
         &self,
         name: UserName,
         password: Vec<u8>,
-    ) -> impl Future<Output = Result<(), BrokerError>> + use<> {
+    ) -> BoxFuture<'static, Result<(), BrokerError>> {
         let broker = self.broker();
-        async move { broker.reset_admin(name, &password).await }
+        Box::pin(async move { broker.reset_admin(name, &password).await })
     }
 
     /// Where the peer listener is bound.

@@ -7,10 +7,14 @@
 //! only causes a pause. A late copy of an earlier batch has no effect, because the state machine deduplicates
 //! by request id.
 //!
+//! A client's command carries its caller, and the leader authorizes it. Settlements of the leases that a connection was
+//! given, and the cleanup of its session, are the node's own commands.
+//!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,16 +22,19 @@ use bytes::Bytes;
 use quorate_core::command::{Command, Request, Verdict};
 use quorate_core::ids::{ClientId, RequestId};
 use quorate_core::limits::CLIENT_TTL;
-use quorate_core::outcome::{Outcome, Rejection, Reply};
+use quorate_core::outcome::Reply;
+use quorate_raft::Consensus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::batcher::Proposal;
-use crate::broker::Broker;
+use crate::access::Caller;
+use crate::batcher::{Committed, Proposal};
+use crate::broker::{Answered, Broker, Position};
 use crate::budget::{ByteBudget, Reservation};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
-use crate::{forward, work};
+use crate::forward::{self, Submission};
+use crate::work;
 
 /// Maximum bytes of buffered publishes. Acks queue behind them, so it is only a few batches.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -35,7 +42,7 @@ const BUFFER_BYTES: usize = 4 << 20;
 const COMMAND_BYTES: usize = 512;
 /// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
 const BATCH_COMMANDS_MAX: usize = 2048;
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
 /// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
 /// retry again.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(CLIENT_TTL.0 / 2);
@@ -52,8 +59,8 @@ pub(crate) struct Pipeline {
 /// The receiving end, owned by the pipeline task.
 pub(crate) struct Commands(mpsc::UnboundedReceiver<Item>);
 
-/// The index of a state that includes a command, and the command's reply.
-type Answer = Result<(u64, Reply), BrokerError>;
+/// The position of a command's batch, and the command's reply.
+type Answer = Answered<Reply>;
 
 /// The future response to an in-flight command. Dropping it does not cancel the command.
 #[derive(Debug)]
@@ -62,6 +69,8 @@ pub struct Pending(oneshot::Receiver<Answer>);
 struct Item {
     /// None requests only the index of a state that includes all earlier commands.
     command: Option<Command>,
+    /// None is the node itself.
+    caller: Option<Arc<Caller>>,
     contents: Vec<Bytes>,
     weight: usize,
     reply: oneshot::Sender<Answer>,
@@ -82,24 +91,28 @@ impl Pipeline {
         (Self { queue, buffer }, Commands(items))
     }
 
-    /// Submits a command without contents.
+    /// Submits a command of the node itself, without contents.
     pub(crate) fn submit(&self, command: Option<Command>) -> Pending {
         let settlements = match &command {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
             _ => 0,
         };
-        self.push(command, Vec::new(), COMMAND_BYTES + settlements, None)
+        self.push(command, None, Vec::new(), COMMAND_BYTES + settlements, None)
     }
 
-    /// Submits a command that publishes, once there is buffer space.
-    pub(crate) async fn submit_with(
+    /// Submits a client's command. One that publishes waits for buffer space.
+    pub(crate) async fn submit_for(
         &self,
-        broker: &Broker,
+        consensus: &Consensus,
+        caller: Arc<Caller>,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
+        if contents.is_empty() {
+            return Ok(self.push(Some(command), Some(caller), contents, COMMAND_BYTES, None));
+        }
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
-        let weight = bytes + work::weight(broker.consensus(), &command)?;
+        let weight = bytes + work::weight(consensus, &command)?;
         if weight > BUFFER_BYTES {
             // It will be alone in its batch, which an entry must be able to hold.
             let requests = vec![Request {
@@ -113,12 +126,13 @@ impl Pipeline {
             .checked_bytes()?;
         }
         let buffered = self.buffer.wait_for(weight).await;
-        Ok(self.push(Some(command), contents, weight, Some(buffered)))
+        Ok(self.push(Some(command), Some(caller), contents, weight, Some(buffered)))
     }
 
     fn push(
         &self,
         command: Option<Command>,
+        caller: Option<Arc<Caller>>,
         contents: Vec<Bytes>,
         weight: usize,
         buffered: Option<Reservation>,
@@ -127,6 +141,7 @@ impl Pipeline {
         // If the task has ended, the response is an error.
         let _ = self.queue.send(Item {
             command,
+            caller,
             contents,
             weight,
             reply,
@@ -137,7 +152,7 @@ impl Pipeline {
 }
 
 impl Pending {
-    pub(crate) async fn with_index(self) -> Answer {
+    pub(crate) async fn with_position(self) -> Answer {
         self.0.await.unwrap_or_else(|_| Err(stopped()))
     }
 
@@ -198,10 +213,12 @@ fn add(batch: &mut Vec<Item>, mut item: Item) {
     let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_)));
     if let Some(Command::Settle { settlements }) = &mut item.command
         && item.reply.is_closed()
+        && item.caller.is_none()
         && settlements
             .iter()
             .all(|settlement| settlement.verdict == Verdict::Ack)
         && let Some(earlier) = batch.iter_mut().rev().find(|earlier| !is_publish(earlier))
+        && earlier.caller.is_none()
         && let Some(Command::Settle { settlements: earlier }) = &mut earlier.command
         && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
     {
@@ -212,80 +229,47 @@ fn add(batch: &mut Vec<Item>, mut item: Item) {
 
 /// Commits a batch and responds to each of its items.
 async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
-    let mut proposal = Proposal::default();
+    let mut submission = Submission::default();
     let mut has_command = Vec::with_capacity(batch.len());
     for item in &mut batch {
         has_command.push(item.command.is_some());
-        let request = item.command.take().map(|command| Request { id: None, command });
-        proposal.requests.extend(request);
-        proposal.contents.append(&mut item.contents);
+        if let Some(command) = item.command.take() {
+            submission.proposal.requests.push(Request { id: None, command });
+            submission.proposal.contents.append(&mut item.contents);
+            submission.callers.push(item.caller.take());
+        }
     }
-    let mut result = commit(broker, client, proposal)
-        .await
-        .map(|(index, outcomes)| (index, outcomes.into_iter()));
+    client.number(&mut submission.proposal.requests);
+    let mut renew = |requests: &mut [Request]| {
+        *client = Client::new();
+        client.number(requests);
+    };
+    let decided = forward::until_applied(
+        broker,
+        &mut submission,
+        &mut renew,
+        Instant::now() + GIVE_UP_AFTER,
+    )
+    .await;
+    let mut result = decided.map(|decided| {
+        let Committed { index, term, at, .. } = decided.committed;
+        (Position { index, term, at }, decided.into_answers())
+    });
+    if result.is_err() {
+        *client = Client::new();
+    }
     for (item, has_command) in batch.into_iter().zip(has_command) {
         let answer = match &mut result {
-            Ok((index, outcomes)) if has_command => {
-                let outcome = outcomes.next().expect("an outcome for each request");
-                outcome.map(|reply| (*index, reply)).map_err(BrokerError::from)
+            Ok((position, answers)) if has_command => {
+                let answer = answers.next().expect("an answer for each request");
+                answer.map(|(_, reply)| (*position, reply))
             }
-            Ok((index, _)) => Ok((*index, Reply::Done)),
+            Ok((position, _)) => Ok((*position, Reply::Done)),
             Err(error) => Err(error.clone()),
         };
         // An error means that the caller has stopped waiting.
         let _ = item.reply.send(answer);
     }
-}
-
-/// Retries a proposal until it is applied. Returns the index of a state that includes it, and its outcomes.
-async fn commit(
-    broker: &Broker,
-    client: &mut Client,
-    mut proposal: Proposal,
-) -> Result<(u64, Vec<Outcome>), BrokerError> {
-    let mut leadership = broker.consensus().leadership();
-    let give_up_at = Instant::now() + GIVE_UP_AFTER;
-    let mut may_have_applied = false;
-    client.number(&mut proposal.requests);
-    while Instant::now() < give_up_at {
-        leadership.mark_unchanged();
-        let result = tokio::select! {
-            biased;
-            result = attempt(broker, &proposal) => result,
-            // A leader that hangs would hold the batch until its deadline.
-            Ok(()) = leadership.changed() => {
-                may_have_applied = true;
-                continue;
-            }
-        };
-        match result {
-            Ok((_, outcomes)) if outcomes.first() == Some(&Err(Rejection::RequestForgotten)) => {
-                if may_have_applied {
-                    break;
-                }
-                *client = Client::new();
-                client.number(&mut proposal.requests);
-            }
-            Ok(applied) => return Ok(applied),
-            Err(error) => {
-                tracing::debug!(%error, "a batch of commands is sent again");
-                may_have_applied |= error.may_have_applied();
-                if !forward::may_try_again(&mut leadership, RETRY_PAUSE).await {
-                    break;
-                }
-            }
-        }
-    }
-    *client = Client::new();
-    Err(BrokerError::Unknown("no leader has answered".to_owned()))
-}
-
-async fn attempt(broker: &Broker, proposal: &Proposal) -> Result<(u64, Vec<Outcome>), BrokerError> {
-    if proposal.requests.is_empty() {
-        return Ok((broker.read_index().await?, Vec::new()));
-    }
-    let committed = broker.propose_anywhere(proposal, broker.deadline()).await?;
-    Ok((committed.index, committed.outcomes))
 }
 
 impl Client {

@@ -1,7 +1,7 @@
 //! The machine-readable part of an error, for every protocol: a reason code and a context of names and
 //! values.
 //!
-//! A gateway only has to map [`Reason`] to its protocol's status codes.
+//! A gateway maps each [`Class`] to its protocol's status codes, and names only the reasons that are exceptions there.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,45 @@ use quorate_core::outcome::Rejection;
 
 use crate::error::BrokerError;
 
+/// The kind of a [`Reason`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Class {
+    /// The request is malformed.
+    Invalid,
+    /// The caller has no valid login.
+    Unauthenticated,
+    /// The caller lacks a permission.
+    Denied,
+    /// Something that the request names does not exist.
+    NotFound,
+    /// Something that the request would create exists, and differs.
+    Exists,
+    /// The state does not allow the request.
+    Conflict,
+    /// A limit is reached.
+    Exhausted,
+    /// This node cannot serve the request now.
+    Unavailable,
+    /// The request may have been applied.
+    Unknown,
+    /// The node has failed.
+    Internal,
+}
+
+impl Class {
+    /// Whether the refusal can pass without a change by the client. A gateway never reports such a refusal in a way that
+    /// makes clients give up.
+    #[must_use]
+    pub fn is_passing(self) -> bool {
+        matches!(
+            self,
+            Self::Exhausted | Self::Unavailable | Self::Unknown | Self::Internal
+        )
+    }
+}
+
 macro_rules! reasons {
-    ($($reason:ident $name:literal,)*) => {
+    ($($reason:ident $name:literal $class:ident,)*) => {
         /// Why a call did not succeed. `docs/errors.md` explains each by its [name](Self::name).
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Reason {
@@ -29,51 +66,65 @@ macro_rules! reasons {
                     $(Self::$reason => $name,)*
                 }
             }
+
+            /// The class that gateways map to their codes.
+            #[must_use]
+            pub fn class(self) -> Class {
+                match self {
+                    $(Self::$reason => Class::$class,)*
+                }
+            }
         }
     };
 }
 
 reasons! {
-    InvalidArgument "INVALID_ARGUMENT",
-    MessageTooLarge "MESSAGE_TOO_LARGE",
-    HeadersTooLarge "HEADERS_TOO_LARGE",
-    NotLeader "NOT_LEADER",
-    NoLeader "NO_LEADER",
-    Overloaded "OVERLOADED",
-    ResourcesLow "RESOURCES_LOW",
-    ShuttingDown "SHUTTING_DOWN",
-    UpgradePending "UPGRADE_PENDING",
-    SessionLost "SESSION_LOST",
-    ConsumerCancelled "CONSUMER_CANCELLED",
-    UnknownOutcome "UNKNOWN_OUTCOME",
-    Internal "INTERNAL",
-    QueueNotFound "QUEUE_NOT_FOUND",
-    QueueConflict "QUEUE_CONFLICT",
-    QueueNotEmpty "QUEUE_NOT_EMPTY",
-    QueueInUse "QUEUE_IN_USE",
-    QueueFull "QUEUE_FULL",
-    StaleLease "STALE_LEASE",
-    RequestForgotten "REQUEST_FORGOTTEN",
-    LimitExceeded "LIMIT_EXCEEDED",
-    ExchangeNotFound "EXCHANGE_NOT_FOUND",
-    ExchangeConflict "EXCHANGE_CONFLICT",
-    ExchangeInUse "EXCHANGE_IN_USE",
-    Unroutable "UNROUTABLE",
-    MessageNotFound "MESSAGE_NOT_FOUND",
-    WrongState "WRONG_STATE",
-    SingleActiveConsumer "SINGLE_ACTIVE_CONSUMER",
-    TransactionRefused "TRANSACTION_REFUSED",
-    VhostNotFound "VHOST_NOT_FOUND",
-    UserNotFound "USER_NOT_FOUND",
-    UserExists "USER_EXISTS",
-    QueueLocked "QUEUE_LOCKED",
-    ExclusiveConsumer "EXCLUSIVE_CONSUMER",
-    LoginRefused "LOGIN_REFUSED",
-    AccessRefused "ACCESS_REFUSED",
-    AdminRequired "ADMIN_REQUIRED",
+    InvalidArgument "INVALID_ARGUMENT" Invalid,
+    MessageTooLarge "MESSAGE_TOO_LARGE" Invalid,
+    HeadersTooLarge "HEADERS_TOO_LARGE" Invalid,
+    NotLeader "NOT_LEADER" Unavailable,
+    NoLeader "NO_LEADER" Unavailable,
+    Overloaded "OVERLOADED" Exhausted,
+    ResourcesLow "RESOURCES_LOW" Exhausted,
+    ShuttingDown "SHUTTING_DOWN" Unavailable,
+    UpgradePending "UPGRADE_PENDING" Unavailable,
+    SessionLost "SESSION_LOST" Conflict,
+    ConsumerCancelled "CONSUMER_CANCELLED" NotFound,
+    UnknownOutcome "UNKNOWN_OUTCOME" Unknown,
+    Internal "INTERNAL" Internal,
+    QueueNotFound "QUEUE_NOT_FOUND" NotFound,
+    QueueConflict "QUEUE_CONFLICT" Exists,
+    QueueNotEmpty "QUEUE_NOT_EMPTY" Conflict,
+    QueueInUse "QUEUE_IN_USE" Conflict,
+    QueueFull "QUEUE_FULL" Exhausted,
+    StaleLease "STALE_LEASE" Conflict,
+    RequestForgotten "REQUEST_FORGOTTEN" Conflict,
+    LimitExceeded "LIMIT_EXCEEDED" Exhausted,
+    ExchangeNotFound "EXCHANGE_NOT_FOUND" NotFound,
+    ExchangeConflict "EXCHANGE_CONFLICT" Exists,
+    ExchangeInUse "EXCHANGE_IN_USE" Conflict,
+    Unroutable "UNROUTABLE" Conflict,
+    MessageNotFound "MESSAGE_NOT_FOUND" NotFound,
+    WrongState "WRONG_STATE" Conflict,
+    SingleActiveConsumer "SINGLE_ACTIVE_CONSUMER" Conflict,
+    TransactionRefused "TRANSACTION_REFUSED" Conflict,
+    VhostNotFound "VHOST_NOT_FOUND" NotFound,
+    UserNotFound "USER_NOT_FOUND" NotFound,
+    UserExists "USER_EXISTS" Exists,
+    QueueLocked "QUEUE_LOCKED" Conflict,
+    ExclusiveConsumer "EXCLUSIVE_CONSUMER" Conflict,
+    LoginRefused "LOGIN_REFUSED" Unauthenticated,
+    AccessRefused "ACCESS_REFUSED" Denied,
+    AdminRequired "ADMIN_REQUIRED" Conflict,
 }
 
 impl Reason {
+    /// The reason with this [name](Self::name).
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|reason| reason.name() == name)
+    }
+
     pub(crate) fn of(rejection: &Rejection) -> Self {
         match rejection {
             Rejection::QueueNotFound(_) => Self::QueueNotFound,
@@ -114,12 +165,12 @@ impl BrokerError {
             Self::MessageTooLarge { .. } => Reason::MessageTooLarge,
             Self::HeadersTooLarge { .. } => Reason::HeadersTooLarge,
             Self::NotLeader(_) => Reason::NotLeader,
-            Self::NoLeader | Self::Diverged(_) => Reason::NoLeader,
-            Self::Overloaded => Reason::Overloaded,
+            Self::NoLeader | Self::NotCurrent | Self::Diverged(_) => Reason::NoLeader,
+            Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
             Self::ShuttingDown => Reason::ShuttingDown,
             Self::UpgradePending(_) => Reason::UpgradePending,
-            Self::SessionLost => Reason::SessionLost,
+            Self::SessionLost | Self::ClientGone => Reason::SessionLost,
             Self::ConsumerCancelled(_) => Reason::ConsumerCancelled,
             Self::Unknown(_) => Reason::UnknownOutcome,
             Self::Internal(_) => Reason::Internal,

@@ -1,6 +1,6 @@
 //! Connections to the native API of any node, on behalf of a client of this node.
 //!
-//! The HTTP API makes its calls over these relays. A relay to this node stays in memory. A relay to another
+//! The HTTP API makes its administrative calls over these relays. A relay to this node stays in memory. A relay to another
 //! node is a stream on its peer port, so it needs neither that node's client address nor the client's
 //! certificate: this node vouches for the client's address and certificate name. The target node checks the
 //! login and permissions as for any connection.
@@ -9,15 +9,22 @@ use std::io;
 use std::net::SocketAddr;
 
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use quorate_core::ids::NodeId;
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::{RelayBytes, RelayOpen};
+use quorate_raft::transport::Connection;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::sync::{Mutex, mpsc};
 use tonic::{Status, Streaming};
 
+use crate::access::Origin;
 use crate::broker::Broker;
+use crate::socket::Socket;
+
+/// The protocol of the clients for which connections are relayed.
+const PROTOCOL: &str = "http";
 
 /// Names this node while it is not a member, and so has no address in the cluster.
 const THIS_NODE: &str = "this-node:1";
@@ -63,23 +70,41 @@ impl Broker {
     }
 
     /// A connection to the native API of the member with this client address.
-    pub async fn open_relay(&self, address: &str, client: RelayedClient) -> io::Result<DuplexStream> {
+    #[inline(never)]
+    pub fn open_relay<'a>(
+        &'a self,
+        address: &str,
+        client: RelayedClient,
+    ) -> BoxFuture<'a, io::Result<DuplexStream>> {
         let member = self
             .status()
             .members
             .into_iter()
             .find(|member| member.client_address == address);
         match member.map(|member| member.node_id) {
-            Some(node) if node != self.consensus().node_id() => self.open_remote(node, client).await,
-            None if address != THIS_NODE => Err(io::Error::other("no member has this client address")),
-            _ => self.open_local(client).await,
+            Some(node) if node != self.consensus().node_id() => Box::pin(self.open_remote(node, client)),
+            None if address != THIS_NODE => {
+                Box::pin(async { Err(io::Error::other("no member has this client address")) })
+            }
+            _ => Box::pin(self.open_local(client)),
         }
     }
 
     /// The next connection that is relayed to this node, for the native gateway to serve. Cancel-safe.
-    pub async fn accept_relay(&self) -> (DuplexStream, RelayedClient) {
+    pub async fn accept_relay(&self) -> Socket {
         let next = self.relays().waiting.lock().await.recv().await;
-        next.expect("the sender lives as long as the receiver")
+        let (stream, client) = next.expect("the sender lives as long as the receiver");
+        let origin = Origin {
+            protocol: PROTOCOL,
+            address: client.address,
+        };
+        self.admit_from(Connection::new(stream), origin, client.certificate_name, None)
+    }
+
+    /// Whether this handle's socket is a relay. The node that its client is connected to counts that connection.
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.socket()
+            .is_some_and(|socket| socket.origin.protocol == PROTOCOL && !socket.is_tcp())
     }
 
     async fn open_local(&self, client: RelayedClient) -> io::Result<DuplexStream> {

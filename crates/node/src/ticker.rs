@@ -8,6 +8,7 @@
 //! leader extends leases by the time since the last entry, which should be little more than the time without
 //! a leader.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
@@ -16,7 +17,7 @@ use quorate_core::{Broker as State, MachineVersion};
 use tokio::time::Instant;
 
 use crate::batcher::Proposal;
-use crate::broker::Broker;
+use crate::shard::Shard;
 
 /// Under load the ticker reads the state at most this often, so it may notice a new deadline this much later.
 const RESOLUTION: Duration = Duration::from_millis(4);
@@ -36,14 +37,14 @@ fn next_tick(state: &State, now: Option<Timestamp>) -> Option<Timestamp> {
         .min()
 }
 
-pub(crate) async fn run(broker: Broker) {
-    let dispatch = broker.dispatch().clone();
-    let mut leadership = broker.consensus().leadership();
+pub(crate) async fn run(shard: Arc<Shard>) {
+    let dispatch = shard.dispatch().clone();
+    let mut leadership = shard.consensus.leadership();
     loop {
-        let now = broker.clock().now();
-        let next = broker.consensus().with_state(|state| next_tick(state, now));
+        let now = shard.clock.now();
+        let next = shard.consensus.with_state(|state| next_tick(state, now));
         let left = match (next, now) {
-            (Some(next), Some(now)) => on_tokios_clock(&broker, next.since(now)),
+            (Some(next), Some(now)) => on_tokios_clock(&shard, next.since(now)),
             // This node leads, but cluster time is not known yet.
             (Some(_), None) if leadership.borrow().leading => RESOLUTION,
             // Nothing is due, or another node leads.
@@ -67,7 +68,7 @@ pub(crate) async fn run(broker: Broker) {
             contents: Vec::new(),
         };
         let deadline = Instant::now() + Duration::from_secs(1);
-        if broker.batcher().propose(proposal, deadline).await.is_err() {
+        if shard.batcher.propose(proposal, deadline).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -75,8 +76,8 @@ pub(crate) async fn run(broker: Broker) {
 
 /// How long to sleep until this much cluster time has passed. This node's clock
 /// may run at another speed than that of its runtime.
-fn on_tokios_clock(broker: &Broker, left: Millis) -> Duration {
-    let clock = broker.consensus().clock();
+fn on_tokios_clock(shard: &Shard, left: Millis) -> Duration {
+    let clock = shard.consensus.clock();
     let then = clock.now().checked_add(Duration::from_millis(left.0));
     then.map_or(Duration::MAX, |then| clock.until(then))
 }

@@ -1,28 +1,28 @@
 //! Raises the machine version once every member supports it, and holds back commands that need a newer one.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
 use quorate_core::{Broker as State, MachineVersion};
 use quorate_raft::Consensus;
-use tokio::time::Instant;
 
 use crate::batcher::Proposal;
-use crate::broker::Broker;
 use crate::error::BrokerError;
+use crate::shard::Shard;
 
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// While leading, raises the version one step at a time. Ends at the newest.
-pub(crate) async fn run(broker: Broker) {
+pub(crate) async fn run(shard: Arc<Shard>) {
     let mut logged = String::new();
     loop {
         tokio::time::sleep(ASK_EVERY).await;
-        let in_force = broker.consensus().with_state(State::machine_version);
+        let in_force = shard.consensus.with_state(State::machine_version);
         if in_force == MachineVersion::NEWEST {
             return;
         }
-        if !broker.consensus().leadership().borrow().leading {
+        if !shard.consensus.leadership().borrow().leading {
             continue;
         }
         let to = MachineVersion(in_force.0 + 1);
@@ -33,8 +33,8 @@ pub(crate) async fn run(broker: Broker) {
             }],
             contents: Vec::new(),
         };
-        let deadline = Instant::now() + broker.limits().request_timeout;
-        let outcome = match broker.batcher().propose(proposal, deadline).await {
+
+        let outcome = match shard.batcher.propose(proposal, shard.deadline()).await {
             Ok(_) => {
                 format!("machine version {to} is in force; older releases cannot run this cluster any more")
             }

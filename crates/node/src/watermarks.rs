@@ -46,16 +46,22 @@ impl Watermarks {
         Self {
             node_name: config.name.clone(),
             disk_free_min: config.disk_free_min,
-            memory_max: config.memory_max,
+            memory_max: config
+                .memory_max
+                .or_else(|| Some(memory_limit()? / 100 * MEMORY_DEFAULT_PERCENT)),
             is_disk_low: false,
             memory_full: None,
         }
     }
 
+    /// The memory watermark in bytes; the largest number if there is none.
+    pub(crate) fn memory_max(&self) -> usize {
+        let max = self.memory_max.filter(|max| *max > 0);
+        max.and_then(|max| usize::try_from(max).ok())
+            .unwrap_or(usize::MAX)
+    }
+
     pub(crate) async fn watch(mut self, consensus: Consensus) {
-        self.memory_max = self
-            .memory_max
-            .or_else(|| Some(memory_limit()? / 100 * MEMORY_DEFAULT_PERCENT));
         let mut raised = false;
         loop {
             let node = consensus.clone();

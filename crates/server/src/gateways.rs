@@ -127,8 +127,11 @@ impl Listeners {
             told(clients_stopped),
         );
         clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
-        let http = quorate_gateway_http::serve(self.http, broker.clone(), told(pages_stopped));
-        pages.spawn(async { http.await.map_err(|error| format!("http listener: {error}")) });
+        let http = quorate_gateway_http::serve(self.http, broker.clone(), Box::pin(told(pages_stopped)));
+        pages.spawn(async {
+            http.await;
+            Ok(())
+        });
         Gateways {
             clients,
             pages,

@@ -29,7 +29,7 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
         connected_at_ms: connection.connected_at.0,
         blocked: match connection.availability {
             Availability::Open => None,
-            Availability::Blocked(why) | Availability::Closed(why) => Some(why),
+            Availability::Blocked(why) | Availability::Closed(_, why) => Some(why),
         },
         session: connection.session.map_or(0, |session| session.0),
     }

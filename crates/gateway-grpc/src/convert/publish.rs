@@ -3,7 +3,7 @@
 use quorate_node::BrokerError;
 use quorate_node::broker::{Position, Publication, Publish, Published};
 use quorate_node::content::Content;
-use quorate_node::types::{Duplicate, Millis, PRIORITY_MAX, Target, Timestamp, VhostName};
+use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName};
 use quorate_proto::v1;
 
 use super::{commit, exchange_name, queue_name, request_id, state};
@@ -36,13 +36,7 @@ fn target(vhost: &VhostName, request: &v1::PublishRequest) -> Result<Target, Bro
 }
 
 fn publication(message: v1::OutgoingMessage) -> Result<Publication, BrokerError> {
-    let priority = u8::try_from(message.priority)
-        .ok()
-        .filter(|priority| *priority <= PRIORITY_MAX)
-        .ok_or_else(|| {
-            let problem = format!("0 to {PRIORITY_MAX}, not {}", message.priority);
-            invalid("priority", problem)
-        })?;
+    let priority = Publication::priority(message.priority)?;
     Ok(Publication {
         typed_headers: Default::default(),
         content: Content {

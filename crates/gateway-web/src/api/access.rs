@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::{Answer, Routes, changed, listed};
-use crate::caller::Caller;
+use crate::caller::ClusterCaller;
 use crate::input::{Input, duration};
 use crate::problem::Problem;
 
@@ -76,7 +76,7 @@ pub(super) fn routes() -> Routes {
 
 /// List the users.
 #[utoipa::path(get, path = "/api/v1/users")]
-async fn list_users(Caller(client): Caller) -> Answer {
+async fn list_users(ClusterCaller(client): ClusterCaller) -> Answer {
     listed(
         "users",
         client
@@ -91,7 +91,7 @@ async fn list_users(Caller(client): Caller) -> Answer {
 /// Add a user. One without a password logs in with API tokens or a certificate.
 #[utoipa::path(post, path = "/api/v1/users/{user}", request_body = UserInput)]
 async fn add_user(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path(user): Path<String>,
     Input(input): Input<UserInput>,
 ) -> Answer {
@@ -108,7 +108,7 @@ async fn add_user(
 /// Change either the password or the role of a user.
 #[utoipa::path(patch, path = "/api/v1/users/{user}", request_body = UserInput)]
 async fn change_user(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path(user): Path<String>,
     Input(input): Input<UserInput>,
 ) -> Answer {
@@ -122,13 +122,13 @@ async fn change_user(
 
 /// Delete a user, and close its connections.
 #[utoipa::path(delete, path = "/api/v1/users/{user}")]
-async fn delete_user(Caller(client): Caller, Path(user): Path<String>) -> Answer {
+async fn delete_user(ClusterCaller(client): ClusterCaller, Path(user): Path<String>) -> Answer {
     changed(json!({ "user": user }), &client.delete_user(&user).await?)
 }
 
 /// List what each user may do in each vhost.
 #[utoipa::path(get, path = "/api/v1/permissions")]
-async fn list_permissions(Caller(client): Caller) -> Answer {
+async fn list_permissions(ClusterCaller(client): ClusterCaller) -> Answer {
     let users = client.describe_access().await?.users;
     let all = users.iter().flat_map(|user| {
         user.permissions
@@ -141,7 +141,7 @@ async fn list_permissions(Caller(client): Caller) -> Answer {
 /// Set what a user may do in a vhost.
 #[utoipa::path(put, path = "/api/v1/vhosts/{name}/permissions/{user}", request_body = PermissionsInput)]
 async fn set_permissions(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path((vhost, user)): Path<(String, String)>,
     Input(input): Input<PermissionsInput>,
 ) -> Answer {
@@ -166,7 +166,10 @@ async fn set_permissions(
 
 /// Revoke a user's permissions in a vhost.
 #[utoipa::path(delete, path = "/api/v1/vhosts/{name}/permissions/{user}")]
-async fn clear_permissions(Caller(client): Caller, Path((vhost, user)): Path<(String, String)>) -> Answer {
+async fn clear_permissions(
+    ClusterCaller(client): ClusterCaller,
+    Path((vhost, user)): Path<(String, String)>,
+) -> Answer {
     changed(
         json!({ "user": user, "vhost": vhost }),
         &client.set_permissions(&user, &vhost, None).await?,
@@ -175,7 +178,7 @@ async fn clear_permissions(Caller(client): Caller, Path((vhost, user)): Path<(St
 
 /// List the API tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens")]
-async fn list_tokens(Caller(client): Caller) -> Answer {
+async fn list_tokens(ClusterCaller(client): ClusterCaller) -> Answer {
     listed(
         "tokens",
         client
@@ -190,7 +193,7 @@ async fn list_tokens(Caller(client): Caller) -> Answer {
 /// Create an API token. Its secret is returned only once.
 #[utoipa::path(post, path = "/api/v1/users/{user}/tokens/{name}", request_body = TokenInput)]
 async fn create_token(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path((user, name)): Path<(String, String)>,
     Input(input): Input<TokenInput>,
 ) -> Answer {
@@ -200,7 +203,10 @@ async fn create_token(
 
 /// Revoke an API token, and close its connections.
 #[utoipa::path(delete, path = "/api/v1/users/{user}/tokens/{name}")]
-async fn revoke_token(Caller(client): Caller, Path((user, name)): Path<(String, String)>) -> Answer {
+async fn revoke_token(
+    ClusterCaller(client): ClusterCaller,
+    Path((user, name)): Path<(String, String)>,
+) -> Answer {
     changed(
         json!({ "user": user, "name": name }),
         &client.revoke_token(&user, &name).await?,
@@ -209,7 +215,7 @@ async fn revoke_token(Caller(client): Caller, Path((user, name)): Path<(String, 
 
 /// List the quotas.
 #[utoipa::path(get, path = "/api/v1/quotas")]
-async fn list_quotas(Caller(client): Caller) -> Answer {
+async fn list_quotas(ClusterCaller(client): ClusterCaller) -> Answer {
     listed(
         "quotas",
         client
@@ -224,7 +230,7 @@ async fn list_quotas(Caller(client): Caller) -> Answer {
 /// Set the quota of a user.
 #[utoipa::path(put, path = "/api/v1/users/{user}/quota", request_body = QuotaInput)]
 async fn set_user_quota(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path(user): Path<String>,
     Input(input): Input<QuotaInput>,
 ) -> Answer {
@@ -234,7 +240,7 @@ async fn set_user_quota(
 /// Set the quota of a vhost.
 #[utoipa::path(put, path = "/api/v1/vhosts/{name}/quota", request_body = QuotaInput)]
 async fn set_vhost_quota(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path(vhost): Path<String>,
     Input(input): Input<QuotaInput>,
 ) -> Answer {
@@ -243,7 +249,7 @@ async fn set_vhost_quota(
 
 /// Show whether logins and permissions are enforced.
 #[utoipa::path(get, path = "/api/v1/auth")]
-async fn auth_status(Caller(client): Caller) -> Answer {
+async fn auth_status(ClusterCaller(client): ClusterCaller) -> Answer {
     Ok(Json(
         json!({ "enabled": client.describe_access().await?.auth_enabled }),
     ))
@@ -251,7 +257,10 @@ async fn auth_status(Caller(client): Caller) -> Answer {
 
 /// Turn the enforcement of logins and permissions on or off.
 #[utoipa::path(put, path = "/api/v1/auth", request_body = AuthInput)]
-async fn set_auth(Caller(client): Caller, Input(AuthInput { enabled }): Input<AuthInput>) -> Answer {
+async fn set_auth(
+    ClusterCaller(client): ClusterCaller,
+    Input(AuthInput { enabled }): Input<AuthInput>,
+) -> Answer {
     changed(
         json!({ "enabled": enabled }),
         &client.set_auth_enabled(enabled).await?,

@@ -15,7 +15,7 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use super::{Answer, Routes, changed, listed};
-use crate::caller::Caller;
+use crate::caller::ClusterCaller;
 use crate::input::{Input, Query, Raw, With as _};
 use crate::problem::{Problem, Result};
 
@@ -69,7 +69,7 @@ pub(super) fn routes() -> Routes {
 
 /// Show every node. It needs no leader.
 #[utoipa::path(get, path = "/api/v1/cluster")]
-async fn cluster_status(Caller(client): Caller) -> Answer {
+async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer {
     let answers = client.cluster().details_all().await;
     match answers.first() {
         Some((_, Err(error))) if answers.iter().all(|(_, answer)| answer.is_err()) => {
@@ -81,7 +81,10 @@ async fn cluster_status(Caller(client): Caller) -> Answer {
 
 /// Add a node, and wait until it is a voter.
 #[utoipa::path(post, path = "/api/v1/cluster/nodes", request_body = NewNode)]
-async fn add_node(Caller(client): Caller, Input(NewNode { peer_address }): Input<NewNode>) -> Answer {
+async fn add_node(
+    ClusterCaller(client): ClusterCaller,
+    Input(NewNode { peer_address }): Input<NewNode>,
+) -> Answer {
     let node_id = client
         .with_timeout(COPY_WITHIN)
         .cluster()
@@ -94,7 +97,7 @@ async fn add_node(Caller(client): Caller, Input(NewNode { peer_address }): Input
 
 /// Remove a member, by its id, its name or its client address.
 #[utoipa::path(delete, path = "/api/v1/cluster/nodes/{node}")]
-async fn remove_node(Caller(client): Caller, Path(node): Path<String>) -> Answer {
+async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer {
     let node_id = member_id(&client, &node).await?;
     client.cluster().remove(node_id).await?;
     Ok(Json(json!({ "node_id": node_id.to_string() })))
@@ -102,7 +105,10 @@ async fn remove_node(Caller(client): Caller, Path(node): Path<String>) -> Answer
 
 /// Transfer leadership to the given member, or to the most up-to-date one.
 #[utoipa::path(post, path = "/api/v1/cluster/transfer-leader", request_body = ChosenNode)]
-async fn transfer_leader(Caller(client): Caller, Input(ChosenNode { node }): Input<ChosenNode>) -> Answer {
+async fn transfer_leader(
+    ClusterCaller(client): ClusterCaller,
+    Input(ChosenNode { node }): Input<ChosenNode>,
+) -> Answer {
     let to = match node {
         Some(node) => Some(member_id(&client, &node).await?),
         None => None,
@@ -115,7 +121,10 @@ async fn transfer_leader(Caller(client): Caller, Input(ChosenNode { node }): Inp
 
 /// Write a snapshot on one member, or on all.
 #[utoipa::path(post, path = "/api/v1/cluster/snapshot", request_body = ChosenNode)]
-async fn snapshot(Caller(client): Caller, Input(ChosenNode { node }): Input<ChosenNode>) -> Answer {
+async fn snapshot(
+    ClusterCaller(client): ClusterCaller,
+    Input(ChosenNode { node }): Input<ChosenNode>,
+) -> Answer {
     let mut members = client.cluster().status().await?.members;
     if let Some(node) = node {
         let node_id = member_id(&client, &node).await?;
@@ -142,7 +151,7 @@ async fn snapshot(Caller(client): Caller, Input(ChosenNode { node }): Input<Chos
 
 /// Download a backup, for `quorate serve --restore`. If it fails midway, the connection breaks.
 #[utoipa::path(post, path = "/api/v1/cluster/backup", responses((status = 200, description = "The file.", content_type = "application/octet-stream")))]
-async fn backup(Caller(client): Caller) -> Result<impl IntoResponse> {
+async fn backup(ClusterCaller(client): ClusterCaller) -> Result<impl IntoResponse> {
     let backup = client.with_timeout(COPY_WITHIN).cluster().backup().await?;
     let parts = stream::try_unfold(backup, |mut backup| async {
         Ok::<_, Error>(backup.next().await?.map(|part| (part.data, backup)))
@@ -155,7 +164,7 @@ async fn backup(Caller(client): Caller) -> Result<impl IntoResponse> {
 
 /// Download all vhosts as a RabbitMQ definitions file.
 #[utoipa::path(get, path = "/api/v1/definitions")]
-async fn export_definitions(Caller(client): Caller) -> Result<impl IntoResponse> {
+async fn export_definitions(ClusterCaller(client): ClusterCaller) -> Result<impl IntoResponse> {
     let definitions = client.with_timeout(COPY_WITHIN).export_definitions().await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], definitions.json))
 }
@@ -163,7 +172,7 @@ async fn export_definitions(Caller(client): Caller) -> Result<impl IntoResponse>
 /// Import a RabbitMQ definitions file.
 #[utoipa::path(post, path = "/api/v1/definitions", params(DryRun), request_body = Object)]
 async fn import_definitions(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Query(DryRun { dry_run }): Query<DryRun>,
     Raw(file): Raw,
 ) -> Answer {
@@ -177,13 +186,13 @@ async fn import_definitions(
 
 /// List the connections of all nodes.
 #[utoipa::path(get, path = "/api/v1/connections")]
-async fn list_connections(Caller(client): Caller) -> Answer {
+async fn list_connections(ClusterCaller(client): ClusterCaller) -> Answer {
     Ok(Json(quorate_json::connections(&client.list_connections().await?)))
 }
 
 /// List the vhosts that the caller may use.
 #[utoipa::path(get, path = "/api/v1/vhosts")]
-async fn list_vhosts(Caller(client): Caller) -> Answer {
+async fn list_vhosts(ClusterCaller(client): ClusterCaller) -> Answer {
     listed(
         "vhosts",
         client
@@ -196,7 +205,7 @@ async fn list_vhosts(Caller(client): Caller) -> Answer {
 
 /// Create a vhost, unless it exists.
 #[utoipa::path(put, path = "/api/v1/vhosts/{name}")]
-async fn add_vhost(Caller(client): Caller, Path(name): Path<String>) -> Answer {
+async fn add_vhost(ClusterCaller(client): ClusterCaller, Path(name): Path<String>) -> Answer {
     let declared = client.declare_vhost(&name).await?;
     changed(
         json!({ "vhost": name, "created": declared.created }),
@@ -207,7 +216,7 @@ async fn add_vhost(Caller(client): Caller, Path(name): Path<String>) -> Answer {
 /// Delete a vhost with its queues and exchanges.
 #[utoipa::path(delete, path = "/api/v1/vhosts/{name}", params(Force))]
 async fn delete_vhost(
-    Caller(client): Caller,
+    ClusterCaller(client): ClusterCaller,
     Path(name): Path<String>,
     Query(Force { force }): Query<Force>,
 ) -> Answer {

@@ -1,27 +1,40 @@
 //! Leases, their settlements, and deliveries as server-sent events.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use axum::Json;
+use axum::body::Body;
 use axum::extract::Path;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Method};
 use axum::response::IntoResponse;
-use axum::response::sse::{Event, KeepAlive, Sse};
+use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_client::{Client, Consume, Consumer, Lease, Verdict};
-use serde::Deserialize;
+use quorate_json::messages as json;
+use quorate_node::broker::LeaseOptions;
+use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
+use quorate_node::connection::{Availability, Connection};
+use quorate_node::content::Content;
+use quorate_node::memory::Use;
+use quorate_node::session::{self, Event, Leases};
+use quorate_node::types::{ConsumerId, Leased, Millis, REASON_BYTES_MAX, Settlement, Verdict};
+use quorate_node::{Broker, BrokerError};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use super::{Answer, Routes, listed};
+use super::{Answer, Routes};
 use crate::SEND_WITHIN;
-use crate::caller::{Caller, OwnClient, Visitor};
-use crate::input::{Input, Query, With as _, duration};
+use crate::caller::{Messenger, Visitor};
+use crate::input::{Input, Query};
 use crate::problem::{Problem, Result};
 
-/// Deliveries wait in this node's memory for a client that does not read.
+/// An idle event stream gets a comment this often, which keeps proxies from closing it.
+const COMMENT_EVERY: Duration = Duration::from_secs(15);
+
 const PREFETCH_MAX: u32 = 1_000;
 
 #[derive(Deserialize, ToSchema)]
@@ -72,13 +85,25 @@ pub(crate) struct Subscription {
     priority: Option<i32>,
 }
 
+/// A lease with its message, as the JSON of a delivery.
+pub(crate) struct Delivered {
+    token: String,
+    leased: Leased,
+    content: Content,
+}
+
+#[derive(Serialize)]
+struct Deliveries {
+    deliveries: Vec<Delivered>,
+}
+
 /// The settlements differ only in their verdict.
 macro_rules! settlements {
     ($(#[doc = $summary:literal] $name:ident $path:literal $action:ident,)*) => {$(
         #[doc = $summary]
         #[utoipa::path(post, path = $path, request_body = Settle)]
-        async fn $name(Caller(client): Caller, Input(settle): Input<Settle>) -> Answer {
-            settle.send(Action::$action, &client).await.map(Json)
+        async fn $name(messenger: Messenger, Input(settle): Input<Settle>) -> Answer {
+            settle.send(Action::$action, &messenger.broker).await.map(Json)
         }
     )*};
 }
@@ -109,16 +134,23 @@ pub(super) fn routes() -> Routes {
 
 /// Lease messages, to be settled by their tokens on any node.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/lease", request_body = LeaseInput)]
-async fn lease(Caller(client): Caller, Path(queue): Path<String>, Input(input): Input<LeaseInput>) -> Answer {
-    let call = client
-        .lease(queue)
-        .with(input.max, Lease::max)
-        .with(duration(input.wait_ms), Lease::wait)
-        .with(duration(input.lease_ms), Lease::lease);
-    listed(
-        "deliveries",
-        call.send().await?.iter().map(quorate_json::delivery),
-    )
+async fn lease(
+    messenger: Messenger,
+    Path(queue): Path<String>,
+    Input(input): Input<LeaseInput>,
+) -> Result<Json<Deliveries>> {
+    let options = LeaseOptions {
+        queue: messenger.queue(&queue)?,
+        count_max: input.max.unwrap_or(1),
+        lease: lease_of(input.lease_ms),
+        wait: Millis(input.wait_ms.unwrap_or(0)),
+    };
+    let (broker, mut deliveries) = (&messenger.broker, Vec::new());
+    for leased in broker.lease(None, options).await?.1.leased {
+        let content = broker.content(&leased).await;
+        deliveries.extend(content.map(|content| Delivered::new(broker, leased, content)));
+    }
+    Ok(Json(Deliveries { deliveries }))
 }
 
 /// Consume a queue as server-sent events: a `message` for each delivery, and a `problem` if the stream fails.
@@ -130,70 +162,172 @@ async fn lease(Caller(client): Caller, Path(queue): Path<String>, Input(input): 
 )]
 async fn events(
     visitor: Visitor,
+    method: Method,
     headers: HeaderMap,
     Path(queue): Path<String>,
     Query(subscription): Query<Subscription>,
 ) -> Result<impl IntoResponse> {
     visitor.web.sites.check_known_page(&headers)?;
-    let own = visitor.login_alone().await?;
-    let consumer = subscription.open(&own.client, queue).await?;
+    let login = visitor.logged_in().await?;
     let (sender, mut receiver) = mpsc::channel(1);
-    tokio::spawn(forward(own, consumer, sender, visitor.web.stopping()));
+    if method == Method::HEAD {
+        // It is a safe method, so it leases nothing.
+        let messenger = visitor.enter().await?;
+        messenger
+            .broker
+            .queue_on_any_node(&messenger.queue(&queue)?)
+            .await?;
+    } else {
+        let mut connection = visitor.connect(&login).await?;
+        subscription.open(&mut connection, ConsumerId(1), &queue).await?;
+        tokio::spawn(forward(login.broker.clone(), connection, sender));
+    }
     let events = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok::<_, Infallible>);
-    Ok(Sse::new(events).keep_alive(KeepAlive::default()))
+    // nginx would otherwise hold deliveries back while their leases run out.
+    let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+    Ok((headers, Body::from_stream(events)))
 }
 
-/// A task, because a response is not polled while its client does not read, and deliveries would pile up unnoticed.
-async fn forward(
-    own: OwnClient,
-    mut consumer: Consumer,
-    events: mpsc::Sender<Event>,
-    stopping: impl Future<Output = ()>,
-) {
-    tokio::pin!(stopping);
-    loop {
-        let next = tokio::select! {
-            next = consumer.next() => next,
-            () = &mut stopping => None,
-            () = events.closed() => break,
-        };
-        let event = match next {
-            Some(Ok(delivery)) => Event::default().data(quorate_json::delivery(&delivery).to_string()),
-            Some(Err(error)) => Event::default()
-                .event("problem")
-                .data(json!(Problem::from(error)).to_string()),
-            None => return consumer.close().await,
-        };
-        if events.send_timeout(event, SEND_WITHIN).await.is_err() {
-            break;
+/// A task, because a response is not polled while its client does not read, and its session must stay attached. If the
+/// client goes, the connection is dropped, and its leases count as failed attempts.
+async fn forward(broker: Broker, mut connection: Connection, events: mpsc::Sender<Bytes>) {
+    let mut availability = connection.availability();
+    let (mut permit, mut sent_at) = (None, Instant::now());
+    let problem = loop {
+        if let Availability::Closed(reason, text) = availability.borrow_and_update().clone() {
+            break Problem::new(reason, text);
+        }
+        let can_deliver = permit.is_some();
+        let mut next = None;
+        tokio::select! {
+            reserved = events.reserve(), if !can_deliver => match reserved {
+                Ok(reserved) => permit = Some(reserved),
+                Err(_) => return,
+            },
+            () = events.closed() => return,
+            () = connection.wait_for_event(can_deliver) => next = can_deliver.then(|| connection.next_event()).flatten(),
+            _ = availability.changed() => {}
+            () = tokio::time::sleep_until(sent_at + if can_deliver { COMMENT_EVERY } else { SEND_WITHIN }) => match permit.take() {
+                Some(permit) => {
+                    sent_at = Instant::now();
+                    permit.send(Bytes::from_static(b":\n\n"));
+                }
+                None => return,
+            },
+        }
+        match next {
+            Some(Event::Deliver { leased, content, .. }) => {
+                let event = encode("", &Delivered::new(&broker, leased, content));
+                let event = broker
+                    .account()
+                    .charge(Use::Output, event.len())
+                    .attached_to(event);
+                permit.take().expect("it can deliver").send(event);
+                sent_at = Instant::now();
+            }
+            Some(Event::Cancelled { queue, .. }) => break BrokerError::ConsumerCancelled(queue).into(),
+            None => {}
+        }
+    };
+    drop(permit);
+    let told = events.send_timeout(encode("event: problem\n", &problem), SEND_WITHIN);
+    let _ = tokio::join!(told, tokio::time::timeout(SEND_WITHIN, connection.close()));
+}
+
+fn encode(fields: &str, data: &impl Serialize) -> Bytes {
+    let mut event = format!("{fields}data: ").into_bytes();
+    serde_json::to_writer(&mut event, data).expect("its keys are strings");
+    event.extend(b"\n\n");
+    event.into()
+}
+
+/// Zero is the queue's lease, as in the native API.
+fn lease_of(lease_ms: Option<u64>) -> Option<Millis> {
+    lease_ms.filter(|ms| *ms > 0).map(Millis)
+}
+
+impl Delivered {
+    pub(crate) fn new(broker: &Broker, leased: Leased, content: Content) -> Self {
+        Self {
+            token: broker.token_text(leased.token),
+            leased,
+            content,
         }
     }
-    // Before the consumer, so that its session counts as broken.
-    drop(own);
+}
+
+impl Serialize for Delivered {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        fn given(text: &str) -> Option<&str> {
+            Some(text).filter(|text| !text.is_empty())
+        }
+        let Self {
+            token,
+            leased,
+            content,
+        } = self;
+        let dead_letter = leased.dead_letter.as_ref().map(|dead| json::DeadLetter {
+            origin_queue: dead.origin.as_str(),
+            reason: dead.reason.name(),
+            attempts: dead.attempts,
+            first_error: given(&dead.first_error),
+            last_error: given(&dead.last_error),
+            at_ms: dead.at.0,
+        });
+        let message_id = leased.message.to_string();
+        let delivery = json::Delivery {
+            message_id: &message_id,
+            queue: leased.queue.as_str(),
+            token,
+            fence: leased.token.grant,
+            attempt: leased.token.attempt,
+            redelivered: leased.redelivered,
+            leased_until_ms: leased.leased_until.0,
+            published_at_ms: leased.published_at.0,
+            headers: &content.headers,
+            exchange: given(&content.exchange),
+            routing_key: given(&content.routing_key),
+            priority: content.priority.into(),
+            group: given(&content.group),
+            dedup_id: given(&content.dedup_id),
+            last_error: given(&leased.last_error),
+            dead_letter,
+            body: content.body[..].into(),
+        };
+        delivery.serialize(serializer)
+    }
 }
 
 impl Subscription {
-    pub(crate) async fn open(self, client: &Client, queue: String) -> Result<Consumer> {
+    pub(crate) async fn open(
+        self,
+        connection: &mut Connection,
+        consumer: ConsumerId,
+        queue: &str,
+    ) -> Result<()> {
         let prefetch = self.prefetch.unwrap_or(1);
         if !(1..=PREFETCH_MAX).contains(&prefetch) {
             return Err(Problem::invalid(format_args!(
                 "prefetch: 1 to {PREFETCH_MAX}, not {prefetch}"
             )));
         }
-        let consume = client
-            .consume(queue)
-            .prefetch(prefetch)
-            .with(duration(self.lease_ms), Consume::lease)
-            .with(self.name, Consume::name)
-            .with(self.priority, Consume::priority);
-        Ok(Box::pin(consume.open()).await?)
+        let subscription = session::Subscription {
+            consumer,
+            queue: connection.queue_name(queue)?,
+            credit: prefetch,
+            leases: Leases::Timed(lease_of(self.lease_ms)),
+            name: self.name.unwrap_or_default(),
+            priority: self.priority.unwrap_or(0),
+        };
+        Ok(connection.subscribe(subscription).await?)
     }
 }
 
 impl Settle {
     /// Each lease has a result of its own. If none was settled, the first error is the answer.
-    pub(crate) async fn send(self, action: Action, client: &Client) -> Result<Value> {
-        let (reason, delay, lease) = (self.reason, duration(self.delay_ms), duration(self.lease_ms));
+    pub(crate) async fn send(self, action: Action, broker: &Broker) -> Result<Value> {
+        let (reason, delay, lease) = (self.reason, self.delay_ms.map(Millis), lease_of(self.lease_ms));
+        let reason_bytes = reason.len();
         let (verdict, done) = match action {
             Action::Ack => (Verdict::Ack, "acked"),
             Action::Nack => (Verdict::Nack { delay, reason }, "nacked"),
@@ -205,22 +339,32 @@ impl Settle {
         if tokens.is_empty() {
             return Err(Problem::invalid("give a token, or tokens"));
         }
-        let results = client
-            .settle(
-                tokens
-                    .iter()
-                    .map(|token| (token.clone(), verdict.clone()))
-                    .collect::<Vec<_>>(),
-            )
-            .await?;
-        let results: Vec<_> = results.into_iter().collect();
-        if let Some(Err(error)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
-            return Err(error.clone().into());
+        // Each settlement has a copy of the reason.
+        if tokens.len() > MESSAGES_PER_REQUEST_MAX || reason_bytes > REASON_BYTES_MAX {
+            return Err(Problem::invalid(format_args!(
+                "at most {MESSAGES_PER_REQUEST_MAX} tokens, and a reason of at most {REASON_BYTES_MAX} bytes"
+            )));
         }
-        let results = tokens
-            .iter()
-            .zip(&results)
-            .map(|(token, result)| quorate_json::settlement(token, done, result));
+        let settlement = |token: &String| {
+            Ok(Settlement {
+                token: broker.parse_token(token)?,
+                verdict: verdict.clone(),
+            })
+        };
+        let (_, results) = broker
+            .settle(None, tokens.iter().map(settlement).collect::<Result<_>>()?)
+            .await?;
+        if let Some(Err(rejection)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
+            return Err(BrokerError::from(rejection.clone()).into());
+        }
+        let results =
+            tokens
+                .iter()
+                .zip(results)
+                .map(|(token, result)| match result.map_err(BrokerError::from) {
+                    Ok(settled) => json::settled(token, done, settled.leased_until.map(|at| at.0)),
+                    Err(error) => json::refused(token, error.reason().name(), &error.to_string()),
+                });
         Ok(json!({ "results": results.collect::<Vec<_>>() }))
     }
 }

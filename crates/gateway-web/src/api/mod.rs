@@ -24,6 +24,7 @@ use std::sync::Arc;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use quorate_client::Commit;
+use quorate_node::broker::Position;
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
@@ -110,6 +111,11 @@ fn complete(mut document: Value) -> Value {
 /// The answer to a change: what it was about, and where it stands in the log.
 fn changed(about: Value, commit: &Commit) -> Answer {
     Ok(Json(quorate_json::with_commit(about, commit)))
+}
+
+/// [`changed`] for a change that the node's handle has made.
+fn at(about: Value, position: Position) -> Value {
+    quorate_json::at_position(about, position.index, position.term, position.at.0)
 }
 
 /// The answer with a list, for which the command line prints a line each.

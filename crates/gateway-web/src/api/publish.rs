@@ -8,15 +8,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
-use quorate_client::{Client, Message, Published, Reason, Target};
+use quorate_json::messages as json;
+use quorate_node::Reason;
+use quorate_node::broker::{self, Position, Publication, Published};
+use quorate_node::content::Content;
+use quorate_node::types::{Millis, SettingsPatch, Settlement, Target, Timestamp, Verdict};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use super::{Answer, Routes, changed};
-use crate::caller::Caller;
-use crate::input::{Input, Query, Raw, With as _, duration, header_pair};
+use super::{Answer, Routes, at};
+use crate::caller::Messenger;
+use crate::input::{Input, Query, Raw, header_pair};
 use crate::problem::{Problem, Result};
 
 /// One message for a `queue` or an `exchange`, with a `body` or a `body_base64`.
@@ -83,7 +87,7 @@ pub(super) fn routes() -> Routes {
     responses((status = 201, description = "Confirmed.", body = Object))
 )]
 pub(super) async fn to_topic(
-    Caller(client): Caller,
+    messenger: Messenger,
     uri: Uri,
     headers: HeaderMap,
     Query(options): Query<Options>,
@@ -107,66 +111,81 @@ pub(super) async fn to_topic(
         dedup_id: idempotency_key(&headers)?,
         ..Publish::default()
     };
-    let message = publish.message(body);
-    let published = match client.publish(&name, message.clone()).await {
-        Err(error) if error.reason() == Some(Reason::QueueNotFound) => {
-            match client.declare_queue(&name).send().await {
-                Err(error) if error.reason() != Some(Reason::QueueConflict) => return Err(error.into()),
-                _ => client.publish(&name, message).await?,
+    let (broker, queue) = (&messenger.broker, messenger.queue(&name)?);
+    let publish = publish.into_request(Target::Queue(queue.clone()), body)?;
+    let (position, published) = match broker.publish(publish.clone()).await {
+        Err(error) if error.reason() == Reason::QueueNotFound => {
+            match broker.declare_queue(None, queue, SettingsPatch::default()).await {
+                Err(error) if error.reason() != Reason::QueueConflict => return Err(error.into()),
+                _ => broker.publish(publish).await?,
             }
         }
         published => published?,
     };
-    Ok((StatusCode::CREATED, Json(answer(&published, "queue", &name))))
+    Ok((
+        StatusCode::CREATED,
+        Json(answer(position, &published, "queue", &name)),
+    ))
 }
 
 /// Publish a message to a queue or an exchange. `Idempotency-Key` may stand for `dedup_id`.
 #[utoipa::path(post, path = "/api/v1/publish", request_body = Publish, responses((status = 201, description = "Confirmed.", body = Object)))]
 async fn publish(
-    Caller(client): Caller,
+    messenger: Messenger,
     headers: HeaderMap,
     Input(mut publish): Input<Publish>,
 ) -> Result<(StatusCode, Json<Value>)> {
     publish.dedup_id = publish.dedup_id.or(idempotency_key(&headers)?);
-    Ok((StatusCode::CREATED, Json(publish.send(&client).await?)))
+    Ok((StatusCode::CREATED, Json(publish.send(&messenger).await?)))
 }
 
 /// Ack leases and publish messages atomically.
 #[utoipa::path(post, path = "/api/v1/transact", request_body = Transaction)]
-async fn transact(Caller(client): Caller, Input(input): Input<Transaction>) -> Answer {
-    let mut transaction = input.ack.iter().fold(client.transaction(), |transaction, token| {
-        transaction.ack(token.as_str())
-    });
-    for publish in input.publish {
-        let (target, message) = publish.into_parts()?;
-        transaction = transaction.publish(target, message);
-    }
-    let done = transaction.commit().await?;
+async fn transact(messenger: Messenger, Input(input): Input<Transaction>) -> Answer {
+    let broker = &messenger.broker;
+    let ack = |token: &String| {
+        Ok(Settlement {
+            token: broker.parse_token(token)?,
+            verdict: Verdict::Ack,
+        })
+    };
+    let acks = input.ack.iter().map(ack).collect::<Result<_>>()?;
+    let publishes = input
+        .publish
+        .into_iter()
+        .map(|publish| publish.resolve(&messenger));
+    let (position, done) = broker
+        .transact(None, acks, publishes.collect::<Result<_>>()?)
+        .await?;
     let ids: Vec<_> = done
         .published
         .iter()
-        .flat_map(|published| &published.message_ids)
+        .flat_map(|published| &published.ids)
+        .map(ToString::to_string)
         .collect();
-    changed(
+    Ok(Json(at(
         json!({ "acked": done.settled.len(), "message_ids": ids }),
-        &done.commit,
-    )
+        position,
+    )))
 }
 
 impl Publish {
-    pub(crate) async fn send(self, client: &Client) -> Result<Value> {
+    pub(crate) async fn send(self, messenger: &Messenger) -> Result<Value> {
         let (kind, name) = match &self.queue {
             Some(queue) => ("queue", queue.clone()),
             None => ("exchange", self.exchange.clone().unwrap_or_default()),
         };
-        let (target, message) = self.into_parts()?;
-        Ok(answer(&client.publish(target, message).await?, kind, &name))
+        let (position, published) = messenger.broker.publish(self.resolve(messenger)?).await?;
+        Ok(answer(position, &published, kind, &name))
     }
 
-    fn into_parts(mut self) -> Result<(Target, Message)> {
+    fn resolve(mut self, messenger: &Messenger) -> Result<broker::Publish> {
         let target = match (self.queue.take(), self.exchange.take()) {
-            (Some(queue), None) => Target::queue(queue),
-            (None, Some(exchange)) => Target::exchange(exchange).with_flag(self.mandatory, Target::mandatory),
+            (Some(queue), None) => Target::Queue(messenger.queue(&queue)?),
+            (None, Some(exchange)) => Target::Exchange {
+                name: messenger.exchange(&exchange)?,
+                mandatory: self.mandatory,
+            },
             _ => return Err(Problem::invalid("give either a queue or an exchange")),
         };
         let body = match (self.body.take(), self.body_base64.take()) {
@@ -176,19 +195,32 @@ impl Publish {
                 .map_err(|error| Problem::invalid(format_args!("body_base64: {error}")))?,
             _ => return Err(Problem::invalid("give either a body or a body_base64")),
         };
-        Ok((target, self.message(body.into())))
+        self.into_request(target, body.into())
     }
 
-    fn message(self, body: Bytes) -> Message {
-        Message::new(body)
-            .headers(self.headers)
-            .with(self.routing_key, Message::routing_key)
-            .with(duration(self.delay_ms), Message::delay)
-            .with(self.deliver_at_ms, Message::deliver_at_ms)
-            .with(duration(self.ttl_ms), Message::ttl)
-            .with(self.priority, Message::priority)
-            .with(self.group, Message::group)
-            .with(self.dedup_id, Message::dedup_id)
+    fn into_request(self, target: Target, body: Bytes) -> Result<broker::Publish> {
+        let content = Content {
+            headers: self.headers,
+            body,
+            routing_key: self.routing_key.unwrap_or_default(),
+            priority: Publication::priority(self.priority.unwrap_or(0))?,
+            group: self.group.unwrap_or_default(),
+            dedup_id: self.dedup_id.unwrap_or_default(),
+            ..Content::default()
+        };
+        let message = Publication {
+            content,
+            delay: Millis(self.delay_ms.unwrap_or(0)),
+            deliver_at: Timestamp(self.deliver_at_ms.unwrap_or(0)),
+            // Zero would mean the queue's TTL.
+            ttl: Millis(self.ttl_ms.map_or(0, |ttl| ttl.max(1))),
+            ..Publication::default()
+        };
+        Ok(broker::Publish {
+            id: None,
+            target,
+            messages: vec![message],
+        })
     }
 }
 
@@ -206,9 +238,20 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>> {
     ))
 }
 
-fn answer(published: &Published, kind: &str, name: &str) -> Value {
-    let mut value = quorate_json::published(published);
+fn answer(position: Position, published: &Published, kind: &str, name: &str) -> Value {
+    let ids: Vec<_> = published.ids.iter().map(ToString::to_string).collect();
+    let unroutable: Vec<_> = published.unroutable.iter().map(|place| *place as usize).collect();
+    let duplicates = published.duplicates.iter().map(|duplicate| json::Duplicate {
+        place: duplicate.place as usize,
+        state: duplicate.state.as_str(),
+    });
+    let published = json::Published {
+        message_ids: &ids,
+        unroutable: &unroutable,
+        duplicates: duplicates.collect(),
+    };
+    let mut value = json!(published);
     value[kind] = name.into();
-    value["message_id"] = published.message_id().into();
-    quorate_json::with_commit(value, &published.commit)
+    value["message_id"] = json!(ids.first());
+    at(value, position)
 }

@@ -2,24 +2,26 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use futures_util::future::BoxFuture;
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Secret, User};
-use quorate_core::ids::{UserName, VhostName};
+use quorate_core::ids::{SessionId, UserName, VhostName};
 use ring::{digest, hmac};
 
 use super::AUDIT_TARGET;
 use super::throttle::Source;
-use crate::broker::Broker;
+use crate::broker::{Broker, Route};
 use crate::error::BrokerError;
+use crate::memory::Account;
+use crate::socket::Control;
 
 /// Lets people and secret scanners recognize an API token.
 const TOKEN_PREFIX: &str = "qrt_";
-/// How long a login waits to learn of a user that was just added.
-const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);
+
 const WRONG_PASSWORD: &str = "the user name or the password is wrong";
 const WRONG_TOKEN: &str = "the API token is unknown, revoked or expired";
 
@@ -47,20 +49,61 @@ pub struct Origin {
     pub address: SocketAddr,
 }
 
-/// The caller that a handle acts for.
+/// Whom a handle acts for, and on which socket.
 pub(crate) struct Login {
-    pub(crate) origin: Origin,
-    /// None = anonymous.
-    pub(super) identity: Option<Identity>,
+    pub(crate) caller: Arc<Caller>,
+    /// None for the node's own handle.
+    socket: Option<Arc<Control>>,
+    account: Arc<Account>,
+    /// Signs the user's lease tokens and ids. None if anonymous or `guest`.
+    pub(super) mac_key: Option<hmac::Key>,
 }
 
-pub(super) struct Identity {
-    pub(super) name: UserName,
-    /// The user record at login time.
-    user: Arc<User>,
-    pub(super) key: hmac::Key,
+/// What the leader needs in order to authorize a command.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Caller {
+    /// None = anonymous.
+    pub(crate) user: Option<Principal>,
+    /// The session of a [connection](crate::connection), which owns its exclusive queues. None for a single call.
+    pub(crate) session: Option<SessionId>,
+}
+
+/// A user, and the credentials that must stay valid.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Principal {
+    pub(crate) name: UserName,
+    /// Distinguishes the user from a later one of the same name.
+    pub(crate) key: Secret<[u8; 32]>,
     /// The digest of the API token, if the login used one.
-    token: Option<Secret<[u8; 32]>>,
+    pub(crate) token: Option<Secret<[u8; 32]>>,
+    /// The digest of the password's hash, if the login used the password. An open connection or stream outlives a change of
+    /// the password, and has None.
+    pub(crate) password: Option<Secret<[u8; 32]>>,
+}
+
+impl Login {
+    pub(crate) fn of_node(account: Arc<Account>) -> Self {
+        Self {
+            caller: Arc::default(),
+            socket: None,
+            account,
+            mac_key: None,
+        }
+    }
+}
+
+impl Drop for Login {
+    fn drop(&mut self) {
+        if self.caller.user.is_some() {
+            self.account.logins.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Caller {
+    pub(crate) fn is_call(&self) -> bool {
+        self.session.is_none()
+    }
 }
 
 impl Credentials {
@@ -113,11 +156,21 @@ fn digest_of(token: &[u8]) -> Secret<[u8; 32]> {
 }
 
 impl Broker {
-    /// A handle that acts for a caller. It needs no leader, so an operator can log in to a cluster that has none.
+    /// A handle that acts for a caller. A right login needs no leader, so an operator can log in to a cluster that has
+    /// none. A refusal does: a node that cannot catch up says that it is unavailable.
     ///
     /// A wrong password or token is refused whether or not authentication is enabled. Until it is, no credentials, foreign
     /// ones, or a certificate that names no user give an anonymous handle.
-    pub async fn login(&self, credentials: &Credentials, origin: Origin) -> Result<Self, BrokerError> {
+    #[inline(never)]
+    pub fn login<'a>(&'a self, credentials: &'a Credentials) -> BoxFuture<'a, Result<Self, BrokerError>> {
+        Box::pin(self.check_credentials(credentials))
+    }
+
+    async fn check_credentials(&self, credentials: &Credentials) -> Result<Self, BrokerError> {
+        let origin = self.origin().ok_or_else(|| refused("a login needs a socket"))?;
+        if !matches!(credentials, Credentials::None | Credentials::Foreign) {
+            self.refresh().await;
+        }
         let source = || self.checks().throttle.of(origin.address.ip());
         let (claimed, found) = match credentials {
             Credentials::None | Credentials::Foreign => (None, Ok(None)),
@@ -129,22 +182,34 @@ impl Broker {
                 None,
                 self.find(|state| by_token(state, &token.0))
                     .await
-                    .map(Some)
-                    .ok_or(BrokerError::LoginRefused(WRONG_TOKEN)),
+                    .and_then(|found| found.map(Some).ok_or(refused(WRONG_TOKEN))),
             ),
-            Credentials::Certificate(name) => (Some(name), Ok(self.find(|state| by_name(state, name)).await)),
+            Credentials::Certificate(name) => (
+                Some(name),
+                match self.find(|state| by_name(state, name)).await {
+                    // Without authentication, a certificate need not name a user.
+                    Err(_) if self.rights().is_ok() => Ok(None),
+                    found => found,
+                },
+            ),
         };
         let handle = found.and_then(|identity| {
             let is_unknown_name = identity.is_none() && claimed.is_some();
-            let handle = self.acting_for(Login { origin, identity });
+            let handle = self.for_caller(
+                Caller {
+                    user: identity,
+                    session: None,
+                },
+                self.route(),
+            );
             match handle.rights() {
                 Ok(_) => Ok(handle),
-                Err(_) if matches!(credentials, Credentials::Foreign) => Err(BrokerError::LoginRefused(
+                Err(_) if matches!(credentials, Credentials::Foreign) => Err(refused(
                     "the authorization is neither `Basic base64(user:password)` nor `Bearer qrt_…`",
                 )),
-                Err(_) if is_unknown_name => Err(BrokerError::LoginRefused(
-                    "no user has the common name of the client certificate",
-                )),
+                Err(_) if is_unknown_name => {
+                    Err(refused("no user has the common name of the client certificate"))
+                }
                 Err(error) => Err(error),
             }
         });
@@ -157,7 +222,7 @@ impl Broker {
                     user.chars().take(255).collect()
                 }
             });
-            tracing::warn!(target: AUDIT_TARGET, user, protocol = origin.protocol, from = %origin.address, reason = why, "login failed");
+            tracing::warn!(target: AUDIT_TARGET, user, protocol = origin.protocol, from = %origin.address, reason = &**why, "login failed");
             source().fail().await;
         }
         handle
@@ -168,12 +233,10 @@ impl Broker {
     pub async fn login_to_vhost(
         &self,
         password: Option<(&[u8], &[u8])>,
-        certificate_name: Option<&str>,
-        origin: Origin,
     ) -> Result<(Self, VhostName), BrokerError> {
         let Some((user, password)) = password else {
-            let credentials = Credentials::from_authorization(None, certificate_name);
-            return Ok((self.login(&credentials, origin).await?, VhostName::default()));
+            let credentials = Credentials::from_authorization(None, self.certificate_name());
+            return Ok((self.login(&credentials).await?, VhostName::default()));
         };
         let user = String::from_utf8_lossy(user);
         let (vhost, user) = user.rsplit_once(':').unwrap_or(("/", &user));
@@ -182,60 +245,111 @@ impl Broker {
             problem: error.to_string(),
         })?;
         let credentials = Credentials::Password(user.to_owned(), Secret(password.to_vec()));
-        Ok((self.login(&credentials, origin).await?, vhost))
+        Ok((self.login(&credentials).await?, vhost))
     }
 
     /// The user that this handle acts for.
     #[must_use]
     pub fn user(&self) -> Option<&UserName> {
-        self.identity().map(|identity| &identity.name)
+        self.caller().user.as_ref().map(|user| &user.name)
     }
 
-    /// Whether the same credentials would give this handle again, so that a gateway may keep it for a connection.
+    /// The common name of the verified certificate of this handle's client.
     #[must_use]
-    pub fn is_login_current(&self) -> bool {
-        self.consensus()
-            .with_state(|state| match (self.user_in(state), self.identity()) {
-                (Ok(Some(now)), Some(identity)) => now.password_hash == identity.user.password_hash,
-                (found, _) => found.is_ok(),
-            })
+    pub fn certificate_name(&self) -> Option<&str> {
+        self.socket()?.certificate_name()
     }
 
-    /// The current user record, or None if anonymous. Fails if the login is not valid any more.
-    pub(super) fn user_in<'a>(&self, state: &'a State) -> Result<Option<&'a Arc<User>>, BrokerError> {
-        let refused = |why| Err(BrokerError::LoginRefused(why));
-        let Some(identity) = self.identity() else {
-            return if state.is_auth_enabled() {
-                refused("authentication is enabled; log in with a password, an API token or a certificate")
-            } else {
-                Ok(None)
-            };
-        };
-        let Some(user) = state
-            .users()
-            .get(&identity.name)
-            .filter(|user| user.key == identity.user.key)
-        else {
-            return refused("the user was deleted");
-        };
-        if state.is_auth_enabled() && identity.name.as_str() == GUEST {
-            return refused("guest cannot log in while authentication is enabled");
-        }
-        // Cluster time does not advance while nothing is written.
-        let now = || state.now().0.max(self.consensus().clock().wall_ms());
-        match identity.token.map(|digest| state.api_tokens().get(&digest)) {
-            Some(None) => refused(WRONG_TOKEN),
-            Some(Some(token)) if token.expires_at.is_some_and(|at| at.0 <= now()) => refused(WRONG_TOKEN),
-            _ => Ok(Some(user)),
+    /// The memory account of this handle's socket.
+    #[must_use]
+    pub fn account(&self) -> &Arc<Account> {
+        &self.login_state().account
+    }
+
+    /// A handle for an open stream, which a change of the user's password does not end.
+    pub(crate) fn ignoring_password(&self) -> Self {
+        match &self.caller().user {
+            Some(Principal {
+                password: Some(_), ..
+            }) => self.for_stream(self.caller().session, self.route()),
+            _ => self.clone(),
         }
     }
 
-    pub(super) fn identity(&self) -> Option<&Identity> {
-        self.caller()?.identity.as_ref()
+    pub(crate) fn for_stream(&self, session: Option<SessionId>, route: Route) -> Self {
+        let user = self.caller().user.clone().map(|user| Principal {
+            password: None,
+            ..user
+        });
+        self.for_caller(Caller { user, session }, route)
+    }
+
+    pub(crate) fn on_socket(&self, socket: Arc<Control>) -> Self {
+        let login = Login {
+            caller: Arc::default(),
+            account: socket.account.clone(),
+            socket: Some(socket),
+            mac_key: None,
+        };
+        self.acting_for(login, Route::Redirect)
+    }
+
+    pub(crate) fn socket(&self) -> Option<&Arc<Control>> {
+        self.login_state().socket.as_ref()
     }
 
     pub(crate) fn origin(&self) -> Option<Origin> {
-        self.caller().map(|login| login.origin)
+        self.socket().map(|socket| socket.origin)
+    }
+
+    fn for_caller(&self, caller: Caller, route: Route) -> Self {
+        if caller.user.is_some() {
+            self.account().add_login();
+        }
+        let signer = caller.user.as_ref().filter(|user| user.name.as_str() != GUEST);
+        let login = Login {
+            mac_key: signer.map(|user| hmac::Key::new(hmac::HMAC_SHA256, &user.key.0)),
+            caller: Arc::new(caller),
+            socket: self.socket().cloned(),
+            account: self.account().clone(),
+        };
+        self.acting_for(login, route)
+    }
+
+    /// The caller's current user record, or None if anonymous. Fails if its login is not valid any more.
+    pub(super) fn user_in<'a>(
+        &self,
+        state: &'a State,
+        caller: &Caller,
+    ) -> Result<Option<&'a Arc<User>>, BrokerError> {
+        let Some(principal) = &caller.user else {
+            return match state.is_auth_enabled() {
+                true => Err(refused(
+                    "authentication is enabled; log in with a password, an API token or a certificate",
+                )),
+                false => Ok(None),
+            };
+        };
+        let user = state
+            .users()
+            .get(&principal.name)
+            .filter(|user| user.key == principal.key);
+        let user = user.ok_or_else(|| refused("the user was deleted"))?;
+        if state.is_auth_enabled() && principal.name.as_str() == GUEST {
+            return Err(refused("guest cannot log in while authentication is enabled"));
+        }
+        if principal.password.is_some() && principal.password != password_digest(user) {
+            return Err(refused(WRONG_PASSWORD));
+        }
+        // Cluster time does not advance while nothing is written.
+        let now = || state.now().0.max(self.consensus().clock().wall_ms());
+        match principal.token.map(|digest| state.api_tokens().get(&digest)) {
+            Some(None) => Err(refused(WRONG_TOKEN)),
+            Some(Some(token)) if token.expires_at.is_some_and(|at| at.0 <= now()) => {
+                Err(refused(WRONG_TOKEN))
+            }
+            _ => Ok(Some(user)),
+        }
     }
 
     async fn with_password(
@@ -243,81 +357,96 @@ impl Broker {
         name: &str,
         password: &[u8],
         source: &Source,
-    ) -> Result<Identity, BrokerError> {
+    ) -> Result<Principal, BrokerError> {
         if password.starts_with(TOKEN_PREFIX.as_bytes())
-            && let Some(identity) = self.find(|state| by_token(state, password)).await
+            && let Some(identity) = self.find(|state| by_token(state, password)).await?
             && (name.is_empty() || name == identity.name.as_str())
         {
             return Ok(identity);
         }
-        let wrong = BrokerError::LoginRefused(WRONG_PASSWORD);
+        let wrong = refused(WRONG_PASSWORD);
         if UserName::new(name).is_err() {
             return Err(wrong);
         }
         let passwords = &self.checks().passwords;
         let stored = || {
-            let identity = self.consensus().with_state(|state| by_name(state, name));
-            let hash = identity
-                .as_ref()
-                .and_then(|identity| identity.user.password_hash.clone())
-                .map(|hash| hash.0);
-            (passwords.guess(hash.as_deref(), password), hash, identity)
+            self.consensus().with_state(|state| {
+                let user = UserName::new(name).ok().and_then(|name| state.users().get(&name));
+                let hash = user
+                    .and_then(|user| user.password_hash.clone())
+                    .map(|hash| hash.0);
+                let identity = by_name(state, name).map(|principal| Principal {
+                    password: user.and_then(|user| password_digest(user)),
+                    ..principal
+                });
+                (passwords.guess(hash.as_deref(), password), hash, identity)
+            })
         };
         let (guess, _, identity) = stored();
         if identity.is_some() {
             source.count_apart(name);
         }
-        if !source.wait_for_turn(name, guess).await {
-            return Err(BrokerError::LoginRefused(
-                "too many wrong passwords came from this address; wait a minute",
+        if !source
+            .wait_for_turn(name, guess, passwords.is_verified(name, guess))
+            .await
+        {
+            return Err(BrokerError::Busy(
+                "too many wrong passwords came from this address; try again in a few seconds",
             ));
         }
         if let Some(identity) = identity.filter(|_| passwords.is_verified(name, guess)) {
             return Ok(identity);
         }
         source.count(name, guess);
-        self.catch_up_if_possible().await;
+        let confirmed = self.confirm_refusal().await;
         let _turn = source.hashing.lock().await;
         let (guess, hash, identity) = stored();
         if source.is_known_wrong(name, guess) || !passwords.verify(name, hash.as_deref(), password).await? {
             source.set_wrong(name, guess);
+            confirmed?;
             return Err(wrong);
         }
         identity.ok_or(wrong)
     }
 
-    /// Looks up an identity. On a miss, catches up with the leader and retries.
-    async fn find(&self, look: impl Fn(&State) -> Option<Identity>) -> Option<Identity> {
+    /// Looks up a user. On a miss, catches up with the leader and retries.
+    async fn find(
+        &self,
+        look: impl Fn(&State) -> Option<Principal>,
+    ) -> Result<Option<Principal>, BrokerError> {
         if let Some(found) = self.consensus().with_state(&look) {
-            return Some(found);
+            return Ok(Some(found));
         }
-        self.catch_up_if_possible().await;
-        self.consensus().with_state(look)
-    }
-
-    pub(crate) async fn catch_up_if_possible(&self) {
-        if self.consensus().hears_leader() {
-            // If catching up fails, the local state decides.
-            let _ = tokio::time::timeout(CATCH_UP_WITHIN, Box::pin(self.catch_up())).await;
-        }
+        self.confirm_refusal().await?;
+        Ok(self.consensus().with_state(look))
     }
 }
 
-fn by_name(state: &State, name: &str) -> Option<Identity> {
+fn refused(why: &'static str) -> BrokerError {
+    BrokerError::LoginRefused(why.into())
+}
+
+fn password_digest(user: &User) -> Option<Secret<[u8; 32]>> {
+    user.password_hash
+        .as_ref()
+        .map(|hash| digest_of(hash.0.as_bytes()))
+}
+
+fn by_name(state: &State, name: &str) -> Option<Principal> {
     let (name, user) = state.users().get_key_value(&UserName::new(name).ok()?)?;
-    Some(Identity {
+    Some(Principal {
         name: name.clone(),
-        key: hmac::Key::new(hmac::HMAC_SHA256, &user.key.0),
-        user: user.clone(),
+        key: user.key,
         token: None,
+        password: None,
     })
 }
 
-fn by_token(state: &State, token: &[u8]) -> Option<Identity> {
+fn by_token(state: &State, token: &[u8]) -> Option<Principal> {
     let digest = digest_of(token);
-    let identity = by_name(state, state.api_tokens().get(&digest)?.user.as_str())?;
-    Some(Identity {
+    let principal = by_name(state, state.api_tokens().get(&digest)?.user.as_str())?;
+    Some(Principal {
         token: Some(digest),
-        ..identity
+        ..principal
     })
 }

@@ -3,20 +3,26 @@
 //! A [`Broker`] handle acts for one caller. The handle from [`Node::broker`](crate::Node::broker) is
 //! anonymous, and [`Broker::login`] returns one that acts for a user. Every call on a handle is checked
 //! against the current state, so gateways do no checks of their own. Until authentication is enabled, every
-//! caller may do everything.
+//! caller may do everything. A command carries its caller to the leader, which decides on it.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `login` | checks credentials, and that a login is still valid |
+//! | `logins` | the logins of a socket whose requests carry their own credentials |
+//! | `currency` | catches up with the leader before this node decides on access |
 //! | `passwords` | argon2id hashing on the blocking pool, with a cache |
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
 //! | `rights` | the permissions that each command and each read requires |
+//! | `reserved` | exclusive queues, the default exchange and internal exchanges |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 
+mod currency;
 mod foreign_hash;
 mod login;
+mod logins;
 mod passwords;
+mod reserved;
 mod rights;
 mod scope;
 mod throttle;
@@ -27,9 +33,10 @@ use quorate_core::access::Permissions;
 use quorate_core::ids::UserName;
 
 pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
+pub(crate) use self::login::{Caller, Login, Principal, new_api_token};
 pub use self::login::{Credentials, Origin};
-pub(crate) use self::login::{Login, new_api_token};
-pub(crate) use self::rights::{Action, Patterns};
+pub use self::logins::{LoggedIn, Logins};
+pub(crate) use self::rights::{Action, Patterns, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -37,9 +44,7 @@ use crate::error::BrokerError;
 /// The `tracing` target of the lines about failed logins and administrative changes.
 pub const AUDIT_TARGET: &str = "quorate::audit";
 
-/// A line, Redis or ZeroMQ connection that needs a login is closed if it has not logged in within this time.
-pub const LOGIN_WITHIN: std::time::Duration = std::time::Duration::from_secs(30);
-/// Maximum bytes of a request before that login.
+/// Maximum bytes of a request before a login.
 pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
 
 /// A node's caches and rate limits for authentication and authorization.
@@ -47,6 +52,7 @@ pub const LOGIN_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct Checks {
     pub(crate) passwords: passwords::Passwords,
     throttle: throttle::Throttle,
+    currency: currency::Currency,
     pub(crate) patterns: Patterns,
 }
 

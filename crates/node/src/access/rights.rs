@@ -10,9 +10,11 @@ use quorate_core::access::{GUEST, Permissions, Role, User};
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
 };
-use quorate_core::ids::{ExchangeName, QueueName, RequestId, UserName, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
+
 use regex_lite::{Regex, RegexBuilder};
 
+use super::Caller;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -26,7 +28,7 @@ const RECHECK_EVERY: Duration = Duration::from_millis(200);
 const PATTERNS_MAX: usize = 1_024;
 const COMPILED_BYTES_MAX: usize = 64 * 1024;
 
-type Checked = Result<(), BrokerError>;
+pub(super) type Checked = Result<(), BrokerError>;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
@@ -46,6 +48,8 @@ pub(crate) trait Resource {
 /// A snapshot of a caller's permissions.
 pub(crate) struct Rights<'a> {
     broker: &'a Broker,
+    pub(super) caller: &'a Caller,
+
     /// The user whose permissions apply. None = unrestricted.
     limited: Option<Arc<User>>,
 }
@@ -60,19 +64,23 @@ impl Broker {
     /// # Errors
     ///
     /// If it has not, or its login does not hold.
-    pub fn require_role(&self, role: Role) -> Checked {
+    pub fn require_role(&self, role: Role) -> Result<(), BrokerError> {
         self.rights()?.role(role)
     }
 
     /// Resolves with the reason when the caller may not use a vhost any more, or not read a queue of it.
     pub async fn revoked(&self, vhost: &VhostName, queue: Option<&QueueName>) -> BrokerError {
+        self.until_refused(|rights| {
+            rights.vhost(vhost)?;
+            queue.map_or(Ok(()), |queue| rights.check(Action::Read, queue))
+        })
+        .await
+    }
+
+    pub(crate) async fn until_refused(&self, check: impl Fn(&Rights<'_>) -> Checked) -> BrokerError {
         loop {
             tokio::time::sleep(RECHECK_EVERY).await;
-            let checked = self.rights().and_then(|rights| {
-                rights.vhost(vhost)?;
-                queue.map_or(Ok(()), |queue| rights.check(Action::Read, queue))
-            });
-            if let Err(error) = checked {
+            if let Err(error) = self.rights().and_then(|rights| check(&rights)) {
                 return error;
             }
         }
@@ -91,13 +99,18 @@ impl Broker {
     }
 
     pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {
+        self.rights_of(self.caller())
+    }
+
+    pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
         self.consensus().with_state(|state| {
-            let user = self.user_in(state)?;
+            let user = self.user_in(state, caller)?;
             let limited = user
                 .filter(|user| state.is_auth_enabled() && user.role != Role::Admin)
                 .cloned();
             Ok(Rights {
                 broker: self,
+                caller,
                 limited,
             })
         })
@@ -147,8 +160,13 @@ impl Rights<'_> {
         self.allows_name(action, vhost, name)
     }
 
-    /// Checks a connection's consumer. The gateway has already checked that a direct-reply queue belongs to
-    /// that connection.
+    /// Checks that the caller may read the messages of a queue. Locks the state.
+    pub(crate) fn read(&self, queue: &QueueName) -> Checked {
+        self.check(Action::Read, queue)?;
+        self.owner(queue)
+    }
+
+    /// Checks a connection's consumer. A direct-reply queue needs no permission, because only its owner can consume it.
     pub(crate) fn subscriber(&self, queue: &QueueName) -> Checked {
         if is_for_replies(queue.as_str()) {
             Ok(())
@@ -157,8 +175,14 @@ impl Rights<'_> {
         }
     }
 
-    // No wildcard: a new command must say what it needs.
+    /// Checks a command. Locks the state.
     pub(crate) fn command(&self, command: &Command) -> Checked {
+        self.permissions(command)?;
+        self.reservations(command)
+    }
+
+    // No wildcard: a new command must say what it needs.
+    fn permissions(&self, command: &Command) -> Checked {
         use Action::{Configure, Inspect, Read, Write};
         if !self.is_limited() {
             return Ok(());
@@ -357,7 +381,9 @@ impl Rights<'_> {
             Action::Write => matches(&granted.write),
             Action::Read => matches(&granted.read),
             Action::Inspect => {
-                user.role >= Role::Monitor || granted.patterns().iter().any(|(_, pattern)| matches(pattern))
+                // The name of a reply queue is all that is needed to publish to it.
+                user.role >= Role::Monitor
+                    || !is_for_replies(name) && granted.patterns().iter().any(|(_, pattern)| matches(pattern))
             }
         }
     }
@@ -365,16 +391,16 @@ impl Rights<'_> {
     fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
         BrokerError::AccessRefused(format!(
             "user '{}' {lack}",
-            self.broker.user().map_or("", UserName::as_str)
+            self.caller.user.as_ref().map_or("", |user| user.name.as_str())
         ))
     }
 
-    fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+    pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         self.broker.consensus().with_state(look)
     }
 }
 
-fn is_for_replies(queue: &str) -> bool {
+pub(super) fn is_for_replies(queue: &str) -> bool {
     queue
         .strip_prefix(REPLY_TO)
         .is_some_and(|suffix| suffix.starts_with('.'))

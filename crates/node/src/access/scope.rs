@@ -7,7 +7,6 @@
 
 use std::fmt::Write as _;
 
-use quorate_core::access::GUEST;
 use quorate_core::ids::{ClientId, RequestId, SessionId, Token};
 use ring::hmac;
 
@@ -80,11 +79,9 @@ impl Broker {
 
     /// Never zero.
     fn mac(&self, purpose: Purpose, numbers: [u64; 2]) -> Option<u64> {
-        let identity = self
-            .identity()
-            .filter(|identity| identity.name.as_str() != GUEST)?;
+        let key = self.login_state().mac_key.as_ref()?;
         let bytes = [purpose as u64, numbers[0], numbers[1]].map(u64::to_le_bytes);
-        let tag = hmac::sign(&identity.key, bytes.as_flattened());
+        let tag = hmac::sign(key, bytes.as_flattened());
         Some(u64::from_le_bytes(*tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes")).max(1))
     }
 }

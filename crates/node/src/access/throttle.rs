@@ -50,6 +50,8 @@ struct Guesses {
     last: Option<Guess>,
     is_last_wrong: bool,
     next_at: Instant,
+    /// The guesses that wait, and their turns. Equal guesses share one.
+    turns: Vec<(Guess, Instant)>,
 }
 
 impl Throttle {
@@ -77,6 +79,7 @@ impl Guesses {
             last: None,
             is_last_wrong: false,
             next_at: Instant::now(),
+            turns: Vec::new(),
         }
     }
 }
@@ -93,14 +96,25 @@ impl Source {
 
     /// Waits until a password may be checked, even against the cache. Returns false if too many guesses are
     /// waiting.
-    pub(super) async fn wait_for_turn(&self, user: &str, guess: Guess) -> bool {
+    ///
+    /// A password that `is_verified` takes no turn while no guess waits. If it never waited, the speed of a response would
+    /// tell a guesser whether a guess is right.
+    pub(super) async fn wait_for_turn(&self, user: &str, guess: Guess, is_verified: bool) -> bool {
         let now = Instant::now();
         let turn = self.with(user, |guesses| {
-            if guesses.count < FREE_ATTEMPTS || guesses.last == Some(guess) {
+            if guesses.count < FREE_ATTEMPTS
+                || guesses.last == Some(guess)
+                || (is_verified && guesses.next_at <= now)
+            {
                 return Some(now);
+            }
+            guesses.turns.retain(|(_, at)| *at + GUESS_EVERY > now);
+            if let Some((_, at)) = guesses.turns.iter().find(|(waiting, _)| *waiting == guess) {
+                return Some(*at);
             }
             let at = Some(guesses.next_at.max(now)).filter(|at| *at <= now + WAIT_MAX)?;
             guesses.next_at = at + GUESS_EVERY;
+            guesses.turns.push((guess, at));
             Some(at)
         });
         if let Some(at) = turn.filter(|at| *at > now) {
@@ -162,10 +176,25 @@ mod tests {
 
     async fn attempt(source: &Source, user: &str, guess: u8) -> Option<Duration> {
         let start = Instant::now();
-        source.wait_for_turn(user, [guess; 32]).await.then(|| {
+        source.wait_for_turn(user, [guess; 32], false).await.then(|| {
             source.count(user, [guess; 32]);
             start.elapsed()
         })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn typos_do_not_delay_the_right_password_and_equal_guesses_share_a_turn() {
+        let source = Throttle::default().of([10, 0, 0, 1].into());
+        for typo in 1..=7 {
+            attempt(&source, "ann", typo).await;
+        }
+        let right = || join_all((0..100).map(|_| source.wait_for_turn("ann", [0; 32], true)));
+        let start = Instant::now();
+        assert_eq!(right().await, [true; 100]);
+        assert_eq!(start.elapsed(), GUESS_EVERY, "behind the last typo");
+        tokio::time::sleep(GUESS_EVERY).await;
+        assert_eq!(right().await, [true; 100]);
+        assert_eq!(start.elapsed(), 2 * GUESS_EVERY);
     }
 
     #[tokio::test(start_paused = true)]

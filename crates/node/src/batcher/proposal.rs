@@ -22,6 +22,25 @@ pub(crate) struct Proposal {
 }
 
 impl Proposal {
+    /// Removes the requests at these ascending places, with their contents.
+    pub(crate) fn without(self, ordinals: impl Iterator<Item = u32>) -> Self {
+        let mut ordinals = ordinals.peekable();
+        if ordinals.peek().is_none() {
+            return self;
+        }
+        let (mut kept, mut contents) = (Self::default(), self.contents.into_iter());
+        for (ordinal, request) in (0..).zip(self.requests) {
+            let own = contents.by_ref().take(request.command.contents());
+            if ordinals.next_if_eq(&ordinal).is_some() {
+                own.for_each(drop);
+            } else {
+                kept.contents.extend(own);
+                kept.requests.push(request);
+            }
+        }
+        kept
+    }
+
     /// Returns the encoded size, or an error if the proposal is too large for one entry.
     pub(crate) fn checked_bytes(&self) -> Result<usize, BrokerError> {
         let (bytes, messages) = (
@@ -57,6 +76,17 @@ pub(crate) struct Committed {
 }
 
 impl Committed {
+    /// For a proposal without requests, which is complete in the state of this index.
+    pub(crate) fn empty(index: u64) -> Self {
+        Self {
+            index,
+            term: 0,
+            at: Timestamp(0),
+            outcomes: Vec::new(),
+            repeated: Vec::new(),
+        }
+    }
+
     /// The log position and outcome of a proposal with one request.
     pub(crate) fn into_answer(self) -> (Position, Outcome) {
         let mut answers = self.into_answers();

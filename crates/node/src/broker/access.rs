@@ -61,11 +61,11 @@ impl Broker {
     pub async fn check_vhost(&self, vhost: &VhostName) -> Result<(), BrokerError> {
         let check = || {
             self.rights()?.vhost(vhost)?;
-            Ok::<_, BrokerError>(self.0.consensus.with_state(|state| state.check_vhost(vhost))?)
+            Ok::<_, BrokerError>(self.consensus().with_state(|state| state.check_vhost(vhost))?)
         };
         if check().is_err() {
-            self.check_not_diverged()?;
-            Box::pin(self.catch_up()).await?;
+            self.shard().check_not_diverged()?;
+            self.shard().catch_up().await?;
             check()?;
         }
         Ok(())
@@ -73,13 +73,12 @@ impl Broker {
 
     /// Returns the read index and the vhosts that the caller may use. Linearizable.
     pub async fn vhosts(&self) -> Result<(u64, Vec<VhostName>), BrokerError> {
-        let rights = self.rights()?;
-        self.look(false, |state| {
-            state
+        self.look(false, |state, rights| {
+            Ok(state
                 .vhosts()
                 .filter(|vhost| rights.vhost(vhost).is_ok())
                 .cloned()
-                .collect()
+                .collect())
         })
         .await
     }
@@ -140,8 +139,7 @@ impl Broker {
     ) -> Result<Secret<String>, BrokerError> {
         self.require_role(Role::Admin)?;
         match self
-            .0
-            .consensus
+            .consensus()
             .with_state(|state| state.users().get(name)?.password_hash.clone())
         {
             Some(hash)
@@ -223,13 +221,15 @@ impl Broker {
 
     /// Returns the read index and all users, tokens and quotas. Linearizable.
     pub async fn access(&self) -> Result<(u64, AccessView), BrokerError> {
-        self.require_role(Role::Admin)?;
         let (index, mut view) = self
-            .look(false, |state| AccessView {
-                is_enabled: state.is_auth_enabled(),
-                users: state.users().clone(),
-                tokens: state.api_tokens().values().cloned().collect(),
-                quotas: state.quotas().clone(),
+            .look(false, |state, rights| {
+                rights.role(Role::Admin)?;
+                Ok(AccessView {
+                    is_enabled: state.is_auth_enabled(),
+                    users: state.users().clone(),
+                    tokens: state.api_tokens().values().cloned().collect(),
+                    quotas: state.quotas().clone(),
+                })
             })
             .await?;
         view.tokens
@@ -239,8 +239,13 @@ impl Broker {
 
     /// Whether logins are enforced. Waits until this node has caught up with a cluster.
     pub async fn is_auth_enabled(&self) -> bool {
-        while self.announced().await.is_err() {}
-        self.0.consensus.with_state(quorate_core::Broker::is_auth_enabled)
+        while self
+            .shard()
+            .wait_announced(self.node.limits.request_timeout)
+            .await
+            .is_err()
+        {}
+        self.consensus().with_state(quorate_core::Broker::is_auth_enabled)
     }
 
     /// Makes a user an administrator with this password, without a permission check. Waits until the cluster
@@ -250,13 +255,17 @@ impl Broker {
             return Err(invalid("user", "must not be guest or contain a colon".to_owned()));
         }
         let (password_hash, role) = (Some(self.hash(password).await?), Role::Admin);
-        while self.announced().await.is_err() {}
+        while self
+            .shard()
+            .wait_announced(self.node.limits.request_timeout)
+            .await
+            .is_err()
+        {}
         let exists = self
-            .0
-            .consensus
+            .consensus()
             .with_state(|state| state.users().contains_key(&name));
         let change = put_user(name, exists, password_hash, role);
-        self.check_version()?;
+        self.shard().check_version()?;
         let text = format!("{change}, by --reset-admin");
         let done = self
             .pipeline()

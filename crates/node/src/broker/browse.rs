@@ -12,9 +12,9 @@ use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 
 use super::Broker;
-use crate::access::Action;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::memory::{Charge, Use};
 
 /// Messages scanned per step. No entry is applied during a step.
 const STEP: usize = 4_096;
@@ -65,7 +65,7 @@ pub struct BrowsedMessage {
 impl Broker {
     /// Returns the read index and a page of a queue's messages.
     pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
-        let (index, ()) = self.look(browse.local, |_| ()).await?;
+        let (index, ()) = self.look(browse.local, |_, _| Ok(())).await?;
         Ok((index, self.scan(browse).await?))
     }
 
@@ -77,14 +77,17 @@ impl Broker {
         with_content: bool,
         local: bool,
     ) -> Result<(u64, BrowsedMessage), BrokerError> {
-        self.rights()?.check(Action::Read, queue)?;
+        let (index, rights) = self.begin_read(local).await?;
+        rights.read(queue)?;
         let find = |state: &quorate_core::Broker| {
             state
                 .settings(queue)
                 .map(|_| state.find(queue, selector))
                 .ok_or_else(|| Rejection::QueueNotFound(queue.clone()))
         };
-        let (index, found) = self.look(local, find).await?;
+        let (index, found) = self
+            .consensus()
+            .with_state(|state| (index.max(state.index()), find(state)));
         let not_found = || Rejection::MessageNotFound {
             queue: queue.clone(),
             message: selector.clone(),
@@ -100,7 +103,7 @@ impl Broker {
 
     /// Reads a page from this node's state.
     pub(super) async fn scan(&self, browse: &Browse) -> Result<Page, BrokerError> {
-        self.rights()?.check(Action::Read, &browse.queue)?;
+        self.rights()?.read(&browse.queue)?;
         let reads = browse.with_content || !browse.headers.is_empty();
         let mut page = Page::default();
         let mut budget = Budget::default();
@@ -157,19 +160,33 @@ impl Broker {
 
     /// None if the message has been removed since it was scanned.
     async fn content_of(&self, view: &MessageView) -> Result<Option<Content>, BrokerError> {
-        match self.find_content(view.id, view.content_bytes).await {
+        let charge = self
+            .account()
+            .reserve(Use::Output, view.content_bytes as usize)
+            .await;
+        match self.find_content(view.id, view.content_bytes, Some(charge)).await {
             Ok(content) => Ok(Some(content)),
             Err(FindError::Gone) => Ok(None),
             Err(FindError::Failed(error)) => Err(error),
         }
     }
 
-    pub(super) async fn find_content(&self, id: MessageId, bytes: u32) -> Result<Content, FindError> {
+    /// The content keeps `charge` for as long as its body lives.
+    pub(super) async fn find_content(
+        &self,
+        id: MessageId,
+        bytes: u32,
+        charge: Option<Charge>,
+    ) -> Result<Content, FindError> {
         let content = self.consensus().content(id, bytes).await;
         let bytes = content.map_err(|error| match error {
             ContentError::Gone(_) => FindError::Gone,
             failed => FindError::Failed(BrokerError::Internal(failed.to_string())),
         })?;
+        let bytes = match charge {
+            Some(charge) => charge.attached_to(bytes),
+            None => bytes,
+        };
         Content::decode(&bytes).map_err(FindError::Failed)
     }
 }

@@ -1,14 +1,14 @@
 //! Cluster status, readiness, membership changes, snapshots and backups.
 
 use futures_util::StreamExt as _;
-use quorate_core::Broker as State;
+
 use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, Timestamp};
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Backup, MembershipError, Status};
 
 use super::Broker;
-use crate::budget::Reservation;
+
 use crate::config::Limits;
 use crate::error::BrokerError;
 
@@ -19,22 +19,22 @@ impl Broker {
     /// This node's view of itself and the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.0.consensus.status()
+        self.consensus().status()
     }
 
     /// Watches the current leadership.
     #[must_use]
     pub fn leadership(&self) -> tokio::sync::watch::Receiver<quorate_raft::Leadership> {
-        self.0.consensus.leadership()
+        self.consensus().leadership()
     }
 
     /// Resolves with the error that should end a client's stream: another node leads, or this node is
     /// shutting down or has diverged.
     pub async fn gone(&self) -> BrokerError {
-        let here = self.0.consensus.node_id();
-        let mut leadership = self.0.consensus.leadership();
-        let mut closing = self.0.closing.subscribe();
-        let mut divergence = self.0.consensus.divergence().clone();
+        let here = self.consensus().node_id();
+        let mut leadership = self.consensus().leadership();
+        let mut closing = self.node.closing.subscribe();
+        let mut divergence = self.consensus().divergence().clone();
         let elsewhere =
             |now: &quorate_raft::Leadership| now.leader.clone().filter(|leader| leader.node_id != here);
         tokio::select! {
@@ -59,10 +59,10 @@ impl Broker {
         if let Some(found) = status.diverged {
             return Err(format!("diverged: {found}"));
         }
-        if self.0.consensus.leadership().borrow().leader.is_none() {
+        if self.consensus().leadership().borrow().leader.is_none() {
             return Err("knows no leader".to_owned());
         }
-        if !self.0.consensus.hears_leader() {
+        if !self.consensus().hears_leader() {
             return Err(match status.role {
                 quorate_raft::Role::Leader => "is elected, but no majority of the voters answers it",
                 _ => "does not hear from a leader",
@@ -82,7 +82,7 @@ impl Broker {
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
         self.change_members(
             &format!("add the node at {peer_address}"),
-            self.0.consensus.add_node(peer_address),
+            self.consensus().add_node(peer_address),
         )
         .await
     }
@@ -91,14 +91,14 @@ impl Broker {
     pub async fn remove_node(&self, node: NodeId) -> MembershipChange<()> {
         self.change_members(
             &format!("remove node {}", node.0),
-            self.0.consensus.remove_node(node),
+            self.consensus().remove_node(node),
         )
         .await
     }
 
     /// Hands leadership over.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> MembershipChange<()> {
-        self.change_members("transfer the leadership", self.0.consensus.transfer_leader(to))
+        self.change_members("transfer the leadership", self.consensus().transfer_leader(to))
             .await
     }
 
@@ -121,8 +121,7 @@ impl Broker {
     pub async fn snapshot(&self) -> Result<u64, BrokerError> {
         self.audited("write a snapshot", async {
             self.require_role(Role::Admin)?;
-            self.0
-                .consensus
+            self.consensus()
                 .snapshot()
                 .await
                 .map_err(|error| BrokerError::Internal(error.to_string()))
@@ -138,10 +137,10 @@ impl Broker {
 
     async fn start_backup(&self) -> Result<Backup, BrokerError> {
         self.require_role(Role::Admin)?;
-        let turn = self.0.backup.clone().try_lock_owned();
+        let turn = self.shard().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
         self.read_barrier().await?;
-        let backup = self.0.consensus.backup().await;
+        let backup = self.consensus().backup().await;
         let mut backup = backup.map_err(|error| BrokerError::Internal(error.to_string()))?;
         backup.parts = backup
             .parts
@@ -152,24 +151,15 @@ impl Broker {
         Ok(backup)
     }
 
-    /// Reserves memory for a publish that a gateway is about to receive, until it is submitted. Fails at once
-    /// as overloaded if none is free.
-    pub fn reserve(&self, bytes: usize) -> Result<Reservation, BrokerError> {
-        self.0.receiving.try_take(bytes)
-    }
-
     /// Cluster time: the running clock on a leader, and the last applied timestamp on other nodes.
     #[must_use]
     pub fn cluster_time(&self) -> Timestamp {
-        self.0
-            .clock
-            .now()
-            .unwrap_or_else(|| self.0.consensus.with_state(State::now))
+        self.shard().time()
     }
 
     /// This node's buffer and batching limits.
     #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.0.limits
+        &self.node.limits
     }
 }

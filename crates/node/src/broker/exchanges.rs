@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use quorate_core::browse::ExchangeView;
-use quorate_core::command::{Binding, Command, ExchangeKind, ExchangeSettingsPatch};
+use quorate_core::command::{Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch};
 use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 use quorate_core::outcome::{Rejection, Reply};
 
 use super::{Answered, Broker, unexpected};
-use crate::access::Action;
+use crate::access::{Action, Rights};
 use crate::error::BrokerError;
 
 impl Broker {
@@ -60,11 +60,16 @@ impl Broker {
 
     /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
-        self.rights()?.check(Action::Inspect, name)?;
-        match self.look(false, |state| state.exchange(name)).await? {
-            (index, Some(exchange)) => Ok((index, exchange)),
-            (_, None) => Err(Rejection::ExchangeNotFound(name.clone()).into()),
-        }
+        self.look(false, |state, rights| {
+            rights.check(Action::Inspect, name)?;
+            Ok(visible(
+                state
+                    .exchange(name)
+                    .ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))?,
+                rights,
+            ))
+        })
+        .await
     }
 
     /// Up to `count_max` exchanges of a vhost after a name. Linearizable.
@@ -74,13 +79,14 @@ impl Broker {
         after: Option<&ExchangeName>,
         count_max: usize,
     ) -> Result<(u64, Vec<ExchangeView>), BrokerError> {
-        let rights = self.rights()?;
-        self.look(false, |state| {
+        self.look(false, |state, rights| {
             let names = state
                 .exchange_names_in(vhost, after)
                 .filter(|name| rights.allows(Action::Inspect, *name))
                 .take(count_max);
-            names.filter_map(|name| state.exchange(name)).collect()
+            Ok(names
+                .filter_map(|name| Some(visible(state.exchange(name)?, rights)))
+                .collect())
         })
         .await
     }
@@ -93,7 +99,7 @@ impl Broker {
         key: &str,
         headers: &BTreeMap<String, String>,
     ) -> Result<(Vec<QueueName>, Vec<ExchangeName>), BrokerError> {
-        let rights = self.rights()?;
+        let (_, rights) = self.begin_read(false).await?;
         rights.check(Action::Inspect, exchange)?;
         if key.len() > ROUTING_KEY_BYTES_MAX {
             let problem = format!("at most {ROUTING_KEY_BYTES_MAX} bytes, not {}", key.len());
@@ -102,9 +108,9 @@ impl Broker {
                 problem,
             });
         }
-        let (_, route) = self
-            .look(false, |state| state.preview_route(exchange, key, headers))
-            .await?;
+        let route = self
+            .consensus()
+            .with_state(|state| state.preview_route(exchange, key, headers));
         let (mut queues, mut exchanges) =
             route.ok_or_else(|| Rejection::ExchangeNotFound(exchange.clone()))?;
         queues.retain(|name| rights.allows(Action::Inspect, name));
@@ -120,4 +126,13 @@ impl Broker {
             (_, other) => Err(unexpected(&other)),
         }
     }
+}
+
+/// An exchange without its bindings to destinations that the caller may not see.
+fn visible(mut exchange: ExchangeView, rights: &Rights<'_>) -> ExchangeView {
+    exchange.bindings.retain(|binding| match &binding.destination {
+        Destination::Queue(queue) => rights.allows(Action::Inspect, queue),
+        Destination::Exchange(exchange) => rights.allows(Action::Inspect, exchange),
+    });
+    exchange
 }

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use quorate_core::command::{Command, Request, Settlement, Verdict};
+use futures_util::future::BoxFuture;
+use quorate_core::command::{Command, Settlement};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{Millis, QueueName, RequestId, Token};
+use quorate_core::ids::{Millis, QueueName, RequestId};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
-use super::{Answered, Broker, Position, check_count, unexpected};
-use crate::batcher::{Committed, Proposal, Sequence, Submitted};
+use super::{Answered, Broker, Position, Route, check_count, unexpected};
+use crate::batcher::{Proposal, Sequence, Submitted};
 use crate::content::Content;
+use crate::dispatch::LeaseWait;
 use crate::error::BrokerError;
-use crate::forward;
+use crate::memory::{Charge, Use};
 
 /// The parameters of a Lease call.
 #[derive(Clone, Debug)]
@@ -36,73 +38,102 @@ pub struct Leases {
 }
 
 impl Broker {
-    /// Leases messages, waiting for a first one if asked to.
-    pub async fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> Answered<Leases> {
+    /// Leases messages, waiting for a first one if asked to. A wait ends when its caller loses the right to read.
+    #[inline(never)]
+    pub fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> BoxFuture<'_, Answered<Leases>> {
+        Box::pin(async move {
+            let (position, leases) = self.grant(id, &options).await?;
+            if !leases.leased.is_empty() {
+                // The contents are read from this node's log, and a revocation before the grant is then applied too.
+                let applied = self.dispatch().wait_applied(leases.granted.index);
+                if self.route() == Route::Forward
+                    && tokio::time::timeout_at(self.deadline(), applied).await.is_err()
+                {
+                    self.dispatch().release(&leases.leased);
+                    return Err(BrokerError::NotCurrent);
+                }
+                let allowed = self.rights().and_then(|rights| rights.read(&options.queue));
+                allowed.inspect_err(|_| self.dispatch().release(&leases.leased))?;
+            }
+            Ok((position, leases))
+        })
+    }
+
+    async fn grant(&self, id: Option<RequestId>, options: &LeaseOptions) -> Answered<Leases> {
         let command = Command::Lease {
-            queue: options.queue,
+            queue: options.queue.clone(),
             count_max: options.count_max,
             lease: options.lease,
             wait: options.wait,
-            node: self.0.consensus.node_id(),
+            node: self.consensus().node_id(),
         };
-        let wait = Duration::from_millis(options.wait.0);
-        if !wait.is_zero() {
-            self.announced().await?;
-        }
-        match id {
-            Some(id) => self.lease_as(id, command, wait).await,
-            None if wait.is_zero() => match self.one(None, command).await? {
+        if options.wait == Millis(0) {
+            return match self.one(id, command).await? {
                 (granted, Reply::Leased(leased)) => Ok((granted, Leases { leased, granted })),
                 (_, other) => Err(unexpected(&other)),
-            },
+            };
+        }
+        self.shard()
+            .wait_announced(self.node.limits.request_timeout)
+            .await?;
+        let (mut waiter, mut own) = (None, None);
+        let mut register = |id| {
+            waiter.take().into_iter().for_each(LeaseWait::settled);
+            waiter = Some(self.dispatch().wait_for_lease(id));
+        };
+        let answered = match id.filter(|_| self.route() == Route::Redirect) {
+            Some(id) => {
+                register(self.scoped_request(id));
+                self.one(Some(id), command).await
+            }
             None => {
-                let mut own = self.0.lease_ids.borrow();
-                match self.lease_as(own.id, command.clone(), wait).await {
-                    Err(BrokerError::Rejected(Rejection::RequestForgotten)) => own.renew(),
-                    answer => return answer,
+                if self.route() == Route::Redirect {
+                    self.rights_on_leader()?;
                 }
-                self.lease_as(own.id, command, wait).await
+                let own = own.insert(self.shard().request_ids.borrow());
+                self.forward(&mut own.id, command, Vec::new(), &mut register)
+                    .await
+            }
+        };
+        match (answered, waiter) {
+            (Ok((position, Reply::Waiting)), Some(waiter)) => {
+                waiter.forget_given_up();
+                Ok((position, self.wait_for_grant(waiter, options).await?))
+            }
+            (Err(error), _) if error.may_have_applied() => Err(error),
+            (answered, waiter) => {
+                if let Some(waiter) = waiter {
+                    answered.iter().for_each(|_| waiter.forget_given_up());
+                    waiter.settled();
+                }
+                match answered? {
+                    (granted, Reply::Leased(leased)) => Ok((granted, Leases { leased, granted })),
+                    (_, other) => Err(unexpected(&other)),
+                }
             }
         }
     }
 
-    async fn lease_as(&self, id: RequestId, command: Command, wait: Duration) -> Answered<Leases> {
-        let mut waiter = self.dispatch().wait_for_lease(self.scoped_request(id));
-        let (position, reply) = match self.one(Some(id), command).await {
-            Ok(answered) => answered,
-            Err(error) => {
-                if !error.may_have_applied() {
-                    waiter.settled();
-                }
-                return Err(error);
-            }
-        };
-        self.dispatch().forget_given_up(self.scoped_request(id));
-        match reply {
-            Reply::Leased(leased) => {
-                waiter.settled();
-                let granted = position;
-                Ok((position, Leases { leased, granted }))
-            }
-            Reply::Waiting => {
-                let deadline = wait + self.0.limits.request_timeout;
-                let mut leadership = self.0.consensus.leadership();
-                tokio::select! {
-                    biased;
-                    answer = waiter.answer() => match answer {
-                        Some((granted, leased)) => Ok((position, Leases { leased, granted })),
-                        None => Err(BrokerError::Unknown("the request was repeated elsewhere".to_owned())),
-                    },
-                    // Deliveries would still arrive here, but the client should wait at the leader.
-                    _ = leadership.wait_for(|now| !now.leading) => {
-                        Err(BrokerError::Unknown("leadership was lost while waiting".to_owned()))
-                    }
-                    () = tokio::time::sleep(deadline) => {
-                        Err(BrokerError::Unknown("no answer in time".to_owned()))
-                    }
-                }
-            }
-            other => Err(unexpected(&other)),
+    async fn wait_for_grant(
+        &self,
+        mut waiter: LeaseWait,
+        options: &LeaseOptions,
+    ) -> Result<Leases, BrokerError> {
+        let unknown = |why: &str| BrokerError::Unknown(why.to_owned());
+        let deadline = Duration::from_millis(options.wait.0) + self.node.limits.request_timeout;
+        let (mut leadership, mut closing) = (self.consensus().leadership(), self.node.closing.subscribe());
+        let is_redirected = self.route() == Route::Redirect;
+        tokio::select! {
+            biased;
+            answer = waiter.answer() => match answer {
+                Some((granted, leased)) => Ok(Leases { leased, granted }),
+                None => Err(unknown("the request was repeated elsewhere")),
+            },
+            // Deliveries would still arrive here, but the client should wait at the leader.
+            _ = leadership.wait_for(|now| !now.leading), if is_redirected => Err(unknown("leadership was lost while waiting")),
+            _ = closing.wait_for(|closing| *closing), if !is_redirected => Err(BrokerError::ShuttingDown),
+            refused = self.until_refused(|rights| rights.read(&options.queue)) => Err(refused),
+            () = tokio::time::sleep(deadline) => Err(unknown("no answer in time")),
         }
     }
 
@@ -112,9 +143,9 @@ impl Broker {
         id: Option<RequestId>,
         settlements: Vec<Settlement>,
     ) -> Answered<Vec<Result<Settled, Rejection>>> {
-        let committed = self.submit_settle(id, settlements).await?.0.answer().await?;
-        self.check_retry(id, &committed).await?;
-        settled(committed)
+        check_count("settlements", settlements.len())?;
+        let (position, reply) = self.one(id, Command::Settle { settlements }).await?;
+        settled(position, reply)
     }
 
     /// The first half of [`settle`](Self::settle). Settlements enter the log in submission order, regardless
@@ -125,44 +156,47 @@ impl Broker {
         settlements: Vec<Settlement>,
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
-        self.check_serving()?;
-        let requests = vec![self.rights()?.request(id, Command::Settle { settlements })?];
+        let requests = vec![
+            self.rights_on_leader()?
+                .request(id, Command::Settle { settlements })?,
+        ];
         let proposal = Proposal {
             requests,
             contents: Vec::new(),
         };
         let sequence = Sequence::default();
-        let submitted = self.0.batcher.submit(proposal, 0, &sequence, self.deadline());
+        let submitted = self
+            .shard()
+            .batcher
+            .submit(proposal, 0, &sequence, self.deadline());
         Ok(SubmittedSettle(submitted.await?))
     }
 
     /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,
     /// and the caller should not deliver the lease: the message is either gone or is redelivered when the
-    /// lease expires.
-    pub async fn content(&self, leased: &Leased) -> Option<Content> {
-        match self.find_content(leased.message, leased.content_bytes).await {
+    /// lease expires. It waits for memory in the caller's account.
+    #[inline(never)]
+    pub fn content<'a>(&'a self, leased: &'a Leased) -> BoxFuture<'a, Option<Content>> {
+        Box::pin(async move {
+            let charge = self
+                .account()
+                .reserve(Use::Output, leased.content_bytes as usize)
+                .await;
+            self.read_leased(leased, Some(charge)).await
+        })
+    }
+
+    pub(crate) async fn read_leased(&self, leased: &Leased, charge: Option<Charge>) -> Option<Content> {
+        match self
+            .find_content(leased.message, leased.content_bytes, charge)
+            .await
+        {
             Ok(content) => Some(content),
             Err(error) => {
                 tracing::warn!(message = %leased.message, queue = %leased.queue, %error, "cannot read the content of a leased message; not delivered");
                 None
             }
         }
-    }
-
-    /// Releases leases that were granted to callers who have stopped waiting.
-    pub(crate) async fn release(&self, tokens: Vec<Token>) {
-        let settlements = tokens
-            .into_iter()
-            .map(|token| Settlement {
-                token,
-                verdict: Verdict::Release,
-            })
-            .collect();
-        let request = Request {
-            id: None,
-            command: Command::Settle { settlements },
-        };
-        forward::propose_with_retry(self, request, Duration::from_secs(30)).await;
     }
 }
 
@@ -172,13 +206,13 @@ pub struct SubmittedSettle(Submitted);
 impl SubmittedSettle {
     /// Waits until the settlements are applied. Results are in request order.
     pub async fn answer(self) -> Answered<Vec<Result<Settled, Rejection>>> {
-        settled(self.0.answer().await?)
+        let (position, outcome) = self.0.answer().await?.into_answer();
+        settled(position, outcome?)
     }
 }
 
-fn settled(committed: Committed) -> Answered<Vec<Result<Settled, Rejection>>> {
-    let (position, outcome) = committed.into_answer();
-    match outcome? {
+fn settled(position: Position, reply: Reply) -> Answered<Vec<Result<Settled, Rejection>>> {
+    match reply {
         Reply::Settled(results) => Ok((position, results)),
         other => Err(unexpected(&other)),
     }

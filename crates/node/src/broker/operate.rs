@@ -103,7 +103,7 @@ impl Broker {
             local: false,
         };
         if let Some(to) = &redrive.to {
-            self.rights()?.write_to_queue(to.vhost(), to.as_str())?;
+            self.rights_on_leader()?.write_to_queue(to.vhost(), to.as_str())?;
         }
         let (_, page) = self.browse(&choice).await?;
         let chosen: Vec<MessageId> = page.messages.iter().map(|seen| seen.view.id).collect();
@@ -215,7 +215,7 @@ impl Broker {
                 operation,
             },
         };
-        let (position, repeated, reply) = self.one_or_repeat(id, command).await?;
+        let (position, repeated, reply) = self.propose(id, command, Vec::new()).await?;
         match reply {
             Reply::Done => Ok(None),
             Reply::Operated { results, queues } => Ok(Some(Operated {

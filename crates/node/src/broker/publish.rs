@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::command::{self, Command, NewMessage, RoutingFields, Target};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
+use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Reply};
 
 use super::{Answered, Broker, check_count, unexpected};
@@ -59,16 +60,13 @@ impl Broker {
     /// Publishes messages and waits until they are applied.
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
         let id = publish.id;
-        let submitted = self
-            .submit_publishes(&mut vec![publish].into_iter(), &Sequence::default())
-            .await?;
-        let (committed, refused) = submitted.committed().await?;
-        if let Some(committed) = &committed {
-            self.check_retry(id, committed).await?;
+        let routed = self.queues_that_route(std::slice::from_ref(&publish));
+        let mut encoder = Encoder::new(&routed);
+        let command = Command::Publish(encoder.publish(publish)?);
+        match self.propose(id, command, encoder.contents).await? {
+            (position, _, Reply::Published(published)) => Ok((position, published.into())),
+            (_, _, other) => Err(unexpected(&other)),
         }
-        answers(committed, refused)
-            .pop()
-            .expect("one answer for one publish")
     }
 
     /// Submits publishes for one entry. If routing them all is too much work for one entry, the rest stay in
@@ -80,24 +78,29 @@ impl Broker {
         sequence: &Sequence,
     ) -> Result<SubmittedPublishes, BrokerError> {
         let alarm = self.alarm().await?;
-        let rights = self.rights()?;
+        let rights = self.rights_on_leader()?;
         let routed = self.queues_that_route(publishes.as_slice());
         let mut requests = Vec::with_capacity(publishes.len());
         let mut contents = Vec::with_capacity(publishes.len());
         let mut refused = Vec::with_capacity(publishes.len());
         // Refused publishes count too, because estimating their work has used this node's time.
         let (mut work, mut work_refused) = (0, 0);
-        while work + work_refused < self.0.limits.entry_bytes
+        while work + work_refused < self.node.limits.entry_bytes
             && let Some(publish) = publishes.next()
         {
             let id = publish.id;
             let mut encoder = Encoder::new(&routed);
-            let checked = self.check_alarm(alarm.as_deref(), id).and_then(|()| {
-                let request = rights.request(id, Command::Publish(encoder.publish(publish)?))?;
-                work += work::weight(&self.0.consensus, &request.command)
-                    .inspect_err(|_| work_refused = self.0.limits.entry_bytes)?;
-                Ok(request)
-            });
+            let checked = self
+                .check_alarm(
+                    alarm.as_deref(),
+                    alarm.as_ref().and(id).map(|id| self.scoped_request(id)),
+                )
+                .and_then(|()| {
+                    let request = rights.request(id, Command::Publish(encoder.publish(publish)?))?;
+                    work += work::weight(self.consensus(), &request.command)
+                        .inspect_err(|_| work_refused = self.node.limits.entry_bytes)?;
+                    Ok(request)
+                });
             match checked {
                 Ok(request) => {
                     requests.push(request);
@@ -115,37 +118,13 @@ impl Broker {
         } else {
             self.check_serving()?;
             Some(
-                self.0
+                self.shard()
                     .batcher
                     .submit(Proposal { requests, contents }, work, sequence, self.deadline())
                     .await?,
             )
         };
         Ok(SubmittedPublishes { submitted, refused })
-    }
-
-    /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are
-    /// applied, so that a retry can be distinguished from a new request.
-    pub(super) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
-        let Some(alarm) = self.0.consensus.alarm() else {
-            return Ok(None);
-        };
-        self.0.batcher.publishes_answered(self.deadline()).await?;
-        // A follower redirects instead, and its state may be stale.
-        Ok(self.0.consensus.leadership().borrow().leading.then_some(alarm))
-    }
-
-    /// Under an alarm only retries pass, and they get their original outcome.
-    pub(super) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
-        let is_repeat = |id| {
-            self.0
-                .consensus
-                .with_state(|state| state.knows_request(self.scoped_request(id)))
-        };
-        match alarm {
-            Some(alarm) if !id.is_some_and(is_repeat) => Err(BrokerError::ResourcesLow(alarm.to_owned())),
-            _ => Ok(()),
-        }
     }
 
     /// The target queues that have a dead-letter exchange, which may route by headers. Reads the state only
@@ -157,7 +136,7 @@ impl Broker {
         });
         let mut queues: BTreeSet<QueueName> = with_headers.cloned().collect();
         if !queues.is_empty() {
-            self.0.consensus.with_state(|state| {
+            self.consensus().with_state(|state| {
                 queues.retain(|name| {
                     let settings = state.settings(name);
                     // A follower may not have applied its declare yet.
@@ -180,16 +159,11 @@ pub struct SubmittedPublishes {
 impl SubmittedPublishes {
     /// Waits until the publishes are applied. Results are in request order.
     pub async fn answer(self) -> Result<Vec<Answered<Published>>, BrokerError> {
-        let (committed, refused) = self.committed().await?;
-        Ok(answers(committed, refused))
-    }
-
-    async fn committed(self) -> Result<(Option<Committed>, Vec<Option<BrokerError>>), BrokerError> {
         let committed = match self.submitted {
             Some(submitted) => Some(submitted.answer().await?),
             None => None,
         };
-        Ok((committed, self.refused))
+        Ok(answers(committed, self.refused))
     }
 }
 
@@ -298,6 +272,21 @@ impl<'a> Encoder<'a> {
 }
 
 impl Publication {
+    /// Checks the priority of a message from a protocol other than AMQP.
+    ///
+    /// # Errors
+    ///
+    /// If it is out of range.
+    pub fn priority(priority: u32) -> Result<u8, BrokerError> {
+        let checked = u8::try_from(priority)
+            .ok()
+            .filter(|priority| *priority <= PRIORITY_MAX);
+        checked.ok_or_else(|| BrokerError::Invalid {
+            field: "priority",
+            problem: format!("0 to {PRIORITY_MAX}, not {priority}"),
+        })
+    }
+
     fn has_headers(&self) -> bool {
         !self.content.headers.is_empty()
     }

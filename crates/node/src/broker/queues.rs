@@ -9,7 +9,7 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{ConsumerView, QueueView};
 
 use super::{Answered, Broker, unexpected};
-use crate::access::Action;
+use crate::access::{Action, Rights};
 use crate::error::BrokerError;
 
 /// How long an explain call waits for a quorum before it reports that there is no leader. Short, so that the
@@ -94,26 +94,23 @@ impl Broker {
 
     /// Returns the read index and one queue. Linearizable.
     pub async fn queue(&self, name: &QueueName) -> Result<(u64, QueueView), BrokerError> {
-        self.rights()?.check(Action::Inspect, name)?;
-        match self.look(false, |state| state.queue(name)).await? {
-            (index, Some(queue)) => Ok((index, queue)),
-            (_, None) => Err(Rejection::QueueNotFound(name.clone()).into()),
-        }
+        self.look(false, |state, rights| inspect(name, rights, state.queue(name)))
+            .await
     }
 
     /// One queue from this node's state, after it has caught up with the leader.
     pub async fn queue_on_any_node(&self, name: &QueueName) -> Result<QueueView, BrokerError> {
-        self.rights()?.check(Action::Inspect, name)?;
-        Box::pin(self.catch_up()).await?;
-        let (_, queue) = self.look(true, |state| state.queue(name)).await?;
-        Ok(queue.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?)
+        self.shard().catch_up().await?;
+        Ok(self
+            .look(true, |state, rights| inspect(name, rights, state.queue(name)))
+            .await?
+            .1)
     }
 
     /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
     /// leader; otherwise it reads this node's state.
     pub async fn explain_queue(&self, name: &QueueName) -> Result<(u64, Explanation), BrokerError> {
-        self.rights()?.check(Action::Inspect, name)?;
-        let read = match self.read_barrier_within(LEADER_PATIENCE).await {
+        let read = match self.shard().read_barrier(LEADER_PATIENCE).await {
             // The leader is slow but alive.
             Err(BrokerError::NoLeader) if self.consensus().hears_leader() => self.read_barrier().await,
             read => read,
@@ -125,7 +122,7 @@ impl Broker {
             let found = state.queue(name).zip(state.explain(name));
             (state.index(), found)
         });
-        let (queue, obstacles) = found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?;
+        let (queue, obstacles) = inspect(name, &self.rights()?, found)?;
         let explanation = Explanation {
             queue,
             obstacles,
@@ -140,12 +137,10 @@ impl Broker {
         &self,
         name: &QueueName,
     ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
-        self.rights()?.check(Action::Inspect, name)?;
-        let (index, consumers) = self.look(false, |state| state.consumers(name)).await?;
-        Ok((
-            index,
-            consumers.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?,
-        ))
+        self.look(false, |state, rights| {
+            inspect(name, rights, state.consumers(name))
+        })
+        .await
     }
 
     /// Up to `count_max` queues of a vhost after a name. Linearizable.
@@ -155,13 +150,12 @@ impl Broker {
         after: Option<&QueueName>,
         count_max: usize,
     ) -> Result<(u64, Vec<QueueView>), BrokerError> {
-        let rights = self.rights()?;
-        self.look(false, |state| {
+        self.look(false, |state, rights| {
             let names = state
                 .queue_names_in(vhost, after)
                 .filter(|name| rights.allows(Action::Inspect, *name))
                 .take(count_max);
-            names.filter_map(|name| state.queue(name)).collect()
+            Ok(names.filter_map(|name| state.queue(name)).collect())
         })
         .await
     }
@@ -169,9 +163,9 @@ impl Broker {
     /// Calls `visit` for each queue of every vhost that the caller may see. Any node serves it, after it has caught up with
     /// the leader. It reads in pages and yields between them, so that many queues do not delay messages.
     pub async fn visit_queues(&self, mut visit: impl FnMut(QueueView)) -> Result<(), BrokerError> {
+        self.shard().check_not_diverged()?;
+        self.shard().catch_up().await?;
         let rights = self.rights()?;
-        self.check_not_diverged()?;
-        Box::pin(self.catch_up()).await?;
         let mut after = None;
         loop {
             let page = self
@@ -185,4 +179,10 @@ impl Broker {
             tokio::task::yield_now().await;
         }
     }
+}
+
+/// What was found of a queue, if the caller may see it.
+fn inspect<T>(name: &QueueName, rights: &Rights<'_>, found: Option<T>) -> Result<T, BrokerError> {
+    rights.check(Action::Inspect, name)?;
+    Ok(found.ok_or_else(|| Rejection::QueueNotFound(name.clone()))?)
 }

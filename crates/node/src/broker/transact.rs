@@ -1,6 +1,6 @@
 //! Transactions: settlements and publishes that are applied atomically.
 
-use quorate_core::command::{Command, Settlement, Verdict};
+use quorate_core::command::{Command, Settlement};
 use quorate_core::ids::RequestId;
 use quorate_core::outcome::{Reply, Settled};
 use quorate_mutants::mutant;
@@ -8,7 +8,6 @@ use quorate_mutants::mutant;
 use super::publish::{Encoder, Publish, Published};
 use super::{Answered, Broker, check_count, unexpected};
 use crate::error::BrokerError;
-use crate::work;
 
 /// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,19 +36,6 @@ impl Broker {
         if !settlements.is_empty() {
             check_count("settlements", settlements.len())?;
         }
-        // A transaction that acks at least as many messages as it publishes passes an alarm. It is a consumer
-        // in a pipeline, and refusing it would use up the attempts of its messages.
-        let acks = settlements
-            .iter()
-            .filter(|settlement| settlement.verdict == Verdict::Ack);
-        if publishes
-            .iter()
-            .map(|publish| publish.messages.len())
-            .sum::<usize>()
-            > acks.count()
-        {
-            self.check_alarm(self.alarm().await?.as_deref(), id)?;
-        }
         let routed = self.queues_that_route(&publishes);
         let mut encoder = Encoder::new(&routed);
         let publishes = publishes
@@ -65,14 +51,8 @@ impl Broker {
             settlements,
             publishes,
         };
-        let request = self.rights()?.request(id, command)?;
-        work::weight(&self.0.consensus, &request.command)?;
-        let committed = self
-            .propose_here(vec![request], encoder.contents, self.deadline())
-            .await?;
-        self.check_retry(id, &committed).await?;
-        let (position, outcome) = committed.into_answer();
-        match outcome? {
+        let (position, _, reply) = self.propose(id, command, encoder.contents).await?;
+        match reply {
             Reply::Transacted { settled, published } => {
                 let settled = [settled_before, settled].concat();
                 let published = published.into_iter().map(Into::into).collect();

@@ -1,133 +1,36 @@
-//! The session of a connection: its consumers and their deliveries.
-//!
-//! The leader detaches the sessions of a node that is silent for a second, and a node that installs a
-//! snapshot misses deliveries. In both cases the session is reattached, and the state machine delivers all of
-//! the session's leases again. Leases arrive in grant order, so those up to the highest grant already
-//! delivered are dropped as duplicates.
+//! The consumers of a connection, over its [`Session`].
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
-
-use quorate_core::command::Command;
+use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId};
+use quorate_core::ids::{ConsumerId, QueueName, SessionId};
 use quorate_core::outcome::Reply;
 
-use super::{Connection, Pending};
+use super::Connection;
 use crate::broker::unexpected;
 use crate::error::BrokerError;
-use crate::session::{Ending, Event, Outbox};
+use crate::session::{Event, Session, Subscription};
 
 /// The consumer id for leases from `get`. No real consumer has it.
 const GET: ConsumerId = ConsumerId(0);
-/// Events taken from the outbox under one lock.
-const EVENTS_AT_ONCE: usize = 64;
-
-/// The settings of a consumer.
-#[derive(Clone, Debug)]
-pub struct Subscription {
-    /// Must not be zero, or the id of a consumer whose leases the connection still holds.
-    pub consumer: ConsumerId,
-    /// The queue.
-    pub queue: QueueName,
-    /// Maximum unsettled deliveries.
-    pub credit: u32,
-    /// Lease duration. None = until the connection ends.
-    pub lease: Option<Millis>,
-    /// For listings; up to 255 bytes.
-    pub name: String,
-    /// The consumer gets no message while one with a higher priority can take it.
-    pub priority: i32,
-    /// Whether it must be the queue's only consumer.
-    pub exclusive: bool,
-}
-
-pub(super) struct Attachment {
-    id: SessionId,
-    epoch: u64,
-    outbox: Arc<Outbox>,
-    events: VecDeque<Event>,
-    consumers: BTreeMap<ConsumerId, QueueName>,
-    last_grant: u64,
-}
 
 impl Connection {
-    /// Its session, if it has one.
-    #[must_use]
-    pub fn session(&self) -> Option<SessionId> {
-        self.session.as_ref().map(|session| session.id)
-    }
-
     /// Its session, which this opens if there is none.
     pub async fn open_session(&mut self) -> Result<SessionId, BrokerError> {
-        if let Some(id) = self.session() {
-            return Ok(id);
-        }
-        let id = SessionId(rand::random::<u64>().max(1));
-        self.session = Some(Attachment {
-            id,
-            epoch: 0,
-            outbox: Arc::default(),
-            events: VecDeque::new(),
-            consumers: BTreeMap::new(),
-            last_grant: 0,
-        });
-        let attached = self.attach().await;
-        if attached.is_err() {
-            drop(self.end_session(Ending::Close));
-        }
-        attached.map(|_| id)
+        Ok(self.session().await?.id())
     }
 
-    /// Attaches the session. Returns true if it already existed.
-    async fn attach(&mut self) -> Result<bool, BrokerError> {
-        let session = self.session.as_mut().ok_or(BrokerError::SessionLost)?;
-        session.events.clear();
-        session.outbox = self.broker.dispatch().register(session.id);
-        self.entry
-            .0
-            .set_session(Some((session.id, session.outbox.clone())));
-        let command = Command::AttachSession {
-            session: session.id,
-            node: self.broker.consensus().node_id(),
-            incarnation: self.broker.incarnation(),
+    async fn session(&mut self) -> Result<&mut Session, BrokerError> {
+        let session = match self.session.take() {
+            Some(session) => session,
+            None => self.broker.attach(self.session_id).await?.1,
         };
-        match (self.execute(command).await?, &mut self.session) {
-            (Reply::Attached { epoch, resumed }, Some(session)) => {
-                session.epoch = epoch;
-                Ok(resumed)
-            }
-            (other, _) => Err(unexpected(&other)),
-        }
+        self.entry.0.set_session(Some(session.id()));
+        Ok(self.session.insert(session))
     }
 
     /// Adds a consumer.
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
-        let Subscription {
-            consumer,
-            queue,
-            credit,
-            lease,
-            name,
-            priority,
-            exclusive,
-        } = asked;
-        let session = self.open_session().await?;
-        self.execute(Command::Subscribe {
-            session,
-            consumer,
-            queue: queue.clone(),
-            credit,
-            lease,
-            name,
-            priority,
-            exclusive,
-        })
-        .await?;
-        if let Some(session) = &mut self.session {
-            session.consumers.insert(consumer, queue);
-        }
-        Ok(())
+        self.session().await?.subscribe(asked).await.map(drop)
     }
 
     /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release.
@@ -135,14 +38,37 @@ impl Connection {
         &mut self,
         consumers: &[ConsumerId],
     ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
+        let mut leases = self.remove_consumers(consumers).await?;
+        leases.retain(|(_, leased)| {
+            self.session
+                .as_ref()
+                .is_some_and(|session| !session.has_delivered(leased))
+        });
+        Ok(leases)
+    }
+
+    /// Removes a consumer and releases all its leases.
+    pub async fn unsubscribe(&mut self, consumer: ConsumerId) -> Result<(), BrokerError> {
+        let leases = self.remove_consumers(&[consumer]).await?.into_iter();
+        let released = leases.map(|(_, leased)| Settlement {
+            token: leased.token,
+            verdict: Verdict::Release,
+        });
+        self.settle(&released.collect::<Vec<_>>());
+        self.catch_up().await
+    }
+
+    /// Returns the leases that the consumers still hold.
+    async fn remove_consumers(
+        &mut self,
+        consumers: &[ConsumerId],
+    ) -> Result<Vec<(ConsumerId, Leased)>, BrokerError> {
         let (Some(attached), false) = (&mut self.session, consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, last_grant) = (attached.id, attached.last_grant);
-        let mut queues = Vec::new();
-        for consumer in consumers {
-            queues.extend(attached.consumers.remove(consumer));
-            let consumer = *consumer;
+        let (session, mut queues) = (attached.id(), Vec::new());
+        for &consumer in consumers {
+            queues.extend(attached.forget(consumer));
             drop(
                 self.broker
                     .pipeline()
@@ -152,7 +78,7 @@ impl Connection {
         self.catch_up().await?;
         self.finish_auto_deletes(&queues).await?;
         let mut leases = self.look(|state| state.outstanding(session));
-        leases.retain(|(consumer, leased)| leased.token.grant > last_grant && consumers.contains(consumer));
+        leases.retain(|(consumer, _)| consumers.contains(consumer));
         Ok(leases)
     }
 
@@ -162,27 +88,18 @@ impl Connection {
             .iter()
             .any(|queue| self.queue_settings(queue, |settings| settings.auto_delete) == Some(true))
         {
-            self.wait_applied(Some(Command::Tick)).await?;
+            self.execute_own(Some(Command::Tick)).await?;
         }
         Ok(())
     }
 
-    pub(super) fn consumed_queues(&self) -> Vec<QueueName> {
-        self.session
-            .iter()
-            .flat_map(|session| session.consumers.values().cloned())
-            .collect()
-    }
-
     /// Sets a consumer's credit, if the consumer is still there.
     pub fn set_credit(&self, consumer: ConsumerId, credit: u32) {
-        if let Some(session) = self.session() {
-            drop(self.broker.pipeline().submit(Some(Command::SetCredit {
-                session,
-                consumer,
-                credit,
-            })));
-        }
+        drop(self.broker.pipeline().submit(Some(Command::SetCredit {
+            session: self.session_id,
+            consumer,
+            credit,
+        })));
     }
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.
@@ -199,11 +116,11 @@ impl Connection {
 
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
-        let session = self.open_session().await?;
+        let (session, consumer) = (self.open_session().await?, GET);
         match self
             .execute(Command::Get {
                 session,
-                consumer: GET,
+                consumer,
                 queue,
             })
             .await?
@@ -213,87 +130,25 @@ impl Connection {
         }
     }
 
-    /// Waits until [`next_event`](Self::next_event) may have one, or the connection [is detached](Self::is_detached). Cancel-safe.
-    pub async fn wait_for_event(&self) {
-        match &self.session {
-            Some(session) if session.events.is_empty() => session.outbox.wait(session.epoch).await,
-            Some(_) => {}
+    /// [`Session::wait_for_event`]. If the session fails, the connection becomes [closed](super::Availability::Closed).
+    /// Cancel-safe.
+    pub async fn wait_for_event(&mut self, can_deliver: bool) {
+        match self.session.as_mut().filter(|_| !self.entry.0.is_closed()) {
+            Some(session) => {
+                if let Err(error) = session.wait_for_event(can_deliver).await {
+                    self.entry.0.close(&error);
+                }
+            }
             None => std::future::pending().await,
         }
     }
 
     /// The next delivery or cancellation, if there is one. No lease is returned twice.
     pub fn next_event(&mut self) -> Option<Event> {
-        let session = self.session.as_mut()?;
-        loop {
-            if session.events.is_empty() {
-                let now = self.broker.cluster_time();
-                let events = session.outbox.take(session.epoch, EVENTS_AT_ONCE, now);
-                // After a snapshot is installed, earlier events may be missing.
-                if session.outbox.has_lost(session.epoch) {
-                    return None;
-                }
-                session.events = events.into();
-            }
-            let event = session.events.pop_front()?;
-            let is_new = match &event {
-                Event::Deliver { consumer, leased, .. } => {
-                    let is_new =
-                        leased.token.grant > session.last_grant && session.consumers.contains_key(consumer);
-                    if is_new {
-                        session.last_grant = leased.token.grant;
-                    }
-                    is_new
-                }
-                Event::Cancelled { consumer, .. } => session.consumers.remove(consumer).is_some(),
-            };
-            if is_new {
-                return Some(event);
-            }
-        }
-    }
-
-    /// Whether the session is detached. It then gets no events until it is [reattached](Self::reattach).
-    #[must_use]
-    pub fn is_detached(&self) -> bool {
-        self.session
-            .as_ref()
-            .is_some_and(|session| session.outbox.has_lost(session.epoch))
-    }
-
-    /// Resumes the session. Fails if it has ended, because other consumers may hold its messages by now.
-    pub async fn reattach(&mut self) -> Result<(), BrokerError> {
-        let (true, Some(session)) = (self.attach().await?, &mut self.session) else {
-            return Err(BrokerError::SessionLost);
-        };
-        let known = self
-            .broker
-            .consensus()
-            .with_state(|state| state.session(session.id));
-        let known = known.ok_or(BrokerError::SessionLost)?.consumers;
-        for (consumer, queue) in &session.consumers {
-            if known.binary_search_by_key(consumer, |known| known.id).is_err() {
-                let (consumer, queue) = (*consumer, queue.clone());
-                session.events.push_back(Event::Cancelled { consumer, queue });
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends the session after the connection's other commands.
-    pub(super) fn end_session(&mut self, ending: Ending) -> Option<Pending> {
-        let Attachment {
-            id: session,
-            epoch,
-            outbox,
-            ..
-        } = self.session.take()?;
-        self.entry.0.set_session(None);
-        self.broker.dispatch().unregister(session, &outbox);
-        let command = match ending {
-            Ending::Abort => Command::AbortSession { session, epoch },
-            Ending::Close | Ending::Detach => Command::CloseSession { session, epoch },
-        };
-        Some(self.broker.pipeline().submit(Some(command)))
+        let session = self.session.as_mut().filter(|_| !self.entry.0.is_closed())?;
+        session
+            .next_event()
+            .inspect_err(|error| self.entry.0.close(error))
+            .ok()?
     }
 }

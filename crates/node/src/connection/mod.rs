@@ -6,7 +6,7 @@
 //!
 //! | file | purpose |
 //! | --- | --- |
-//! | `consumers` | the connection's session: consumers, deliveries and reattaching |
+//! | `consumers` | the connection's consumers, over its [session](crate::session) |
 //! | `registry` | lists this node's connections, and blocks or closes them |
 
 mod consumers;
@@ -14,29 +14,28 @@ mod registry;
 
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate_core::command::{
     Command, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{ExchangeName, QueueName, Token, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, SessionId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::watch;
 
-pub use self::consumers::Subscription;
-pub use self::registry::{Availability, Client, ConnectionInfo, Registration};
-pub(crate) use self::registry::{Registry, supervise};
+pub use self::registry::{Availability, Client, ConnectionInfo};
+pub(crate) use self::registry::{Registration, Registry, supervise};
 pub use crate::pipeline::Pending;
 
-use self::consumers::Attachment;
 use crate::access::Action;
-use crate::broker::{Broker, Encoder, Publish};
+use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::forward;
-use crate::session::Ending;
+use crate::session::Session;
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
@@ -45,26 +44,31 @@ pub struct Connection {
     broker: Broker,
     entry: Registration,
     /// Opened by the first consumer, lease or exclusive queue.
-    session: Option<Attachment>,
+    session: Option<Session>,
+    session_id: SessionId,
 }
 
 impl Broker {
     /// Opens a connection for this handle's user, without writing to the log. `name` is the client's own name
     /// for it.
-    pub async fn connect(&self, vhost: VhostName, name: String) -> Result<Connection, BrokerError> {
-        self.check_serving().map_err(|error| match error {
-            BrokerError::NotLeader(_) => BrokerError::ShuttingDown,
-            error => error,
-        })?;
-        if self.check_version().is_err() {
-            self.catch_up().await?;
-            self.check_version()?;
-        }
-        self.check_vhost(&vhost).await?;
-        Ok(Connection {
-            broker: self.clone(),
-            entry: self.register(vhost, name)?,
-            session: None,
+    #[inline(never)]
+    pub fn connect(&self, vhost: VhostName, name: String) -> BoxFuture<'_, Result<Connection, BrokerError>> {
+        Box::pin(async move {
+            self.check_open()?;
+            self.confirm_login().await?;
+            if self.shard().check_version().is_err() {
+                self.shard().catch_up().await?;
+                self.shard().check_version()?;
+            }
+            self.check_vhost(&vhost).await?;
+            let session_id = SessionId(rand::random::<u64>().max(1));
+            let broker = self.for_stream(Some(session_id), Route::Pipeline);
+            Ok(Connection {
+                entry: broker.register(vhost, name)?,
+                broker,
+                session: None,
+                session_id,
+            })
         })
     }
 }
@@ -114,9 +118,11 @@ impl Connection {
         self.entry.0.close_channel();
     }
 
-    /// Checks that the user may inspect the queue.
+    /// Checks that the user may inspect the queue, and that it is not exclusive to another connection.
     pub fn check_may_inspect_queue(&self, name: &QueueName) -> Result<(), BrokerError> {
-        self.broker.rights()?.check(Action::Inspect, name)
+        let rights = self.broker.rights()?;
+        rights.check(Action::Inspect, name)?;
+        rights.owner(name)
     }
 
     /// Checks that the user may inspect the exchange.
@@ -136,7 +142,7 @@ impl Connection {
 
     /// Runs a command that publishes nothing, and waits until this node has applied it.
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
-        self.wait_applied(Some(self.authorize(command).await?)).await
+        Ok(self.broker.one(None, command).await?.1)
     }
 
     /// Declares an exchange that the protocol promises to every client. It needs no permission.
@@ -146,22 +152,22 @@ impl Connection {
         kind: ExchangeKind,
         settings: ExchangeSettingsPatch,
     ) -> Result<Reply, BrokerError> {
-        self.wait_applied(Some(Command::DeclareExchange { name, kind, settings }))
+        self.execute_own(Some(Command::DeclareExchange { name, kind, settings }))
             .await
-    }
-
-    /// Checks permissions. This node may lag, so a refusal is rechecked after catching up.
-    async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
-        if self.broker.rights()?.command(&command).is_err() {
-            Box::pin(self.broker.catch_up_if_possible()).await;
-            self.broker.rights()?.command(&command)?;
-        }
-        Ok(self.broker.with_declarer(command))
     }
 
     /// Declares a queue. If it is exclusive to a connection whose node has failed, this waits until that connection's
     /// session has ended: the caller is most likely the same client, which has connected again.
-    pub async fn declare_queue(
+    #[inline(never)]
+    pub fn declare_queue(
+        &self,
+        name: QueueName,
+        settings: SettingsPatch,
+    ) -> BoxFuture<'_, Result<Reply, BrokerError>> {
+        Box::pin(self.declare_when_free(name, settings))
+    }
+
+    async fn declare_when_free(
         &self,
         name: QueueName,
         settings: SettingsPatch,
@@ -190,7 +196,7 @@ impl Connection {
         if exists() {
             return Ok(());
         }
-        let declared = Box::pin(self.declare_queue(name.clone(), SettingsPatch::default())).await;
+        let declared = self.declare_queue(name.clone(), SettingsPatch::default()).await;
         match declared {
             Err(BrokerError::Rejected(Rejection::QueueConflict { .. })) => Ok(()),
             Err(_) if exists() => Ok(()),
@@ -200,12 +206,13 @@ impl Connection {
 
     /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
-        self.wait_applied(None).await.map(drop)
+        self.execute_own(None).await.map(drop)
     }
 
-    async fn wait_applied(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
-        let (index, reply) = self.broker.pipeline().submit(command).with_index().await?;
-        self.broker.dispatch().wait_applied(index).await;
+    /// Runs a command of the node itself, and waits until this node has applied it.
+    async fn execute_own(&self, command: Option<Command>) -> Result<Reply, BrokerError> {
+        let (position, reply) = self.broker.pipeline().submit(command).with_position().await?;
+        self.broker.dispatch().wait_applied(position.index).await;
         Ok(reply)
     }
 
@@ -214,13 +221,8 @@ impl Connection {
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed);
-        let command = self
-            .authorize(Command::Publish(encoder.publish(publish)?))
-            .await?;
-        self.broker
-            .pipeline()
-            .submit_with(&self.broker, command, encoder.contents)
-            .await
+        let command = Command::Publish(encoder.publish(publish)?);
+        self.broker.enqueue(command, encoder.contents).await
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
@@ -266,12 +268,7 @@ impl Connection {
             settlements,
             publishes: publishes.collect::<Result<_, _>>()?,
         };
-        let command = self.authorize(command).await?;
-        self.broker
-            .pipeline()
-            .submit_with(&self.broker, command, encoder.contents)
-            .await?
-            .await
+        self.broker.enqueue(command, encoder.contents).await?.await
     }
 
     /// Reads a queue's settings from this node's state.
@@ -309,8 +306,18 @@ impl Connection {
     /// Closes the connection gracefully. On return its leases are released, and its exclusive and auto-delete
     /// queues are deleted.
     pub async fn close(&mut self) {
-        let queues = self.consumed_queues();
-        if let Some(closed) = self.end_session(Ending::Close) {
+        let Some(mut session) = self.session.take() else {
+            return;
+        };
+        self.entry.0.set_session(None);
+        if matches!(
+            self.broker.socket().and_then(|socket| socket.closed()),
+            Some(BrokerError::ClientGone)
+        ) {
+            session.connection_broke();
+        }
+        let queues: Vec<_> = session.queues().cloned().collect();
+        if let Some(closed) = session.end() {
             // If this fails, the node later ends the session as abandoned.
             let _ = closed.await;
             let _ = self.finish_auto_deletes(&queues).await;
@@ -324,13 +331,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        // A recent stall of this node may have caused the disconnect.
-        let ending = if self.broker.stalls().is_recent() {
-            Ending::Close
-        } else {
-            Ending::Abort
-        };
-        drop(self.end_session(ending));
+        self.session.iter_mut().for_each(Session::connection_broke);
     }
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::broker::Broker;
 use crate::error::BrokerError;
-use crate::session::Outbox;
+use crate::reason::Reason;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Longer than an election, so that publishers are not blocked by every leader change.
@@ -37,7 +37,7 @@ pub struct Client {
 }
 
 /// A connection is listed, and counts against quotas, until this is dropped.
-pub struct Registration(pub(super) Arc<Entry>);
+pub(crate) struct Registration(pub(super) Arc<Entry>);
 
 /// What a connection may do. The texts are for its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub enum Availability {
     /// It must not publish for now: a node is past a watermark, or there is no leader.
     Blocked(String),
     /// It must close.
-    Closed(String),
+    Closed(Reason, String),
 }
 
 /// A connection, for listings.
@@ -79,22 +79,22 @@ pub(super) struct Entry {
     pub(super) client: Client,
     connected_at: Timestamp,
     channels: AtomicUsize,
-    session: Mutex<Option<(SessionId, Arc<Outbox>)>>,
+    session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
 }
 
 impl Broker {
     /// Registers a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect)
     /// calls this itself.
-    pub fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
-        let origin = self
-            .origin()
-            .ok_or(BrokerError::LoginRefused("the connection has not logged in"))?;
+    pub(crate) fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
+        let origin = self.origin().ok_or(BrokerError::LoginRefused(
+            "the connection has not logged in".into(),
+        ))?;
         let guest = || UserName::new(GUEST).expect("it is a valid name");
         let (registry, alarm) = (self.registry(), self.consensus().alarm());
         let entry = Arc::new(Entry {
             id: registry.next_id.fetch_add(1, Ordering::Relaxed),
-            broker: self.clone(),
+            broker: self.ignoring_password(),
             client: Client {
                 protocol: origin.protocol,
                 address: origin.address,
@@ -130,7 +130,7 @@ impl Broker {
             client: entry.client.clone(),
             connected_at: entry.connected_at,
             channels: entry.channels.load(Ordering::Relaxed),
-            session: entry.session.lock().as_ref().map(|(id, _)| *id),
+            session: *entry.session.lock(),
             availability: entry.availability.borrow().clone(),
         };
         let entries = self.registry().entries().into_iter();
@@ -203,28 +203,65 @@ impl Entry {
         })
     }
 
-    pub(super) fn set_session(&self, session: Option<(SessionId, Arc<Outbox>)>) {
+    pub(super) fn set_session(&self, session: Option<SessionId>) {
         *self.session.lock() = session;
     }
 
-    /// Returns why the connection must close, if it must. Also wakes it if its session was detached.
-    fn check(&self, is_cut_off: bool) -> Option<String> {
+    /// Closes the connection, unless it is closed.
+    pub(super) fn close(&self, error: &BrokerError) {
+        let text = match error.reason() {
+            Reason::LoginRefused | Reason::AccessRefused => {
+                format!("the access of user {} has ended: {error}", self.client.user)
+            }
+            _ => error.to_string(),
+        };
+        self.set(&Availability::Closed(error.reason(), text));
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(*self.availability.borrow(), Availability::Closed(..))
+    }
+
+    fn set(&self, now: &Availability) {
+        self.availability.send_if_modified(|before| {
+            let is_changed = before != now && !matches!(before, Availability::Closed(..));
+            if is_changed {
+                before.clone_from(now);
+            }
+            is_changed
+        });
+    }
+
+    /// Closes the connection if it must close, and wakes it if its session was detached.
+    fn check(&self, of_node: &Availability, is_cut_off: bool) {
         let (consensus, vhost) = (self.broker.consensus(), &self.client.vhost);
+        let session = *self.session.lock();
         if consensus.with_state(|state| state.check_vhost(vhost)).is_err() {
-            return Some(format!("vhost {vhost} was deleted"));
-        }
-        let session = self.session.lock().clone();
-        if let Err(refused) = self.check_rights(session.as_ref().map(|(id, _)| *id)) {
-            return Some(format!(
-                "the access of user {} has ended: {refused}",
-                self.client.user
+            self.set(&Availability::Closed(
+                Reason::VhostNotFound,
+                format!("vhost {vhost} was deleted"),
             ));
         }
-        let (id, outbox) = session?;
-        if let Some(epoch) = consensus.with_state(|state| state.detached_epoch(id)) {
-            outbox.lose_epoch(epoch);
+        if let Err(refused) = self.check_rights(session) {
+            self.close(&refused);
         }
-        is_cut_off.then(|| "this node has lost contact with the cluster; connect to another one".to_owned())
+        if let (Some(id), Some(socket)) = (session, self.broker.socket()) {
+            if let Some(epoch) = consensus.with_state(|state| state.detached_epoch(id)) {
+                self.broker.dispatch().lose_epoch(id, epoch);
+            }
+            // A blocked connection is not read, so its gateway does not see the end of its input.
+            if matches!(of_node, Availability::Blocked(_)) && socket.has_hung_up() {
+                socket.close(BrokerError::ClientGone);
+            }
+            if let Some(why @ BrokerError::ClientGone) = socket.closed() {
+                self.close(why);
+            }
+            if is_cut_off {
+                let text = "this node has lost contact with the cluster; connect to another one".to_owned();
+                self.set(&Availability::Closed(Reason::NoLeader, text));
+            }
+        }
+        self.set(of_node);
     }
 
     /// Checks that the user may still use the vhost and read the consumed queues.
@@ -259,6 +296,7 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         let silence = heard_at.elapsed();
         let of_node = match (broker.check_serving(), consensus.alarm()) {
             (Err(_), _) => Availability::Closed(
+                Reason::ShuttingDown,
                 "this node is shutting down or has diverged; connect to another one".to_owned(),
             ),
             (Ok(()), Some(alarm)) => Availability::Blocked(alarm),
@@ -269,15 +307,7 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         };
         let is_cut_off = silence > down_after * 4 / 5;
         for entry in entries {
-            let closed = entry.check(is_cut_off).map(Availability::Closed);
-            let now = closed.as_ref().unwrap_or(&of_node);
-            entry.availability.send_if_modified(|before| {
-                let is_changed = before != now && !matches!(before, Availability::Closed(_));
-                if is_changed {
-                    before.clone_from(now);
-                }
-                is_changed
-            });
+            entry.check(&of_node, is_cut_off);
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }

@@ -90,7 +90,7 @@ impl Broker {
     /// If the wait for other searches times out, the search fails, or a content cannot be read. A damaged
     /// journal is reported as a gap, not an error.
     pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
-        self.check_not_diverged()?;
+        self.shard().check_not_diverged()?;
         let patience = self.limits().request_timeout;
         let turns = Arc::clone(&self.journal().searches);
         let turn = tokio::time::timeout(patience, turns.acquire_owned())
@@ -121,6 +121,7 @@ impl Broker {
         } else {
             search()
         };
+        self.refresh().await;
         let rights = self.rights()?;
         trace
             .events

@@ -1,7 +1,6 @@
 //! The TCP listener for every port. It limits open connections, so that clients cannot exhaust the node's
 //! file descriptors, and returns a connection only after its TLS handshake and its first bytes.
 
-mod buffered;
 mod peers;
 mod stream;
 
@@ -10,15 +9,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use quorate_raft::transport::Connection;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-pub use self::buffered::{Buffered, Step};
 pub use self::peers::PeerTransport;
-pub use self::stream::Accepted;
+use self::stream::Accepted;
+use crate::access::Origin;
+use crate::broker::Broker;
+use crate::socket::Socket;
 use crate::tls::{Port, Tls};
 
 /// A listener logs the same warning at most once in this time, and at most [`WARNINGS_MAX`] different ones.
@@ -128,8 +131,27 @@ impl Listener {
         taken.saturating_sub(self.handshakes.len())
     }
 
+    /// The next client of a protocol. Cancel-safe.
+    #[inline(never)]
+    pub fn accept_client<'a>(
+        &'a mut self,
+        broker: &'a Broker,
+        protocol: &'static str,
+    ) -> BoxFuture<'a, Socket> {
+        Box::pin(async move {
+            let (accepted, address) = self.accept().await;
+            let (certificate_name, probe) = (accepted.certificate_name.clone(), accepted.probe.clone());
+            broker.admit_from(
+                Connection::new(accepted),
+                Origin { protocol, address },
+                certificate_name,
+                Some(probe),
+            )
+        })
+    }
+
     /// The next connection that has opened, and where it comes from. Cancel-safe.
-    pub async fn accept(&mut self) -> (Accepted, SocketAddr) {
+    async fn accept(&mut self) -> (Accepted, SocketAddr) {
         loop {
             tokio::select! {
                 biased;
@@ -155,24 +177,31 @@ impl Listener {
         }
     }
 
-    /// Gives each connection a task, until `shutdown` resolves and they have ended.
-    pub async fn serve<F>(mut self, mut shutdown: Task, serve: impl Fn(Accepted, SocketAddr) -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                () = &mut shutdown => break,
-                (socket, address) = self.accept() => drop(connections.spawn(serve(socket, address))),
-                Some(ended) = connections.join_next() => if let Err(error) = ended {
-                    tracing::error!(%error, "a client's connection failed");
-                },
+    /// Gives each client a task, until `shutdown` resolves and they have ended.
+    #[inline(never)]
+    #[must_use]
+    pub fn serve(
+        mut self,
+        broker: Broker,
+        protocol: &'static str,
+        mut shutdown: Task,
+        serve: Box<dyn Fn(Socket) -> Task + Send>,
+    ) -> Task {
+        Box::pin(async move {
+            let mut connections = JoinSet::new();
+            loop {
+                tokio::select! {
+                    () = &mut shutdown => break,
+                    socket = self.accept_client(&broker, protocol) => drop(connections.spawn(serve(socket))),
+                    Some(ended) = connections.join_next() => if let Err(error) = ended {
+                        tracing::error!(%error, "a client's connection failed");
+                    },
+                }
             }
-        }
-        drop(self);
-        let closed = async { while connections.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+            drop(self);
+            let closed = async { while connections.join_next().await.is_some() {} };
+            let _ = tokio::time::timeout(SHUTDOWN_GRACE, closed).await;
+        })
     }
 
     fn start_handshake(&mut self, stream: TcpStream, from: SocketAddr) {
@@ -180,9 +209,11 @@ impl Listener {
             let max = self.connections_max;
             return self.warn(None, format!("closing new connections: {max} are open, which is the limit; raise the limit of open files (ulimit -n)"));
         };
-        // It fails only on a connection that has ended, which the first read shows.
-        let _ = stream.set_nodelay(true);
-        let opened = open(Accepted::new(stream, permit), self.tls.clone(), self.opening);
+        let opened = open(
+            Accepted::new(stream, from, permit),
+            self.tls.clone(),
+            self.opening,
+        );
         self.handshakes.spawn(async move {
             let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
             (

@@ -1,6 +1,7 @@
 //! An accepted connection, in plain text or in TLS.
 
 use std::io::{self, IoSlice};
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -9,31 +10,30 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::socket::{Tcp, TcpProbe};
 use crate::tls::{Port, Tls};
 
 /// It counts against its listener's limit until it is dropped.
-pub struct Accepted {
+pub(super) struct Accepted {
     stream: Connection,
     /// Bytes read ahead to detect the protocol. Reads return them first.
     unread: Vec<u8>,
-    certificate_name: Option<String>,
+    /// The common name of the client's verified certificate.
+    pub(super) certificate_name: Option<String>,
+    pub(super) probe: TcpProbe,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Accepted {
-    pub(super) fn new(stream: TcpStream, permit: OwnedSemaphorePermit) -> Self {
+    pub(super) fn new(stream: TcpStream, from: SocketAddr, permit: OwnedSemaphorePermit) -> Self {
+        let (stream, probe) = Tcp::new(stream, from);
         Self {
+            probe,
             stream: Connection::new(stream),
             unread: Vec::new(),
             certificate_name: None,
             _permit: Some(permit),
         }
-    }
-
-    /// The common name of the client's certificate, which was verified.
-    #[must_use]
-    pub fn certificate_name(&self) -> Option<&str> {
-        self.certificate_name.as_deref()
     }
 
     pub(super) fn unread(&self) -> &[u8] {
@@ -47,12 +47,14 @@ impl Accepted {
     }
 
     pub(super) async fn accept_tls(self, tls: &Tls, port: Port) -> Result<Self, String> {
+        let probe = self.probe.clone();
         let (stream, certificate_name) = Box::pin(tls.accept(port, self)).await?;
         // The permit is with the connection inside.
         Ok(Self {
             stream: Connection::new(stream),
             unread: Vec::new(),
             certificate_name,
+            probe,
             _permit: None,
         })
     }

@@ -32,9 +32,9 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     let labels = [("node_id", id.as_str()), ("version", env!("CARGO_PKG_VERSION"))];
     families.number(metric::INFO, &labels, 1.0);
     families.number(metric::UPTIME, &[], status.uptime.as_secs_f64());
-    let leading = broker.clock().now().is_some();
+    let leading = broker.shard().clock.now().is_some();
     families.count(metric::LEADING, &[], u64::from(leading));
-    let counters = broker.counters();
+    let counters = &broker.shard().counters;
     families.count(metric::ENTRIES, &[], load(&counters.entries));
     families.count(metric::REQUESTS, &[], load(&counters.requests));
     families.count(metric::CONTENT_BYTES, &[], load(&counters.content_bytes));

@@ -29,7 +29,7 @@ impl Broker {
         if name.as_str() == EXCHANGE
             && is_missing()
             && self.consensus().hears_leader()
-            && self.check_version().is_ok()
+            && self.shard().check_version().is_ok()
         {
             let declared = self.pipeline().submit(Some(Command::DeclareExchange {
                 name: name.clone(),

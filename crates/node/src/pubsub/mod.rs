@@ -218,7 +218,7 @@ impl PubSub {
     /// Why the connection must close, if it must. A gateway checks this before it sends deliveries.
     #[must_use]
     pub fn closed(&self) -> Option<String> {
-        if let Availability::Closed(why) = &*self.availability().borrow() {
+        if let Availability::Closed(_, why) = &*self.availability().borrow() {
             return Some(why.clone());
         }
         let is_subscribed = self.subscribed.iter().any(|names| !names.is_empty());

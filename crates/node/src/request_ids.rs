@@ -1,16 +1,15 @@
-//! Request ids for waiting lease calls that have no id of their own.
+//! Request ids for calls that the node retries itself, and for waiting lease calls that have none.
 //!
-//! The state machine identifies a waiting lease by its request id, and keeps the response until that client's
-//! next request. So each call borrows a client id that no other call is using, and the next call with that id
-//! lets the state drop the response. The number of stored responses is thus bounded by the peak number of
-//! concurrent calls.
+//! The state machine keeps a response until that client's next request. So each call borrows a client id that no
+//! other call is using, and the next call with that id lets the state drop the response. The number of stored
+//! responses is thus bounded by the peak number of concurrent calls.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate_core::ids::{ClientId, RequestId};
 
-pub(crate) struct LeaseIds {
+pub(crate) struct RequestIds {
     next_client: AtomicU64,
     /// The last request of each client id that is not in use.
     idle: Mutex<Vec<RequestId>>,
@@ -19,10 +18,10 @@ pub(crate) struct LeaseIds {
 /// A request id; its client id is free again when this is dropped.
 pub(crate) struct Borrowed<'a> {
     pub(crate) id: RequestId,
-    from: &'a LeaseIds,
+    from: &'a RequestIds,
 }
 
-impl LeaseIds {
+impl RequestIds {
     pub(crate) fn new() -> Self {
         Self {
             next_client: AtomicU64::new(rand::random()),
@@ -39,18 +38,12 @@ impl LeaseIds {
         Borrowed { id, from: self }
     }
 
-    fn first_request(&self) -> RequestId {
+    /// The first request of a new client id.
+    pub(crate) fn first_request(&self) -> RequestId {
         only_request(
             ClientId(self.next_client.fetch_add(1, Ordering::Relaxed).max(1)),
             1,
         )
-    }
-}
-
-impl Borrowed<'_> {
-    /// Switches to a new client id, after the state has forgotten this one.
-    pub(crate) fn renew(&mut self) {
-        self.id = self.from.first_request();
     }
 }
 
@@ -74,7 +67,7 @@ mod tests {
 
     #[test]
     fn calls_in_a_row_share_a_client_id_and_each_gives_up_the_one_before() {
-        let ids = LeaseIds::new();
+        let ids = RequestIds::new();
         let first = ids.borrow().id;
         let second = ids.borrow();
         assert_eq!(second.id, only_request(first.client, 2));

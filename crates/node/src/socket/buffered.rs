@@ -1,14 +1,18 @@
-//! A connection with its buffers, for a gateway that parses bytes.
+//! A socket with its buffers, for a gateway that parses bytes. It keeps the socket's memory account up to date.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 
-use super::Accepted;
+use super::{Control, Socket};
+use crate::memory::{ALLOWANCE_BYTES, Charge, Use};
 
 /// Deliveries pause while this many bytes of output are buffered.
 const DELIVERY_BUFFER_BYTES: usize = 256 * 1024;
+/// Output up to this many bytes is always allowed, which leaves space for one more response within the allowance.
+const OUTPUT_BYTES_FREE: usize = ALLOWANCE_BYTES / 2;
 /// Reading pauses while this many bytes of output are buffered, because the client is not reading its
 /// responses. It exceeds the largest message, or a client that alternates writes and reads could deadlock.
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
@@ -23,8 +27,14 @@ pub struct Buffered {
     pub input: BytesMut,
     /// Only to be appended to.
     pub output: Vec<u8>,
-    reader: ReadHalf<Accepted>,
-    writer: WriteHalf<Accepted>,
+    /// Bytes that the gateway has taken from `input` and keeps for requests that the client has not finished.
+    pub retained: usize,
+    control: Arc<Control>,
+    unwritten: Charge,
+    /// Requests that were read and wait for the node.
+    work: Charge,
+    reader: ReadHalf<Socket>,
+    writer: WriteHalf<Socket>,
     /// TLS may hold back what was written.
     needs_flush: bool,
     /// How much of the output is written.
@@ -38,7 +48,7 @@ pub struct Buffered {
 pub enum Step {
     /// There is more input.
     Read,
-    /// There is less output.
+    /// There is less output, or space for more.
     Wrote,
     /// There will be no more input.
     Closed,
@@ -47,9 +57,14 @@ pub enum Step {
 impl Buffered {
     /// With empty buffers.
     #[must_use]
-    pub fn new(socket: Accepted) -> Self {
+    pub fn new(socket: Socket) -> Self {
+        let control = socket.control().clone();
         let (reader, writer) = tokio::io::split(socket);
         Self {
+            retained: 0,
+            unwritten: control.account.charge(Use::Output, 0),
+            work: control.account.charge(Use::Work, 0),
+            control,
             input: BytesMut::new(),
             output: Vec::new(),
             reader,
@@ -61,16 +76,33 @@ impl Buffered {
         }
     }
 
+    /// The socket's shared state.
+    #[must_use]
+    pub fn control(&self) -> &Control {
+        &self.control
+    }
+
     /// Whether the client keeps up with its output.
     #[must_use]
     pub fn can_deliver(&self) -> bool {
-        !self.is_write_closed && self.output.len() < DELIVERY_BUFFER_BYTES
+        let bytes_max = if self.control.account.is_budget_tight() {
+            OUTPUT_BYTES_FREE
+        } else {
+            DELIVERY_BUFFER_BYTES
+        };
+        !self.is_write_closed && self.output.len() < bytes_max
     }
 
-    /// Whether so much output is buffered that reading is paused.
+    /// Whether so much output is buffered that no further request may be read or served.
     #[must_use]
     pub fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES_MAX
+            || (self.output.len() >= OUTPUT_BYTES_FREE
+                && !self.control.account.has_space(Use::Output, self.output_wanted()))
+    }
+
+    fn output_wanted(&self) -> usize {
+        self.output.len().saturating_sub(self.unwritten.bytes()) + OUTPUT_BYTES_FREE
     }
 
     /// Whether writing has failed. Output is then discarded, but input that the client already sent is still
@@ -82,7 +114,10 @@ impl Buffered {
 
     /// Writes or reads once, whichever is possible first. Cancel-safe.
     pub async fn step(&mut self, may_read: bool) -> Step {
-        let may_read = may_read && !self.is_output_full();
+        self.update_account(may_read);
+        let is_output_full = self.is_output_full();
+        let lacks_memory = is_output_full && self.output.len() < OUTPUT_BYTES_MAX;
+        let (may_read, wanted) = (may_read && !is_output_full, self.output_wanted());
         if may_read && self.input.capacity() - self.input.len() < READ_BYTES.0 {
             self.input.reserve(self.read_bytes);
         }
@@ -107,6 +142,7 @@ impl Buffered {
                     Step::Read
                 }
             },
+            () = self.control.account.wait_for_space(Use::Output, wanted), if lacks_memory => Step::Wrote,
             else => std::future::pending().await,
         }
     }
@@ -127,16 +163,40 @@ impl Buffered {
     pub async fn shutdown(&mut self) {
         let _ = self.writer.write_all(&self.output[self.written..]).await;
         let _ = self.writer.shutdown().await;
+        (self.output, self.written, self.needs_flush) = (Vec::new(), 0, false);
     }
 
     /// [Shuts down](Self::shutdown), and discards input until the client closes: a socket that is closed with unread input
     /// is reset, and the client may never see its last answer.
     pub async fn close(mut self) {
+        self.retained = 0;
         let _ = tokio::time::timeout(CLOSE_WITHIN, async {
             self.shutdown().await;
-            tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await
+            while self.step(true).await != Step::Closed {
+                self.input.clear();
+            }
         })
         .await;
+    }
+
+    /// While the gateway does not read, the input that it has taken is still in use, and waits for the node.
+    fn update_account(&mut self, may_read: bool) {
+        self.unwritten.set(self.output.len());
+        let mut input = self.control.input.lock();
+        let (held, unfinished) = (
+            input.bytes() + self.work.bytes(),
+            self.input.len() + self.retained,
+        );
+        if !may_read {
+            self.work.set(held);
+            return input.set(0);
+        }
+        input.set(unfinished);
+        self.work.set(0);
+        // The rest of the input would keep the allocation of a large request alive.
+        if held > unfinished + 4 * READ_BYTES.1 {
+            self.input = BytesMut::from(&self.input[..]);
+        }
     }
 
     fn wrote(&mut self, bytes: Option<usize>) {

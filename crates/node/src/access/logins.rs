@@ -1,0 +1,129 @@
+//! The logins of a socket on which each request carries its own credentials, as with gRPC and HTTP.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use quorate_core::ids::VhostName;
+
+use super::Credentials;
+use crate::broker::Broker;
+use crate::connection::Registration;
+use crate::error::BrokerError;
+
+/// Maximum cached logins per socket, and vhosts per login. A proxy may carry more, which are then checked again.
+const REMEMBERED_MAX: usize = 16;
+
+/// Caches the logins of one socket by their `Authorization` header, so that a password is checked only once.
+pub struct Logins {
+    anonymous: Broker,
+    /// No header is the empty key.
+    known: Mutex<BTreeMap<Vec<u8>, Arc<LoggedIn>>>,
+}
+
+/// One login on one socket.
+pub struct LoggedIn {
+    /// The handle that acts for it. A change of the password does not end the calls and streams that it has begun.
+    pub broker: Broker,
+    /// The same, for as long as its password is the user's.
+    with_password: Broker,
+    registrations: Mutex<BTreeMap<VhostName, Registration>>,
+}
+
+impl Logins {
+    /// For the handle of a [socket](crate::socket::Socket::broker).
+    #[must_use]
+    pub fn new(anonymous: Broker) -> Self {
+        Self {
+            anonymous,
+            known: Mutex::default(),
+        }
+    }
+
+    /// The socket's handle before any login.
+    #[must_use]
+    pub fn anonymous(&self) -> &Broker {
+        &self.anonymous
+    }
+
+    /// The login for this header, if it is cached and still valid.
+    #[must_use]
+    pub fn cached(&self, authorization: Option<&[u8]>) -> Option<Arc<LoggedIn>> {
+        let login = self.known.lock().get(authorization.unwrap_or_default()).cloned();
+        login.filter(|login| login.with_password.rights().is_ok())
+    }
+
+    /// The login for this header, or without one for the client's certificate.
+    pub async fn login(&self, authorization: Option<&[u8]>) -> Result<Arc<LoggedIn>, BrokerError> {
+        if let Some(login) = self.cached(authorization) {
+            return Ok(login);
+        }
+        let broker = self.anonymous.login(&self.credentials(authorization)).await?;
+        Ok(self.cached(authorization).unwrap_or_else(|| {
+            let login = Arc::new(LoggedIn::from(broker));
+            let key = authorization.unwrap_or_default().to_vec();
+            insert_bounded(&mut self.known.lock(), key, login.clone());
+            login
+        }))
+    }
+
+    /// The credentials of a request with this header.
+    #[must_use]
+    pub fn credentials(&self, authorization: Option<&[u8]>) -> Credentials {
+        Credentials::from_authorization(authorization, self.anonymous.certificate_name())
+    }
+
+    /// Whether the user or the token of one of the logins has been revoked.
+    #[must_use]
+    pub fn has_revoked(&self) -> bool {
+        let known = self.known.lock();
+        known
+            .values()
+            .any(|login| login.broker.user().is_some() && login.broker.rights().is_err())
+    }
+
+    /// Stops counting the socket against the quotas, before it opens a [connection](Broker::connect) that counts instead.
+    pub fn leave_vhosts(&self) {
+        self.known
+            .lock()
+            .values()
+            .for_each(|login| login.registrations.lock().clear());
+    }
+}
+
+impl LoggedIn {
+    /// The handle for a call [on any node](Broker::on_any_node). The leader checks the password too.
+    #[must_use]
+    pub fn on_any_node(&self) -> Broker {
+        self.with_password.on_any_node()
+    }
+
+    /// Checks that the user may use the vhost. The socket counts against the quotas from then on.
+    pub async fn enter(&self, vhost: &VhostName) -> Result<(), BrokerError> {
+        self.broker.check_vhost(vhost).await?;
+        let mut registrations = self.registrations.lock();
+        if !registrations.contains_key(vhost) && !self.broker.is_relayed() {
+            let registration = self.broker.register(vhost.clone(), String::new())?;
+            insert_bounded(&mut registrations, vhost.clone(), registration);
+        }
+        Ok(())
+    }
+}
+
+impl From<Broker> for LoggedIn {
+    fn from(broker: Broker) -> Self {
+        Self {
+            broker: broker.ignoring_password(),
+            with_password: broker,
+            registrations: Mutex::default(),
+        }
+    }
+}
+
+fn insert_bounded<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) {
+    if map.len() >= REMEMBERED_MAX {
+        map.pop_last();
+    }
+    map.insert(key, value);
+}

@@ -1,0 +1,120 @@
+//! Rules that hold for every caller, administrators included: an exclusive queue belongs to its connection, the default
+//! exchange cannot be bound, changed or deleted, and an internal exchange takes no publishes.
+
+use quorate_core::command::{Binding, Command, Destination, Publish};
+use quorate_core::ids::{ExchangeName, QueueName};
+use quorate_core::outcome::Rejection;
+
+use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights, is_for_replies};
+use crate::error::BrokerError;
+
+impl Rights<'_> {
+    /// Refuses a queue that is exclusive to another connection. Locks the state.
+    pub(crate) fn owner(&self, queue: &QueueName) -> Checked {
+        match self.look(|state| state.settings(queue)?.owner) {
+            Some(owner) if Some(owner) != self.caller.session => {
+                Err(Rejection::QueueLocked(queue.clone()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    // No wildcard: a new command must say whether it uses a queue or an exchange.
+    pub(super) fn reservations(&self, command: &Command) -> Checked {
+        match command {
+            // The name of a reply queue does not replace the read permission unless the queue has an owner.
+            Command::Subscribe { queue, .. }
+                if is_for_replies(queue.as_str())
+                    && self.look(|state| state.settings(queue)?.owner).is_none() =>
+            {
+                self.check(Action::Read, queue)
+            }
+            Command::DeclareQueue { name: queue, .. }
+            | Command::UpdateQueue { name: queue, .. }
+            | Command::DeleteQueue { name: queue, .. }
+            | Command::PauseQueue { name: queue, .. }
+            | Command::PurgeQueue { name: queue, .. }
+            | Command::Lease { queue, .. }
+            | Command::Consume { queue, .. }
+            | Command::Subscribe { queue, .. }
+            | Command::Get { queue, .. }
+            | Command::Operate { queue, .. } => self.owner(queue),
+            // This is how an import declares it.
+            Command::DeclareExchange { settings, .. } if settings.by_queue_name == Some(true) => Ok(()),
+            Command::DeclareExchange { name, .. }
+            | Command::UpdateExchange { name, .. }
+            | Command::DeleteExchange { name, .. } => not_default(name),
+            // Stored data may hold a binding of the default exchange, which must be removable.
+            Command::Unbind(binding) if ends_not_default(binding).is_err() && self.exists(binding) => Ok(()),
+            Command::Bind(binding) | Command::Unbind(binding) => {
+                ends_not_default(binding)?;
+                match &binding.destination {
+                    Destination::Queue(queue) => self.owner(queue),
+                    Destination::Exchange(_) => Ok(()),
+                }
+            }
+            Command::Publish(publish) => self.not_internal(publish),
+            Command::Transact { publishes, .. } => publishes
+                .iter()
+                .try_for_each(|publish| self.not_internal(publish)),
+            Command::Settle { .. }
+            | Command::AttachSession { .. }
+            | Command::CloseSession { .. }
+            | Command::DetachSession { .. }
+            | Command::AbortSession { .. }
+            | Command::CancelConsumer { .. }
+            | Command::SetCredit { .. }
+            | Command::SetSharedCredit { .. }
+            | Command::Tick
+            | Command::DeclareVhost { .. }
+            | Command::DeleteVhost { .. }
+            | Command::ChangeAccess(_)
+            | Command::NodeUp { .. }
+            | Command::NodeDown { .. }
+            | Command::NodeSilent { .. }
+            | Command::Upgrade { .. }
+            | Command::BeginLeadership => Ok(()),
+        }
+    }
+
+    fn exists(&self, binding: &Binding) -> bool {
+        let source = self.look(|state| state.exchange(&binding.source));
+        source.is_some_and(|source| source.bindings.contains(binding))
+    }
+
+    fn not_internal(&self, publish: &Publish) -> Checked {
+        let is_internal = |name: &&ExchangeName| {
+            self.look(|state| {
+                state
+                    .exchange_settings(name)
+                    .is_some_and(|(_, settings)| settings.internal)
+            })
+        };
+        publish
+            .target
+            .exchange()
+            .filter(is_internal)
+            .map_or(Ok(()), |name| {
+                Err(BrokerError::AccessRefused(format!(
+                    "cannot publish to internal exchange '{name}'"
+                )))
+            })
+    }
+}
+
+fn ends_not_default(binding: &Binding) -> Checked {
+    not_default(&binding.source)?;
+    match &binding.destination {
+        Destination::Exchange(exchange) => not_default(exchange),
+        Destination::Queue(_) => Ok(()),
+    }
+}
+
+fn not_default(exchange: &ExchangeName) -> Checked {
+    match exchange.as_str() {
+        DEFAULT_EXCHANGE => Err(BrokerError::AccessRefused(
+            "operation not permitted on the default exchange".to_owned(),
+        )),
+        _ => Ok(()),
+    }
+}

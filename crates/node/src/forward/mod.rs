@@ -1,0 +1,264 @@
+//! Forwards requests from any node to the leader, each with the caller that made it.
+//!
+//! Calls are independent of each other: a caller that needs ordering waits for each response before its next
+//! call, as the [pipeline](crate::pipeline) does. Native clients follow a redirect instead.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `service` | serves the calls of other nodes |
+//! | `wire` | converts to and from the messages of the peer port |
+
+mod service;
+mod wire;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_core::command::Request;
+use quorate_core::ids::{NodeId, SessionId};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_proto::internal::forward_client::ForwardClient;
+use quorate_proto::internal::{Envelope, HoldsSessionRequest, ReadIndexRequest};
+use quorate_raft::{Consensus, Leadership};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::transport::Channel;
+use tonic::{Code, Request as GrpcRequest, Status};
+
+pub(crate) use self::service::Service;
+use crate::access::Caller;
+use crate::batcher::{Committed, Proposal};
+use crate::broker::{Answered, Broker};
+use crate::error::BrokerError;
+
+/// Maximum bytes of a forwarded call. Batches are bounded well below this.
+const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+/// Requests for the leader to authorize and propose.
+#[derive(Clone, Default)]
+pub(crate) struct Submission {
+    pub(crate) proposal: Proposal,
+    /// One for each request. None is the node itself, which needs no permission.
+    pub(crate) callers: Vec<Option<Arc<Caller>>>,
+}
+
+/// The leader's response to a [`Submission`].
+pub(crate) struct Decided {
+    /// The requests that it proposed.
+    pub(crate) committed: Committed,
+    /// The others, by their ascending places in the submission.
+    pub(crate) refused: Vec<(u32, BrokerError)>,
+}
+
+impl Submission {
+    pub(crate) fn of(request: Request, contents: Vec<Bytes>, caller: Option<Arc<Caller>>) -> Self {
+        let requests = vec![request];
+        Self {
+            proposal: Proposal { requests, contents },
+            callers: vec![caller],
+        }
+    }
+}
+
+impl Decided {
+    /// One answer for each request, in order.
+    pub(crate) fn into_answers(self) -> impl Iterator<Item = Answered<Reply>> {
+        let (mut applied, mut refused) = (self.committed.into_answers(), self.refused.into_iter().peekable());
+        (0..).map_while(
+            move |ordinal| match refused.next_if(|(place, _)| *place == ordinal) {
+                Some((_, error)) => Some(Err(error)),
+                None => applied.next().map(|(position, outcome)| Ok((position, outcome?))),
+            },
+        )
+    }
+}
+
+/// Sends requests with ids to the leader, unchanged, until it has decided on them or `give_up_at` has passed. The
+/// state machine deduplicates by request id, so a copy that arrives late has no effect. `renew` gives the requests
+/// the ids of a new client, after the state has forgotten theirs.
+#[inline(never)]
+pub(crate) fn until_applied<'a>(
+    broker: &'a Broker,
+    submission: &'a mut Submission,
+    renew: &'a mut (dyn FnMut(&mut [Request]) + Send),
+    give_up_at: Instant,
+) -> BoxFuture<'a, Result<Decided, BrokerError>> {
+    Box::pin(async move {
+        let mut leadership = broker.consensus().leadership();
+        let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
+        while Instant::now() < give_up_at {
+            leadership.mark_unchanged();
+            let result = tokio::select! {
+                biased;
+                result = attempt(broker, submission) => result,
+                // A leader that hangs would hold the requests until their deadline.
+                Ok(()) = leadership.changed() => {
+                    may_have_applied = true;
+                    continue;
+                }
+            };
+            match result {
+                Ok(decided)
+                    if decided.committed.outcomes.first() == Some(&Err(Rejection::RequestForgotten)) =>
+                {
+                    if may_have_applied {
+                        break;
+                    }
+                    renew(&mut submission.proposal.requests);
+                }
+                Ok(mut decided) => {
+                    for (_, error) in decided.refused.iter_mut().filter(|_| may_have_applied) {
+                        *error = BrokerError::Unknown(format!(
+                            "an attempt got no answer, and the next was refused: {error}"
+                        ));
+                    }
+                    return Ok(decided);
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "requests are sent to the leader again");
+                    may_have_applied |= error.may_have_applied();
+                    refusal = if matches!(error, BrokerError::Overloaded) {
+                        error
+                    } else {
+                        BrokerError::NoLeader
+                    };
+                    if !may_try_again(&mut leadership, RETRY_PAUSE).await {
+                        break;
+                    }
+                }
+            }
+        }
+        Err(if may_have_applied {
+            BrokerError::Unknown("no leader has answered".to_owned())
+        } else {
+            refusal
+        })
+    })
+}
+
+async fn attempt(broker: &Broker, submission: &Submission) -> Result<Decided, BrokerError> {
+    if submission.proposal.requests.is_empty() {
+        let committed = Committed::empty(broker.shard().read_index().await?);
+        return Ok(Decided {
+            committed,
+            refused: Vec::new(),
+        });
+    }
+    if broker.shard().is_leading() {
+        broker.decide(submission.clone(), broker.deadline()).await
+    } else {
+        propose(broker.consensus(), submission, broker.deadline()).await
+    }
+}
+
+/// Sends requests to the leader once, and waits until they are applied there.
+pub(crate) async fn propose(
+    consensus: &Consensus,
+    submission: &Submission,
+    deadline: Instant,
+) -> Result<Decided, BrokerError> {
+    let (mut client, envelope) = to_leader(consensus)?;
+    let version = consensus.with_state(quorate_core::Broker::machine_version);
+    let request = wire::request(envelope, version, submission);
+    let mut request = GrpcRequest::new(request);
+    let left = deadline.saturating_duration_since(Instant::now());
+    request.set_timeout(left);
+    let answer = tokio::time::timeout(left + Duration::from_millis(100), client.propose(request)).await;
+    let response = match answer {
+        Ok(Ok(response)) => response.into_inner(),
+        Ok(Err(status)) if status.code() == Code::Unavailable && not_sent(&status) => {
+            return Err(BrokerError::NoLeader);
+        }
+        Ok(Err(status)) => return Err(BrokerError::Unknown(format!("forwarding: {}", status.message()))),
+        Err(_) => return Err(BrokerError::Unknown("forwarding: the deadline passed".to_owned())),
+    };
+    wire::decided(response.result)
+}
+
+/// Asks the leader for the index that this node must apply before a consistent read.
+pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError> {
+    let (mut client, envelope) = to_leader(consensus)?;
+    let answer = client
+        .read_index(ReadIndexRequest {
+            envelope: Some(envelope),
+        })
+        .await;
+    answer
+        .map(|answer| answer.into_inner().state_index)
+        .map_err(|_| BrokerError::NoLeader)
+}
+
+/// Whether a node has the connection of a session. False also if it does not answer.
+pub(crate) async fn holds_session(broker: &Broker, node: NodeId, session: SessionId) -> bool {
+    let consensus = broker.consensus();
+    if node == consensus.node_id() {
+        return broker.dispatch().holds(session);
+    }
+    let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
+        return false;
+    };
+    let request = HoldsSessionRequest {
+        envelope: Some(consensus.envelope(node)),
+        session: session.0,
+    };
+    let answer = tokio::time::timeout(Duration::from_secs(1), client.holds_session(request)).await;
+    matches!(answer, Ok(Ok(answer)) if answer.get_ref().holds)
+}
+
+fn to_leader(consensus: &Consensus) -> Result<(ForwardClient<Channel>, Envelope), BrokerError> {
+    let leader = consensus
+        .leadership()
+        .borrow()
+        .leader
+        .as_ref()
+        .map(|leader| leader.node_id);
+    let leader = leader.ok_or(BrokerError::NoLeader)?;
+    let channel = consensus.peer_channel(leader).ok_or(BrokerError::NoLeader)?;
+    let client = ForwardClient::new(channel).max_decoding_message_size(CALL_BYTES_MAX);
+    Ok((client, consensus.envelope(leader)))
+}
+
+/// The call never left this node: there was no connection.
+fn not_sent(status: &Status) -> bool {
+    let mut source = std::error::Error::source(status);
+    while let Some(error) = source {
+        if error
+            .downcast_ref::<std::io::Error>()
+            .is_some_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+        {
+            return true;
+        }
+        source = error.source();
+    }
+    false
+}
+
+/// Waits for `pause` or a leadership change, whichever comes first. Returns false if the node has stopped.
+pub(crate) async fn may_try_again(leadership: &mut watch::Receiver<Leadership>, pause: Duration) -> bool {
+    match tokio::time::timeout(pause, leadership.changed()).await {
+        Ok(changed) => changed.is_ok(),
+        Err(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_has_stopped_does_not_insist() {
+        let pause = Duration::from_secs(1);
+        let (leads, mut leadership) = watch::channel(Leadership::default());
+        let began = Instant::now();
+        assert!(may_try_again(&mut leadership, pause).await);
+        assert_eq!(began.elapsed(), pause, "nothing has changed");
+        leads.send_replace(Leadership::default());
+        assert!(may_try_again(&mut leadership, pause).await);
+        assert_eq!(began.elapsed(), pause, "somebody else leads");
+        drop(leads);
+        assert!(!may_try_again(&mut leadership, pause).await);
+    }
+}

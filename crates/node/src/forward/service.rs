@@ -1,0 +1,109 @@
+//! Serves the calls that other nodes make on the peer port.
+
+use futures_util::stream::BoxStream;
+use quorate_core::ids::{NodeId, SessionId};
+use quorate_proto::internal::forward_server::{Forward, ForwardServer};
+use quorate_proto::internal::{
+    BroadcastRequest, BroadcastResponse, Envelope, ForwardRequest, ForwardResponse, HoldsSessionRequest,
+    HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse, RelayBytes,
+};
+use tonic::{Request as GrpcRequest, Response, Status, Streaming};
+
+use super::{CALL_BYTES_MAX, wire};
+use crate::broker::Broker;
+
+/// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
+const PROMPT_BYTES_MAX: usize = 16 * 1024;
+
+/// Serves the requests that other nodes forward.
+pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
+
+impl Service {
+    /// Checks the envelope of another member's request, and returns the broker and the sender.
+    fn admit(&self, envelope: Option<&Envelope>) -> Result<(&Broker, NodeId), Status> {
+        let broker = self
+            .0
+            .get()
+            .ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let sender = broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
+        Ok((broker, sender))
+    }
+
+    pub(crate) fn into_server(self) -> ForwardServer<Self> {
+        ForwardServer::new(self)
+            .max_decoding_message_size(CALL_BYTES_MAX)
+            .max_encoding_message_size(CALL_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl Forward for Service {
+    async fn propose(
+        &self,
+        request: GrpcRequest<ForwardRequest>,
+    ) -> Result<Response<ForwardResponse>, Status> {
+        let request = request.into_inner();
+        let (broker, sender) = self.admit(request.envelope.as_ref())?;
+        if request.batch.len() <= PROMPT_BYTES_MAX {
+            broker.consensus().replicate_promptly_to(sender);
+        }
+        let submission = wire::submission(request)
+            .map_err(|error| Status::invalid_argument(format!("the batch is malformed: {error}")))?;
+        let result = match broker.check_serving() {
+            Ok(()) => broker.decide(submission, broker.deadline()).await,
+            Err(error) => Err(error),
+        };
+        Ok(Response::new(ForwardResponse {
+            result: Some(wire::response(result)),
+        }))
+    }
+
+    async fn read_index(
+        &self,
+        request: GrpcRequest<ReadIndexRequest>,
+    ) -> Result<Response<ReadIndexResponse>, Status> {
+        let (broker, sender) = self.admit(request.get_ref().envelope.as_ref())?;
+        broker.consensus().replicate_promptly_to(sender);
+        let state_index = broker
+            .shard()
+            .read_index_here()
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::new(ReadIndexResponse { state_index }))
+    }
+
+    async fn holds_session(
+        &self,
+        request: GrpcRequest<HoldsSessionRequest>,
+    ) -> Result<Response<HoldsSessionResponse>, Status> {
+        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let holds = broker.dispatch().holds(SessionId(request.get_ref().session));
+        Ok(Response::new(HoldsSessionResponse { holds }))
+    }
+
+    async fn broadcast(
+        &self,
+        request: GrpcRequest<BroadcastRequest>,
+    ) -> Result<Response<BroadcastResponse>, Status> {
+        let BroadcastRequest { envelope, messages } = request.into_inner();
+        let (broker, _) = self.admit(envelope.as_ref())?;
+        broker.subscriptions().receive(messages);
+        Ok(Response::new(BroadcastResponse {}))
+    }
+
+    type RelayStream = BoxStream<'static, Result<RelayBytes, Status>>;
+
+    async fn relay(
+        &self,
+        request: GrpcRequest<Streaming<RelayBytes>>,
+    ) -> Result<Response<Self::RelayStream>, Status> {
+        let mut incoming = request.into_inner();
+        let open = incoming
+            .message()
+            .await?
+            .and_then(|first| first.open)
+            .unwrap_or_default();
+        let (broker, _) = self.admit(open.envelope.as_ref())?;
+        broker.serve_relay(open, incoming).await.map(Response::new)
+    }
+}

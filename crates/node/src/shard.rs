@@ -1,0 +1,220 @@
+//! What a node keeps for each Raft group of which it is a member. A node has one group, the root.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_core::command::{Command, Request};
+use quorate_core::ids::{Incarnation, Timestamp};
+use quorate_core::{Broker as State, MachineVersion};
+use quorate_raft::{Consensus, ReadError};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::batcher::{Batcher, Committed, Proposal};
+use crate::clock::ClusterClock;
+use crate::config::Limits;
+use crate::counters::Counters;
+use crate::dispatch::Dispatch;
+use crate::error::BrokerError;
+use crate::forward::{self, Submission};
+use crate::observers::Observers;
+use crate::pipeline::Pipeline;
+use crate::request_ids::RequestIds;
+
+pub(crate) struct Shard {
+    pub(crate) consensus: Consensus,
+    pub(crate) batcher: Batcher,
+    pub(crate) clock: Arc<ClusterClock>,
+    pub(crate) observers: Arc<Observers>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) pipeline: Pipeline,
+    pub(crate) request_ids: RequestIds,
+    /// Set once this node has applied the entry that records its current incarnation.
+    pub(crate) announced: watch::Sender<bool>,
+    /// Held while a backup is read.
+    pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
+    request_timeout: Duration,
+}
+
+impl Shard {
+    pub(crate) fn start(
+        consensus: Consensus,
+        observers: Arc<Observers>,
+        pipeline: Pipeline,
+        limits: &Limits,
+    ) -> Arc<Self> {
+        let clock = Arc::new(ClusterClock::new(consensus.clock().clone()));
+        let counters = Arc::new(Counters::default());
+        Arc::new(Self {
+            batcher: Batcher::start(consensus.clone(), clock.clone(), counters.clone(), limits.clone()),
+            consensus,
+            clock,
+            observers,
+            counters,
+            pipeline,
+            request_ids: RequestIds::new(),
+            announced: watch::Sender::new(false),
+            backup: Arc::default(),
+            request_timeout: limits.request_timeout,
+        })
+    }
+
+    pub(crate) fn dispatch(&self) -> &Arc<Dispatch> {
+        &self.observers.dispatch
+    }
+
+    pub(crate) fn is_leading(&self) -> bool {
+        self.consensus.leadership().borrow().leading
+    }
+
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.request_timeout
+    }
+
+    /// The running clock on a leader, and the last applied timestamp on other nodes.
+    pub(crate) fn time(&self) -> Timestamp {
+        self.clock
+            .now()
+            .unwrap_or_else(|| self.consensus.with_state(State::now))
+    }
+
+    /// Proposes an idempotent command of the node itself through any leader, until it is applied, `give_up` has
+    /// passed or the node stops. Returns its index if it was applied.
+    pub(crate) async fn propose_own(&self, command: Command, give_up: Duration) -> Option<u64> {
+        let until = Instant::now() + give_up;
+        let mut pause = Duration::from_millis(20);
+        let mut leadership = self.consensus.leadership();
+        let own = Submission::of(Request { id: None, command }, Vec::new(), None);
+        loop {
+            leadership.mark_unchanged();
+            let deadline = Instant::now() + Duration::from_secs(2);
+            let result = match self.is_leading() {
+                true => {
+                    self.batcher
+                        .propose(Proposal::clone(&own.proposal), deadline)
+                        .await
+                }
+                false => forward::propose(&self.consensus, &own, deadline)
+                    .await
+                    .map(|decided| decided.committed),
+            };
+            match result {
+                Ok(Committed { index, .. }) => return Some(index),
+                Err(BrokerError::ShuttingDown) => return None,
+                Err(error) if Instant::now() >= until => {
+                    let command = &own.proposal.requests[0].command;
+                    tracing::warn!(%error, ?command, "gave up retrying an internal command");
+                    return None;
+                }
+                Err(_) if !forward::may_try_again(&mut leadership, pause).await => return None,
+                Err(_) => pause = (pause * 2).min(Duration::from_secs(1)),
+            }
+        }
+    }
+
+    /// Waits until the state includes everything committed so far, and returns that index. Leader only.
+    #[inline(never)]
+    pub(crate) fn read_barrier(&self, patience: Duration) -> BoxFuture<'_, Result<u64, BrokerError>> {
+        Box::pin(async move {
+            self.check_not_diverged()?;
+            match tokio::time::timeout(patience, self.consensus.read_barrier()).await {
+                Ok(Ok(index)) => Ok(index),
+                Ok(Err(ReadError::NotLeader { leader: Some(leader) })) => Err(BrokerError::NotLeader(leader)),
+                Ok(Err(ReadError::NotLeader { leader: None })) | Err(_) => Err(BrokerError::NoLeader),
+                Ok(Err(ReadError::Fatal(why))) => Err(BrokerError::Internal(why)),
+            }
+        })
+    }
+
+    /// Returns the index of a state that includes everything committed so far. Leader only.
+    pub(crate) async fn read_index_here(&self) -> Result<u64, BrokerError> {
+        self.read_barrier(self.request_timeout).await?;
+        Ok(self.consensus.with_state(State::index))
+    }
+
+    /// Returns the read index on any node, asking the leader if necessary, within the request timeout.
+    pub(crate) async fn read_index(&self) -> Result<u64, BrokerError> {
+        if self.is_leading() {
+            return self.read_index_here().await;
+        }
+        let asked = tokio::time::timeout(self.request_timeout, forward::read_index(&self.consensus));
+        asked.await.unwrap_or(Err(BrokerError::NoLeader))
+    }
+
+    /// Waits until this node has applied everything committed so far, retrying across leader changes.
+    #[inline(never)]
+    pub(crate) fn catch_up(&self) -> BoxFuture<'_, Result<(), BrokerError>> {
+        let mut leadership = self.consensus.leadership();
+        let caught_up = async move {
+            loop {
+                leadership.mark_unchanged();
+                let index = tokio::select! {
+                    biased;
+                    index = self.read_index() => index,
+                    // A leader that hangs would hold the call until its deadline.
+                    Ok(()) = leadership.changed() => continue,
+                };
+                if let Ok(index) = index {
+                    self.dispatch().wait_applied(index).await;
+                    return Ok(());
+                }
+                // The leader may run a release that cannot serve a read index.
+                self.check_version()?;
+                if !forward::may_try_again(&mut leadership, Duration::from_millis(50)).await {
+                    return Err(BrokerError::ShuttingDown);
+                }
+            }
+        };
+        Box::pin(async move {
+            let caught_up = tokio::time::timeout(self.request_timeout, caught_up).await;
+            caught_up.unwrap_or(Err(BrokerError::NoLeader))
+        })
+    }
+
+    /// Refuses while the cluster is known to be at machine version 1.
+    pub(crate) fn check_version(&self) -> Result<(), BrokerError> {
+        let (index, version) = self
+            .consensus
+            .with_state(|state| (state.index(), state.machine_version()));
+        if index > 0 && version == MachineVersion::V1 {
+            return Err(BrokerError::UpgradePending(
+                "this protocol needs machine version 2".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits until the state knows this node's incarnation, so that new sessions and waiting leases are not mistaken
+    /// for those of an earlier one.
+    pub(crate) async fn wait_announced(&self, patience: Duration) -> Result<(), BrokerError> {
+        let mut announced = self.announced.subscribe();
+        match tokio::time::timeout(patience, announced.wait_for(|announced| *announced)).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(BrokerError::NoLeader),
+        }
+    }
+
+    pub(crate) fn check_not_diverged(&self) -> Result<(), BrokerError> {
+        let diverged = *self.consensus.divergence().borrow();
+        diverged.map_or(
+            Ok(()),
+            |found| Err(self.redirect_or(BrokerError::Diverged(found))),
+        )
+    }
+
+    /// A redirect if another node leads.
+    pub(crate) fn redirect_or(&self, error: BrokerError) -> BrokerError {
+        let leader = self.consensus.leadership().borrow().leader.clone();
+        let elsewhere = leader.filter(|leader| leader.node_id != self.consensus.node_id());
+        elsewhere.map_or(error, BrokerError::NotLeader)
+    }
+
+    /// This node's incarnation, or the state's if that is higher. A data directory restored from a copy
+    /// reuses incarnation numbers, and the state would treat their sessions as stale.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        let (consensus, own) = (&self.consensus, self.consensus.incarnation());
+        let known = consensus.with_state(|state| state.incarnation_of(consensus.node_id()));
+        known.map_or(own, |known| known.max(own))
+    }
+}
