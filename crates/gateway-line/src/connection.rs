@@ -29,8 +29,8 @@ const RELEASE_WITHIN: Duration = Duration::from_secs(2);
 
 struct Connection {
     socket: Buffered,
+    parser: request::Parser,
     broker: Broker,
-
     /// None until it has logged in.
     handle: Option<Handle>,
     answers: VecDeque<Answer>,
@@ -60,6 +60,7 @@ pub(crate) async fn serve(socket: Socket) {
     let mut connection = Box::new(Connection {
         broker: socket.broker().clone(),
         socket: Buffered::new(socket),
+        parser: request::Parser::default(),
         handle: None,
         answers: VecDeque::new(),
         subscriptions: 0,
@@ -105,7 +106,7 @@ impl Connection {
             } else {
                 LOGIN_BYTES_MAX
             };
-            let answer = match request::take(&mut self.socket.input, limit) {
+            let answer = match self.parser.take(&mut self.socket.input, limit) {
                 Ok(None) => return Ok(()),
                 Ok(Some(Request::Quit)) => return Err(End::Quit),
                 Ok(Some(request)) => Box::pin(self.on_request(request)).await,

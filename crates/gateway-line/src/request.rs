@@ -2,6 +2,9 @@
 //!
 //! A request is a line of words. In a name or an id, `%` and two hex digits stand for a byte, so that they can hold
 //! spaces. After a mistake the parser goes on with the next line, unless it cannot know where a body ends.
+//!
+//! A publish is complete with the last byte of its body. A line end or a valid request in capital letters must follow. Anything
+//! else is the rest of a body whose length was too short, and is fatal.
 
 use std::fmt::Write as _;
 
@@ -46,93 +49,145 @@ pub(crate) struct Mistake {
     pub(crate) is_fatal: bool,
 }
 
-/// Takes the next request off the input, if that holds all of it.
-pub(crate) fn take(input: &mut BytesMut, body_bytes_max: usize) -> Result<Option<Request>, Mistake> {
-    input.advance(input.iter().take_while(|byte| byte.is_ascii_whitespace()).count());
-    if input.first() == Some(&0x16) {
-        return Err(fatal("this is a TLS handshake, and the port is plain text"));
-    }
-    let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
-        return match input.len() < LINE_BYTES_MAX {
-            true => Ok(None),
-            false => Err(fatal(format!("a line has at most {LINE_BYTES_MAX} bytes"))),
-        };
-    };
-    let line = Bytes::copy_from_slice(input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]));
-    let words: Vec<&[u8]> = line
-        .split(u8::is_ascii_whitespace)
-        .filter(|word| !word.is_empty())
-        .collect();
-    let command = words[0].to_ascii_uppercase();
-    if command == b"PUBLISH" {
-        return publish(input, end + 1, &words[1..], body_bytes_max);
-    }
-    input.advance(end + 1);
-    Ok(Some(match (&command[..], &words[1..]) {
-        // A web page can make a browser send a request to any port, with commands in its body.
-        (_, [_, version]) if version.starts_with(b"HTTP/1.") => {
-            return Err(fatal("this is HTTP; use the web port"));
-        }
-        (b"HOST:", _) => return Err(fatal("this is HTTP; use the web port")),
-        (b"SUBSCRIBE", [queue, rest @ ..]) if rest.len() <= 2 => Request::Subscribe {
-            queue: decode(queue)?,
-            worker: rest.first().map_or(Ok(String::new()), |worker| decode(worker))?,
-            prefetch: rest
-                .get(1)
-                .map_or(Some(1), |prefetch| number(prefetch))
-                .filter(|prefetch| (1..=CREDIT_MAX).contains(prefetch))
-                .ok_or_else(|| mistake(format!("a prefetch is 1 to {CREDIT_MAX}")))?,
-        },
-        (b"ACK", [id]) => Request::Ack(decode(id)?),
-        (b"NACK", [id]) => Request::Nack(decode(id)?),
-        (b"AUTH", [user, password, ..]) => Request::Auth {
-            user: line.slice_ref(user),
-            // The rest of the line: a password may have spaces.
-            password: line.slice(password.as_ptr().addr() - line.as_ptr().addr()..),
-        },
-        (b"PING", _) => Request::Ping,
-        (b"QUIT", _) => Request::Quit,
-        _ => return Err(mistake(USAGE)),
-    }))
+/// The state of a connection's input between requests.
+#[derive(Default)]
+pub(crate) struct Parser {
+    /// The length of the body that the input directly follows.
+    after_body: Option<usize>,
 }
 
-fn publish(
-    input: &mut BytesMut,
-    start: usize,
-    words: &[&[u8]],
-    limit: usize,
-) -> Result<Option<Request>, Mistake> {
-    let (&[queue, id, _], Some(bytes)) = (words, words.last().and_then(|length| number::<usize>(length)))
-    else {
-        // Its body would be taken for commands.
-        return Err(fatal(
-            "write PUBLISH queue id length, with - for no id, and the body on the next line",
-        ));
-    };
-    if bytes > limit {
-        let error = BrokerError::MessageTooLarge { bytes, limit };
-        return Err(Mistake {
-            error,
-            is_fatal: true,
-        });
-    }
-    match input.get(start + bytes..) {
-        None | Some([] | [b'\r']) => return Ok(None),
-        Some([b'\n', ..] | [b'\r', b'\n', ..]) => {}
-        Some(_) => {
-            return Err(fatal(format!(
-                "no line ends after the {bytes} bytes of the body; the length counts bytes"
-            )));
+impl Parser {
+    /// Takes the next request off the input, if that holds all of it.
+    pub(crate) fn take(
+        &mut self,
+        input: &mut BytesMut,
+        body_bytes_max: usize,
+    ) -> Result<Option<Request>, Mistake> {
+        let after_body = match (self.after_body, &input[..]) {
+            (Some(_), [] | [b'\r']) => return Ok(None),
+            (None, _) | (_, [b'\n', ..] | [b'\r', b'\n', ..]) => None,
+            (Some(bytes), rest) if starts_with_command(rest) => Some(bytes),
+            (Some(bytes), _) => return Err(body_too_long(bytes)),
+        };
+        self.after_body = after_body;
+        match (self.take_request(input, body_bytes_max), after_body) {
+            (Err(mistake), Some(bytes)) if !mistake.is_fatal => Err(body_too_long(bytes)),
+            (taken, _) => taken,
         }
     }
-    input.advance(start);
-    let body = input.split_to(bytes).freeze();
-    let id = (id != b"-").then(|| decode(id)).transpose()?;
-    Ok(Some(Request::Publish {
-        queue: decode(queue)?,
-        id,
-        body,
-    }))
+
+    fn take_request(
+        &mut self,
+        input: &mut BytesMut,
+        body_bytes_max: usize,
+    ) -> Result<Option<Request>, Mistake> {
+        input.advance(input.iter().take_while(|byte| byte.is_ascii_whitespace()).count());
+        if input.first() == Some(&0x16) {
+            return Err(fatal("this is a TLS handshake, and the port is plain text"));
+        }
+        let Some(end) = input.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
+            return match input.len() < LINE_BYTES_MAX {
+                true => Ok(None),
+                false => Err(fatal(format!("a line has at most {LINE_BYTES_MAX} bytes"))),
+            };
+        };
+        let line = Bytes::copy_from_slice(input[..end].strip_suffix(b"\r").unwrap_or(&input[..end]));
+        let words: Vec<&[u8]> = line
+            .split(u8::is_ascii_whitespace)
+            .filter(|word| !word.is_empty())
+            .collect();
+        let command = words[0].to_ascii_uppercase();
+        if command == b"PUBLISH" {
+            return self.publish(input, end + 1, &words[1..], body_bytes_max);
+        }
+        input.advance(end + 1);
+        self.after_body = None;
+        Ok(Some(match (&command[..], &words[1..]) {
+            // A web page can make a browser send a request to any port, with commands in its body.
+            (_, [_, version]) if version.starts_with(b"HTTP/1.") => {
+                return Err(fatal("this is HTTP; use the web port"));
+            }
+            (b"HOST:", _) => return Err(fatal("this is HTTP; use the web port")),
+            (b"SUBSCRIBE", [queue, rest @ ..]) if rest.len() <= 2 => Request::Subscribe {
+                queue: decode(queue)?,
+                worker: rest.first().map_or(Ok(String::new()), |worker| decode(worker))?,
+                prefetch: rest
+                    .get(1)
+                    .map_or(Some(1), |prefetch| number(prefetch))
+                    .filter(|prefetch| (1..=CREDIT_MAX).contains(prefetch))
+                    .ok_or_else(|| mistake(format!("a prefetch is 1 to {CREDIT_MAX}")))?,
+            },
+            (b"ACK", [id]) => Request::Ack(decode(id)?),
+            (b"NACK", [id]) => Request::Nack(decode(id)?),
+            (b"AUTH", [user, password, ..]) => Request::Auth {
+                user: line.slice_ref(user),
+                // The rest of the line: a password may have spaces.
+                password: line.slice(password.as_ptr().addr() - line.as_ptr().addr()..),
+            },
+            (b"PING", _) => Request::Ping,
+            (b"QUIT", _) => Request::Quit,
+            _ => return Err(mistake(USAGE)),
+        }))
+    }
+
+    fn publish(
+        &mut self,
+        input: &mut BytesMut,
+        start: usize,
+        words: &[&[u8]],
+        limit: usize,
+    ) -> Result<Option<Request>, Mistake> {
+        let (&[queue, id, _], Some(bytes)) = (words, words.last().and_then(|length| number::<usize>(length)))
+        else {
+            // Its body would be taken for commands.
+            return Err(fatal(
+                "write PUBLISH queue id length, with - for no id, and the body on the next line",
+            ));
+        };
+        if bytes > limit {
+            let error = BrokerError::MessageTooLarge { bytes, limit };
+            return Err(Mistake {
+                error,
+                is_fatal: true,
+            });
+        }
+        if input.len() < start + bytes {
+            return Ok(None);
+        }
+        input.advance(start);
+        self.after_body = Some(bytes);
+        let body = input.split_to(bytes).freeze();
+        let id = (id != b"-").then(|| decode(id)).transpose()?;
+        Ok(Some(Request::Publish {
+            queue: decode(queue)?,
+            id,
+            body,
+        }))
+    }
+}
+
+/// Whether the input starts with a command in capital letters, as far as it has arrived.
+fn starts_with_command(input: &[u8]) -> bool {
+    let starts = [
+        "PUBLISH ",
+        "SUBSCRIBE ",
+        "ACK ",
+        "NACK ",
+        "AUTH ",
+        "PING\n",
+        "PING\r\n",
+        "QUIT\n",
+        "QUIT\r\n",
+    ];
+    starts
+        .iter()
+        .any(|start| start.bytes().zip(input).all(|(expected, byte)| expected == *byte))
+}
+
+fn body_too_long(bytes: usize) -> Mistake {
+    fatal(format!(
+        "neither a line end nor a request in capital letters follows the {bytes} bytes of the body; the length counts bytes"
+    ))
 }
 
 fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
@@ -203,10 +258,10 @@ mod tests {
 
     /// What comes of input that arrives in parts of this size. An error is whether it is fatal.
     fn parse(bytes: &[u8], part: usize) -> Vec<Result<Request, bool>> {
-        let (mut input, mut results) = (BytesMut::new(), Vec::new());
+        let (mut parser, mut input, mut results) = (Parser::default(), BytesMut::new(), Vec::new());
         for part in bytes.chunks(part) {
             input.extend_from_slice(part);
-            while let Some(result) = take(&mut input, 100).transpose() {
+            while let Some(result) = parser.take(&mut input, 100).transpose() {
                 results.push(result.map_err(|mistake| mistake.is_fatal));
                 if results.last() == Some(&Err(true)) {
                     return results;
@@ -252,10 +307,60 @@ mod tests {
         for bytes in [
             "PUBLISH q 1 101\nPING\n",
             "PUBLISH q 4\nPING\n",
-            "PUBLISH q 1 2\nabPING\n",
             "POST / HTTP/1.1\r\n\r\nPING\n",
         ] {
             assert_eq!(parse(bytes.as_bytes(), 64), [Err(true)], "{bytes}");
+        }
+    }
+
+    fn published(body: &'static str) -> Request {
+        Request::Publish {
+            queue: "q".into(),
+            id: None,
+            body: body.into(),
+        }
+    }
+
+    #[test]
+    fn a_newline_after_a_body_is_optional() {
+        let bytes = b"PUBLISH q - 1\naPUBLISH q - 0\nPING\nping\nPUBLISH q - 1\nb\r\nping\nPUBLISH q - 1\nc";
+        let ping = || Request::Ping;
+        let expected = [
+            published("a"),
+            published(""),
+            ping(),
+            ping(),
+            published("b"),
+            ping(),
+            published("c"),
+        ]
+        .map(Ok);
+        for part in 1..=bytes.len() {
+            assert_eq!(parse(bytes, part), expected, "in parts of {part}");
+        }
+    }
+
+    #[test]
+    fn the_rest_of_a_body_that_is_longer_than_its_length_is_fatal() {
+        for rest in [
+            "c",
+            "ping",
+            "ack 1",
+            " PING",
+            "\rPING",
+            "PINGS",
+            "QUIT now",
+            "ACK 1 2",
+            "PUBLISH it",
+        ] {
+            let bytes = format!("PUBLISH q - 2\nab{rest}\nPING\n");
+            for part in 1..=bytes.len() {
+                assert_eq!(
+                    parse(bytes.as_bytes(), part),
+                    [Ok(published("ab")), Err(true)],
+                    "{rest:?} in parts of {part}"
+                );
+            }
         }
     }
 
@@ -293,7 +398,9 @@ mod tests {
 
     #[test]
     fn random_input_means_the_same_however_it_is_split() {
-        let pieces: [&[u8]; 16] = [
+        let pieces: [&[u8]; 18] = [
+            b"PUBLISH q - 0\n",
+            b"PUBLISH q - 1\n",
             b"PUBLISH q ",
             b"subscribe ",
             b"ACK ",

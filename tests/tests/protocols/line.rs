@@ -60,6 +60,19 @@ async fn requests_are_answered_in_order_and_what_is_not_acked_comes_again() -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_publish_is_answered_without_a_newline_after_its_body() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let mut publisher = nodes.connect(0, "line").await?;
+    for id in 1..=2 {
+        publisher.send(format!("PUBLISH orders {id} 4\nship")).await?;
+        publisher.expect(format!("OK {id}\n")).await?;
+    }
+    publisher.ask("ping", "ERR INVALID_ARGUMENT").await?;
+    assert_eq!(publisher.rest().await?, "");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_change_is_a_pause() -> Result<()> {
     let mut nodes = Nodes::start(3).await?;
     let leader = nodes.cluster().leader().await?;
