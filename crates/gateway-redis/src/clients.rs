@@ -16,6 +16,8 @@ use crate::connection::Connection;
 use crate::error::{Error, Result, shown};
 
 const NAME_BYTES_MAX: usize = 255;
+/// Each filter of `CLIENT LIST` or `KILL` is a pass over the connections.
+const FILTERS_MAX: usize = 16;
 
 /// The connections of one port.
 #[derive(Default)]
@@ -110,6 +112,11 @@ impl Listed {
 
     /// Those of its owner that pass all filters, which are pairs such as `TYPE pubsub`.
     fn find(&self, filters: &[Bytes], mut skips_own: bool) -> Result<Vec<(usize, Entry)>> {
+        if filters.len() > 2 * FILTERS_MAX {
+            return Err(Error::new(format_args!(
+                "a command has at most {FILTERS_MAX} filters"
+            )));
+        }
         let owner = self.with(|entry| entry.owner.clone());
         let entries = self.clients.entries.lock();
         let mut found: Vec<_> = entries
@@ -180,12 +187,7 @@ impl Connection {
                 let killed = kill(&self.listed.find(arguments, true)?);
                 self.reply().integer(killed);
             }
-            _ => {
-                return Err(Error::new(format_args!(
-                    "unknown subcommand or wrong number of arguments for 'client|{}'",
-                    shown(action)
-                )));
-            }
+            _ => return Err(Error::subcommand(b"CLIENT", action)),
         }
         Ok(())
     }

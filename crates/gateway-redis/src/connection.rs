@@ -9,8 +9,10 @@ use quorate_node::types::Role;
 use quorate_node::{Broker, BrokerError};
 
 use crate::clients::Listed;
+use crate::commands;
 use crate::error::{Error, Result, shown};
 use crate::resp::{Parser, Writer};
+use crate::transaction::Transaction;
 
 /// The release of Redis whose pub/sub is served. Clients choose their commands by it.
 const REDIS_VERSION: &str = "7.0.0";
@@ -48,7 +50,9 @@ impl Connection {
     /// Ok if the client has ended it, or `CLIENT KILL`.
     async fn run(&mut self) -> Result<()> {
         let (mut parser, mut last_name) = (Parser::default(), Vec::new());
+        let mut transaction = Transaction::default();
         loop {
+            self.execute(&mut transaction).await;
             while !self.socket.is_output_full()
                 && let Some(mut command) = parser.take(
                     &mut self.socket.input,
@@ -68,9 +72,7 @@ impl Connection {
                     self.listed.set_command(&name);
                     last_name = name[..name.len().min(64)].to_vec();
                 }
-                if let Err(error) = self.on_command(&name, command).await {
-                    self.reply().error(&error);
-                }
+                self.submit(&mut transaction, &name, command).await;
             }
             let mut availability = self.handle.as_ref().map(PubSub::availability);
             self.deliver(false)?;
@@ -89,10 +91,9 @@ impl Connection {
         }
     }
 
-    async fn on_command(&mut self, name: &[u8], arguments: Vec<Bytes>) -> Result<()> {
-        // In RESP2 a reply could not be told from a message.
-        let is_restricted = !self.is_resp3 && self.is_subscribed();
-        if is_restricted && !name.ends_with(b"SUBSCRIBE") && !matches!(name, b"PING" | b"RESET") {
+    /// Checks that a command may be run or queued now.
+    pub(crate) async fn admit(&mut self, name: &[u8], arguments: &[Bytes]) -> Result<()> {
+        if self.is_restricted() && !name.ends_with(b"SUBSCRIBE") && !matches!(name, b"PING" | b"RESET") {
             return Err(Error::new(format_args!(
                 "Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
                 shown(name)
@@ -101,6 +102,11 @@ impl Connection {
         if !matches!(name, b"AUTH" | b"HELLO" | b"RESET") {
             self.login_without_password().await?;
         }
+        commands::check(name, arguments)
+    }
+
+    /// Runs a command that was [admitted](Self::admit).
+    pub(crate) async fn on_command(&mut self, name: &[u8], arguments: Vec<Bytes>) -> Result<()> {
         match (name, &arguments[..]) {
             (b"PUBLISH" | b"SPUBLISH", [_, _]) => self.publish(arguments, name == b"SPUBLISH").await?,
             (b"SUBSCRIBE", [_, ..]) => self.subscribe(Kind::Channel, name, &arguments)?,
@@ -109,7 +115,9 @@ impl Connection {
             (b"UNSUBSCRIBE", _) => self.unsubscribe(Kind::Channel, name, arguments)?,
             (b"PUNSUBSCRIBE", _) => self.unsubscribe(Kind::Pattern, name, arguments)?,
             (b"SUNSUBSCRIBE", _) => self.unsubscribe(Kind::Shard, name, arguments)?,
-            (b"PUBSUB", [question, rest @ ..]) => self.on_pubsub(&question.to_ascii_uppercase(), rest)?,
+            (b"PUBSUB", [question, rest @ ..]) => {
+                Box::pin(self.on_pubsub(&question.to_ascii_uppercase(), rest)).await?
+            }
             (b"CLIENT", [action, rest @ ..]) => self.on_client(&action.to_ascii_uppercase(), rest)?,
             (b"HELLO", _) => Box::pin(self.hello(&arguments)).await?,
             (b"AUTH", [password] | [_, password]) => {
@@ -121,7 +129,7 @@ impl Connection {
                 Box::pin(self.auth(user, password)).await?;
                 self.reply().simple("OK");
             }
-            (b"PING", [] | [_]) if is_restricted => {
+            (b"PING", [] | [_]) if self.is_restricted() => {
                 _ = self.reply().array(2).bulk("pong").bulk(arguments.concat());
             }
             (b"PING", []) => self.reply().simple("PONG"),
@@ -135,17 +143,7 @@ impl Connection {
                 let _ = self.login_without_password().await;
                 self.reply().simple("RESET");
             }
-            (
-                b"PUBLISH" | b"SPUBLISH" | b"SUBSCRIBE" | b"PSUBSCRIBE" | b"SSUBSCRIBE" | b"PUBSUB"
-                | b"CLIENT" | b"AUTH" | b"PING" | b"ECHO" | b"SELECT" | b"RESET",
-                _,
-            ) => return Err(Error::arguments(name)),
-            _ => {
-                return Err(Error::new(format_args!(
-                    "unknown command '{}': Quorate serves only the pub/sub commands of Redis",
-                    shown(name)
-                )));
-            }
+            _ => return Err(Error::arguments(name)),
         }
         Ok(())
     }

@@ -21,6 +21,14 @@ impl Error {
             shown(command)
         ))
     }
+
+    pub(crate) fn subcommand(command: &[u8], subcommand: &[u8]) -> Self {
+        Self::new(format_args!(
+            "unknown subcommand or wrong number of arguments for '{}|{}'",
+            shown(command),
+            shown(subcommand)
+        ))
+    }
 }
 
 impl From<BrokerError> for Error {

@@ -5,6 +5,9 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `resp` | bytes to commands, and replies to bytes |
+//! | `inline` | the words of a command that is typed as a line |
+//! | `commands` | the commands that are served, and how many arguments they take |
+//! | `transaction` | `MULTI`, `EXEC` and `DISCARD` |
 //! | `connection` | the loop, and the commands about the connection |
 //! | `pubsub` | publishing, subscribing and deliveries |
 //! | `clients` | `CLIENT`, and the connections that it lists |
@@ -15,10 +18,13 @@
 #![recursion_limit = "256"]
 
 mod clients;
+mod commands;
 mod connection;
 mod error;
+mod inline;
 mod pubsub;
 mod resp;
+mod transaction;
 
 use std::sync::Arc;
 

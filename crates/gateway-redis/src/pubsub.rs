@@ -1,10 +1,10 @@
 //! Publishing, subscribing, deliveries, and `PUBSUB`.
 
 use bytes::Bytes;
-use quorate_node::pubsub::{self, Delivery, Kind, Message, PATTERN_BYTES_MAX, PubSub};
+use quorate_node::pubsub::{Delivery, Kind, Message, Names, PubSub};
 
 use crate::connection::Connection;
-use crate::error::{Error, Result, shown};
+use crate::error::{Error, Result};
 use crate::resp::Writer;
 
 /// Deliveries that are taken under one lock.
@@ -15,6 +15,11 @@ impl Connection {
         self.handle
             .as_ref()
             .is_some_and(|handle| count(handle, Kind::Channel) + count(handle, Kind::Shard) > 0)
+    }
+
+    /// Whether only a few commands are allowed, because in RESP2 a reply could not be told from a message.
+    pub(crate) fn is_restricted(&self) -> bool {
+        !self.is_resp3 && self.is_subscribed()
     }
 
     pub(crate) async fn publish(&mut self, frames: Vec<Bytes>, is_sharded: bool) -> Result<()> {
@@ -88,49 +93,38 @@ impl Connection {
         Ok(())
     }
 
-    pub(crate) fn on_pubsub(&mut self, question: &[u8], arguments: &[Bytes]) -> Result<()> {
-        let kind = match question {
-            b"NUMPAT" => Kind::Pattern,
-            b"SHARDCHANNELS" | b"SHARDNUMSUB" => Kind::Shard,
-            _ => Kind::Channel,
+    pub(crate) async fn on_pubsub(&mut self, question: &[u8], arguments: &[Bytes]) -> Result<()> {
+        let (kind, names) = match (question, arguments) {
+            (b"NUMPAT", []) => (Kind::Pattern, Names::All),
+            (b"CHANNELS", []) => (Kind::Channel, Names::All),
+            (b"CHANNELS", [pattern]) => (Kind::Channel, Names::Matching(pattern)),
+            (b"NUMSUB", channels) => (Kind::Channel, Names::Listed(channels)),
+            (b"SHARDCHANNELS", []) => (Kind::Shard, Names::All),
+            (b"SHARDCHANNELS", [pattern]) => (Kind::Shard, Names::Matching(pattern)),
+            (b"SHARDNUMSUB", channels) => (Kind::Shard, Names::Listed(channels)),
+            _ => return Err(Error::subcommand(b"PUBSUB", question)),
         };
-        let mut subscribers = self.logged_in().subscribers(kind)?;
+        let handle = self.handle.as_ref().expect("the command has logged in");
+        let subscribers = self.socket.during(handle.subscribers(kind, names)).await?;
         let mut reply = self.reply();
-        match (question, arguments) {
-            (b"NUMPAT", []) => _ = reply.integer(subscribers.len()),
-            (b"CHANNELS" | b"SHARDCHANNELS", [pattern]) if pattern.len() > PATTERN_BYTES_MAX => {
-                return Err(Error::new(format_args!(
-                    "a pattern has at most {PATTERN_BYTES_MAX} bytes"
-                )));
+        if let Names::Listed(channels) = names {
+            reply.array(2 * channels.len());
+            for channel in channels {
+                reply
+                    .bulk(channel)
+                    .integer(subscribers.get(channel).copied().unwrap_or(0));
             }
-            (b"CHANNELS" | b"SHARDCHANNELS", [] | [_]) => {
-                subscribers
-                    .retain(|channel, _| arguments.iter().all(|pattern| pubsub::matches(pattern, channel)));
-                subscribers
-                    .keys()
-                    .fold(reply.array(subscribers.len()), |reply, channel| {
-                        reply.bulk(channel)
-                    });
-            }
-            (b"NUMSUB" | b"SHARDNUMSUB", channels) => {
-                reply.array(2 * channels.len());
-                for channel in channels {
-                    reply
-                        .bulk(channel)
-                        .integer(subscribers.get(channel).copied().unwrap_or(0));
-                }
-            }
-            _ => {
-                return Err(Error::new(format_args!(
-                    "unknown subcommand or wrong number of arguments for 'pubsub|{}'",
-                    shown(question)
-                )));
-            }
+        } else if kind == Kind::Pattern {
+            reply.integer(subscribers.len());
+        } else {
+            subscribers
+                .keys()
+                .fold(reply.array(subscribers.len()), Writer::bulk);
         }
         Ok(())
     }
 
-    fn logged_in(&mut self) -> &mut PubSub {
+    pub(crate) fn logged_in(&mut self) -> &mut PubSub {
         self.handle.as_mut().expect("the command has logged in")
     }
 }

@@ -1,26 +1,33 @@
 //! Parses commands and encodes replies.
 //!
-//! A command is an array of bulk strings or, as typed into netcat, a line of words. The parser keeps the arguments that
-//! are complete, so input that arrives slowly is not parsed again. It reserves nothing for a length that is announced.
+//! A command is an array of bulk strings or, as typed into netcat, a line of words. A command stays in the input until it is
+//! complete, and the parser remembers where its arguments are, so input that arrives slowly is not parsed again. It reserves
+//! nothing for a length that is announced.
 
 use std::io::Write as _;
+use std::ops::Range;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use quorate_node::pubsub::SUBSCRIPTIONS_MAX;
 
 use crate::error::{Error, Result};
+use crate::inline;
 
 /// The longest line of words.
 const INLINE_BYTES_MAX: usize = 4096;
 /// The longest line with a count or a length.
 const HEADER_BYTES_MAX: usize = 24;
 const ARGUMENTS_MAX: usize = SUBSCRIPTIONS_MAX + 1;
+/// Bytes that an argument counts for beyond its length: its framing, and its place in the list of arguments.
+const ARGUMENT_OVERHEAD_BYTES: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Parser {
-    arguments: Vec<Bytes>,
+    /// Where the complete arguments are in the input.
+    arguments: Vec<Range<usize>>,
     /// Arguments of the command that are still to come.
     missing: usize,
+    /// What the complete arguments count for.
     bytes: usize,
 }
 
@@ -41,11 +48,9 @@ impl Parser {
                     let Some(end) = line_end(input, INLINE_BYTES_MAX)? else {
                         return Ok(None);
                     };
-                    let line = input.split_to(end).freeze();
-                    let words = line
-                        .split(u8::is_ascii_whitespace)
-                        .filter(|word| !word.is_empty());
-                    let words: Vec<Bytes> = words.map(|word| line.slice_ref(word)).collect();
+                    let words = inline::words(&input[..end])
+                        .ok_or_else(|| malformed("unbalanced quotes in request"))?;
+                    input.advance(end);
                     if words.is_empty() {
                         continue;
                     }
@@ -54,6 +59,9 @@ impl Parser {
                         || words.get(2).is_some_and(|word| word.starts_with(b"HTTP/1."))
                     {
                         return Err(malformed("this is HTTP; use the web port"));
+                    }
+                    if end + words.len() * ARGUMENT_OVERHEAD_BYTES > bytes_max {
+                        return Err(too_large(bytes_max));
                     }
                     return Ok(Some(words));
                 }
@@ -69,24 +77,35 @@ impl Parser {
             input.advance(end);
             (self.missing, self.bytes) = (count, 0);
         }
+        let mut parsed = self.arguments.last().map_or(0, |last| last.end + 2);
         while self.missing > 0 {
-            let Some((length, start)) = header(input, b'$')? else {
+            let Some((length, header_bytes)) = header(&input[parsed..], b'$')? else {
                 return Ok(None);
             };
-            if length > bytes_max.saturating_sub(self.bytes) {
-                return Err(malformed(format_args!("a command has at most {bytes_max} bytes")));
+            let bytes = length.saturating_add(self.bytes + ARGUMENT_OVERHEAD_BYTES);
+            if bytes > bytes_max {
+                return Err(too_large(bytes_max));
             }
-            match input.get(start + length..start + length + 2) {
+            let argument = parsed + header_bytes..parsed + header_bytes + length;
+            parsed = argument.end + 2;
+            match input.get(argument.end..parsed) {
                 None => return Ok(None),
                 Some(b"\r\n") => {}
                 Some(_) => return Err(malformed("a bulk string is longer than its length")),
             }
-            self.arguments
-                .push(Bytes::copy_from_slice(&input[start..start + length]));
-            input.advance(start + length + 2);
-            (self.missing, self.bytes) = (self.missing - 1, self.bytes + length);
+            self.arguments.push(argument);
+            (self.missing, self.bytes) = (self.missing - 1, bytes);
         }
-        Ok(Some(std::mem::take(&mut self.arguments)))
+        // A slice of the input would keep the whole read buffer alive while a message waits for a subscriber.
+        let command = Bytes::copy_from_slice(&input[..parsed]);
+        input.advance(parsed);
+        let arguments = self
+            .arguments
+            .drain(..)
+            .map(|argument| command.slice(argument))
+            .collect();
+        self.arguments.shrink_to(8);
+        Ok(Some(arguments))
     }
 }
 
@@ -110,6 +129,12 @@ fn line_end(input: &[u8], bytes_max: usize) -> Result<Option<usize>> {
         }
         newline => Ok(newline.map(|newline| newline + 1)),
     }
+}
+
+fn too_large(bytes_max: usize) -> Error {
+    malformed(format_args!(
+        "a command has at most {bytes_max} bytes, and each of its parts counts {ARGUMENT_OVERHEAD_BYTES} more"
+    ))
 }
 
 fn malformed(problem: impl std::fmt::Display) -> Error {
@@ -223,6 +248,16 @@ mod tests {
     }
 
     #[test]
+    fn tiny_arguments_count_towards_the_size_of_a_command() {
+        for bytes in [
+            "*10001\r\n".to_owned() + &"$0\r\n\r\n".repeat(32),
+            "a ".repeat(32) + "\n",
+        ] {
+            assert!(matches!(parse(bytes.as_bytes(), 64)[..], [Err(_)]), "{bytes}");
+        }
+    }
+
+    #[test]
     fn any_command_survives() {
         for (seed, mut random) in seeds() {
             let mut bytes = Vec::new();
@@ -251,7 +286,10 @@ mod tests {
 
     #[test]
     fn random_input_means_the_same_however_it_is_split() {
-        let pieces: [&[u8]; 14] = [
+        let pieces: [&[u8]; 17] = [
+            b"\"",
+            b"'",
+            b"\\",
             b"*1\r\n",
             b"*2\r\n",
             b"$1\r\na\r\n",

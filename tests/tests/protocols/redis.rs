@@ -1,6 +1,7 @@
 //! Redis pub/sub.
 
 use anyhow::Result;
+use quorate_client::Role;
 
 use super::{Nodes, resp, subscribe};
 
@@ -47,4 +48,104 @@ async fn a_subscriber_that_never_reads_is_dropped_and_others_go_on() -> Result<(
         }
     }
     anyhow::bail!("200 MiB wait for the subscriber")
+}
+
+/// The replies are those of Redis 7.0.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_runs_at_exec_or_not_at_all() -> Result<()> {
+    const ABORTED: &str = "-EXECABORT Transaction discarded because of previous errors.";
+    let nodes = Nodes::start(1).await?;
+    let (mut client, mut subscriber) = (nodes.connect(0, "redis").await?, nodes.connect(0, "redis").await?);
+    subscribe(&mut subscriber, "news").await?;
+    for (command, reply, exec) in [
+        ("DISCARD", "+OK", "-ERR EXEC without MULTI"),
+        ("RESET", "+RESET", "-ERR EXEC without MULTI"),
+        (
+            "EXEC now",
+            "-EXECABORT Transaction discarded because of: wrong",
+            "-ERR EXEC without MULTI",
+        ),
+        ("GET news", "-ERR unknown command", ABORTED),
+        ("PUBLISH news", "-ERR wrong number of arguments", ABORTED),
+        ("PUBSUB NEWS", "-ERR unknown subcommand", ABORTED),
+    ] {
+        client.ask("MULTI", "+OK").await?;
+        client.ask("PUBLISH news never", "+QUEUED").await?;
+        client.ask(command, reply).await?;
+        client.ask("EXEC", exec).await?;
+    }
+    client.ask("DISCARD", "-ERR DISCARD without MULTI").await?;
+
+    let large = resp(&[b"PUBLISH", b"news", &vec![0; 12 << 20]]);
+    client.ask("MULTI", "+OK").await?;
+    for reply in ["+QUEUED", "+QUEUED", "-ERR LIMIT_EXCEEDED", "+QUEUED"] {
+        client.send(&large).await?;
+        client.ask("", reply).await?;
+    }
+    client.ask("EXEC", ABORTED).await?;
+
+    client.ask("MULTI", "+OK").await?;
+    client.ask("MULTI", "-ERR MULTI calls can not be nested").await?;
+    for command in ["PING a b", r#"PUBLISH news "at exec""#] {
+        client.ask(command, "+QUEUED").await?;
+    }
+    client.send("EXEC\r\nPING\r\n").await?;
+    client
+        .expect("*2\r\n-ERR wrong number of arguments for 'ping' command\r\n:1\r\n+PONG\r\n")
+        .await?;
+    subscriber.expect(resp(&[b"message", b"news", b"at exec"])).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subscribers_are_counted_on_all_nodes_that_answer() -> Result<()> {
+    let mut nodes = Nodes::start(3).await?;
+    let mut subscribers = Vec::new();
+    for node in 0..3 {
+        let mut subscriber = nodes.connect(node, "redis").await?;
+        let commands =
+            format!("SUBSCRIBE news own{node}\r\nPSUBSCRIBE n* {node}*\r\nSSUBSCRIBE shard\r\nPING done\r\n");
+        subscriber.send(commands).await?;
+        while subscriber.line().await? != "done" {}
+        subscribers.push(subscriber);
+    }
+    let mut client = nodes.connect(0, "redis").await?;
+    for (question, reply) in [
+        ("NUMSUB news shard news", "*6 $4 news :3 $5 shard :0 $4 news :3 "),
+        ("NUMSUB", "*0 "),
+        ("NUMPAT", ":4 "),
+        ("CHANNELS", "*4 $4 news $4 own0 $4 own1 $4 own2 "),
+        ("CHANNELS own[12]", "*2 $4 own1 $4 own2 "),
+        ("SHARDNUMSUB shard", "*2 $5 shard :3 "),
+        ("SHARDCHANNELS", "*1 $5 shard "),
+    ] {
+        client.send(format!("PUBSUB {question}\r\n")).await?;
+        client.expect(reply.replace(' ', "\r\n")).await?;
+    }
+    nodes.amqp.nodes.pause(2)?;
+    client.ask("PUBSUB NUMPAT", ":3").await?;
+    nodes.amqp.nodes.kill(2).await?;
+    client.ask("PUBSUB NUMPAT", ":3").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_sees_only_its_own_connections_and_the_channels_of_its_vhost() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let admin = nodes.cluster().client().await?;
+    admin.declare_vhost("eu").await?;
+    for user in ["ann", "bob"] {
+        admin.add_user(user, Some("secret"), Role::Admin).await?;
+    }
+    let mut others = Vec::new();
+    for user in ["eu:ann", "bob"] {
+        let mut other = nodes.connect(0, "redis").await?;
+        other.ask(&format!("AUTH {user} secret"), "+OK").await?;
+        subscribe(&mut other, user).await?;
+        others.push(other);
+    }
+    let mut client = nodes.connect(0, "redis").await?;
+    client.ask("AUTH ann secret", "+OK").await?;
+    client
+        .send("CLIENT LIST TYPE pubsub\r\nCLIENT KILL TYPE pubsub\r\nPUBSUB CHANNELS\r\n")
+        .await?;
+    client.expect("$0\r\n\r\n:0\r\n*1\r\n$3\r\nbob\r\n").await
 }

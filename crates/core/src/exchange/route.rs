@@ -107,11 +107,11 @@ impl Broker {
         );
     }
 
-    /// Whether a message with this routing key and no headers would reach a queue.
+    /// Whether a message with this routing key and no headers would reach a queue, and the steps of routing it.
     #[must_use]
-    pub fn has_route(&self, exchange: &ExchangeName, own: &str) -> bool {
+    pub fn probe_route(&self, exchange: &ExchangeName, own: &str) -> (bool, usize) {
         self.dry_route(exchange, own, &NO_HEADERS)
-            .is_some_and(|routed| !routed.queues.is_empty())
+            .map_or((false, 0), |routed| (!routed.queues.is_empty(), routed.steps))
     }
 
     /// The queues that a message would reach, and the exchanges that it would pass. None if there is no such exchange.

@@ -4,8 +4,9 @@ use futures_util::stream::BoxStream;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
-    BroadcastRequest, BroadcastResponse, Envelope, ForwardRequest, ForwardResponse, HoldsSessionRequest,
-    HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse, RelayBytes,
+    BroadcastRequest, BroadcastResponse, CountSubscribersRequest, CountSubscribersResponse, Envelope,
+    ForwardRequest, ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest,
+    ReadIndexResponse, RelayBytes,
 };
 use tonic::{Request as GrpcRequest, Response, Status, Streaming};
 
@@ -89,6 +90,16 @@ impl Forward for Service {
         let (broker, _) = self.admit(envelope.as_ref())?;
         broker.subscriptions().receive(messages);
         Ok(Response::new(BroadcastResponse {}))
+    }
+
+    async fn count_subscribers(
+        &self,
+        request: GrpcRequest<CountSubscribersRequest>,
+    ) -> Result<Response<CountSubscribersResponse>, Status> {
+        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        Ok(Response::new(
+            broker.subscriptions().count_here(request.get_ref()).await,
+        ))
     }
 
     type RelayStream = BoxStream<'static, Result<RelayBytes, Status>>;

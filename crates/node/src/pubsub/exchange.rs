@@ -1,6 +1,5 @@
 //! The bridge between channels and the exchange `amq.pubsub`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +8,7 @@ use quorate_core::command::{Command, ExchangeKind, ExchangeSettingsPatch, Reques
 use quorate_core::ids::{ExchangeName, VhostName};
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
 
-use super::{Message, PubSub, Subscriptions};
+use super::{PubSub, Subscriptions, pace};
 use crate::broker::{Broker, Publication, Publish};
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -18,6 +17,8 @@ use crate::error::BrokerError;
 pub const EXCHANGE: &str = "amq.pubsub";
 /// How long a caller waits for it to be declared.
 const DECLARE_WITHIN: Duration = Duration::from_secs(2);
+/// A step of routing in the core, in the [steps](pace) of matching.
+const STEPS_PER_ROUTING_STEP: usize = 16;
 
 impl Broker {
     /// Declares [`EXCHANGE`] in a vhost on first use. Does nothing for any other name.
@@ -44,14 +45,16 @@ impl Broker {
 
 impl PubSub {
     /// The channel as a routing key, if a queue is bound to it.
-    pub(super) fn bound_key<'a>(&self, channel: &'a [u8]) -> Option<&'a str> {
+    pub(super) async fn bound_key<'a>(&self, channel: &'a [u8]) -> Option<&'a str> {
         let key = str::from_utf8(channel)
             .ok()
             .filter(|key| key.len() <= ROUTING_KEY_BYTES_MAX)?;
-        self.broker
+        let (has_route, steps) = self
+            .broker
             .consensus()
-            .with_state(|state| state.has_route(&self.exchange, key))
-            .then_some(key)
+            .with_state(|state| state.probe_route(&self.exchange, key));
+        pace::charge(steps * STEPS_PER_ROUTING_STEP).await;
+        has_route.then_some(key)
     }
 
     /// Publishes a copy through the log, without waiting for its confirm.
@@ -79,8 +82,8 @@ impl PubSub {
 }
 
 impl Subscriptions {
-    /// Delivers an entry's publishes to [`EXCHANGE`], except copies of pub/sub messages that subscribers
-    /// already have.
+    /// Queues an entry's publishes to [`EXCHANGE`] for delivery, except copies of pub/sub messages that subscribers
+    /// already have. It runs while the log is applied, so it matches nothing.
     pub(crate) fn applied(&self, requests: &[Request], mut contents: &[Bytes], applied: &Applied) {
         if self.is_empty() {
             return;
@@ -108,7 +111,7 @@ impl Subscriptions {
                         .filter(|content| !content.is_from_pubsub)
                     {
                         let frames = [content.routing_key.as_bytes(), &content.body];
-                        self.deliver(&vhost, &Arc::new(Message::copied(&frames, false)));
+                        self.deliver_later(&vhost, &frames, false);
                     }
                 }
             }

@@ -2,22 +2,28 @@
 //!
 //! A message goes to this node's subscribers in memory, and to every other node, in publisher order. Its
 //! channel is also a routing key of the topic exchange [`EXCHANGE`], in both directions: a queue bound to the
-//! exchange gets a copy through the log, and a message published to the exchange reaches subscribers when
-//! their node applies it.
+//! exchange gets a copy through the log, and a message published to the exchange reaches subscribers after
+//! their node has applied it.
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | `subscriptions` | this node's subscriptions and their mailboxes |
 //! | `pattern` | Redis glob patterns |
+//! | `pace` | makes matching yield the thread |
+//! | `backlog` | messages from the log and from other nodes that wait to be matched |
+//! | `counts` | counts the subscribers of all nodes |
 //! | `peers` | broadcasts messages to the other nodes |
 //! | `exchange` | the bridge to and from the log |
 
+mod backlog;
+mod counts;
 mod exchange;
+mod pace;
 mod pattern;
 mod peers;
 mod subscriptions;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -25,8 +31,8 @@ use quorate_core::ids::{ExchangeName, VhostName};
 use quorate_core::outcome::Rejection;
 use tokio::sync::watch;
 
+pub use self::counts::Names;
 pub use self::exchange::EXCHANGE;
-pub use self::pattern::matches;
 pub(crate) use self::peers::Peers;
 pub(crate) use self::subscriptions::Subscriptions;
 pub use self::subscriptions::{Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
@@ -40,7 +46,7 @@ use crate::error::BrokerError;
 
 /// The longest channel that can be subscribed to, or that a pattern matches.
 pub const CHANNEL_BYTES_MAX: usize = 1024;
-/// The longest pattern. Matching takes up to its length times that of the channel.
+/// The longest pattern. Matching takes up to its length times a 64th of that of the channel.
 pub const PATTERN_BYTES_MAX: usize = 255;
 /// Maximum subscriptions per connection, and maximum distinct patterns or prefixes per vhost on one node.
 pub const SUBSCRIPTIONS_MAX: usize = 10_000;
@@ -128,10 +134,10 @@ impl PubSub {
         self.connection.client()
     }
 
-    /// Publishes, and returns how many subscriptions on this node got it. It waits only if a queue is bound for the
-    /// channel, and the cluster takes no publishes now.
+    /// Publishes, and returns how many subscriptions on this node got it. It yields while it matches patterns, and waits if a
+    /// queue is bound for the channel and the cluster takes no publishes now.
     pub async fn publish(&self, message: Message) -> Result<usize, BrokerError> {
-        self.broker.rights()?.check(Action::Write, &self.exchange)?;
+        self.check_may_write()?;
         let body = message.body();
         if body.len() > BODY_BYTES_MAX {
             return Err(BrokerError::MessageTooLarge {
@@ -139,12 +145,12 @@ impl PubSub {
                 limit: BODY_BYTES_MAX,
             });
         }
-        if let Some(key) = self.bound_key(message.channel()) {
+        if let Some(key) = self.bound_key(message.channel()).await {
             Box::pin(self.copy_to_queues(key, body)).await?;
         }
         let (message, vhost) = (Arc::new(message), &self.client().vhost);
         self.broker.peers().send(self.broker.consensus(), vhost, &message);
-        Ok(self.broker.subscriptions().deliver(vhost, &message))
+        Ok(self.broker.subscriptions().deliver(vhost, &message).await)
     }
 
     /// Adds a subscription, unless it has that one.
@@ -192,13 +198,6 @@ impl PubSub {
         &self.subscribed[kind as usize]
     }
 
-    /// The channels or patterns that have subscribers in this vhost on this node, with their subscriber
-    /// counts.
-    pub fn subscribers(&self, kind: Kind) -> Result<BTreeMap<Bytes, usize>, BrokerError> {
-        self.check_may_read()?;
-        Ok(self.broker.subscriptions().counts(&self.client().vhost, kind))
-    }
-
     /// Takes the oldest pending deliveries, up to about `bytes`.
     pub fn take(&self, bytes: usize) -> Result<Vec<Delivery>, Overflowed> {
         self.mailbox.take(bytes)
@@ -228,7 +227,13 @@ impl PubSub {
             .map(|refused| refused.to_string())
     }
 
-    fn check_may_read(&self) -> Result<(), BrokerError> {
+    /// Fails unless the user may publish.
+    pub fn check_may_write(&self) -> Result<(), BrokerError> {
+        self.broker.rights()?.check(Action::Write, &self.exchange)
+    }
+
+    /// Fails unless the user may subscribe.
+    pub fn check_may_read(&self) -> Result<(), BrokerError> {
         self.broker.rights()?.check(Action::Read, &self.exchange)
     }
 }

@@ -104,7 +104,7 @@ async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedRe
 }
 
 impl Subscriptions {
-    /// Delivers what another node has sent.
+    /// Queues the messages of another node for delivery.
     pub(crate) fn receive(&self, messages: Vec<BroadcastMessage>) {
         if self.is_empty() {
             return;
@@ -116,7 +116,7 @@ impl Subscriptions {
         } in messages
         {
             if let Ok(vhost) = VhostName::new(&vhost) {
-                self.deliver(&vhost, &Arc::new(Message::copied(&frames, is_sharded)));
+                self.deliver_later(&vhost, &frames, is_sharded);
             }
         }
     }

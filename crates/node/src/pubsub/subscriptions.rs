@@ -1,6 +1,7 @@
 //! This node's subscriptions, and each subscriber's mailbox of pending deliveries.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,7 +9,13 @@ use parking_lot::{Mutex, RwLock};
 use quorate_core::ids::VhostName;
 use tokio::sync::Notify;
 
-use super::{CHANNEL_BYTES_MAX, Message, SUBSCRIPTIONS_MAX, pattern};
+use super::backlog::Backlogs;
+use super::pattern::Matcher;
+use super::{Message, SUBSCRIPTIONS_MAX, pace};
+
+/// The [steps](pace) of looking at one subscribed name, and of one delivery.
+const STEPS_PER_NAME: usize = 32;
+const STEPS_PER_DELIVERY: usize = 64;
 
 /// A subscriber is dropped when its backlog exceeds this many bytes.
 pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
@@ -20,7 +27,7 @@ pub enum Kind {
     Channel,
     /// One channel of sharded messages, which Redis keeps apart from the others.
     Shard,
-    /// The channels that a [glob pattern](super::matches) matches.
+    /// The channels that a glob pattern of Redis matches.
     Pattern,
     /// The messages whose first frame has this prefix. A subscriber gets a message once, however many of its
     /// prefixes match.
@@ -44,9 +51,13 @@ pub struct Overflowed;
 
 type Subscribers = BTreeMap<Bytes, Vec<Arc<Mailbox>>>;
 
-/// This node's subscriptions, by vhost and [`Kind`].
-#[derive(Default)]
-pub(crate) struct Subscriptions(RwLock<BTreeMap<VhostName, [Subscribers; Kind::ALL.len()]>>);
+/// This node's subscriptions. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct Subscriptions {
+    /// By vhost and [`Kind`].
+    vhosts: Arc<RwLock<BTreeMap<VhostName, [Subscribers; Kind::ALL.len()]>>>,
+    pub(super) backlogs: Arc<Backlogs>,
+}
 
 #[derive(Default)]
 pub(super) struct Mailbox {
@@ -67,12 +78,12 @@ impl Kind {
 
 impl Subscriptions {
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.read().is_empty()
+        self.vhosts.read().is_empty()
     }
 
     /// Returns false if the vhost has too many patterns or prefixes, which every publish is compared with.
     pub(super) fn add(&self, vhost: &VhostName, kind: Kind, name: &Bytes, mailbox: &Arc<Mailbox>) -> bool {
-        let mut vhosts = self.0.write();
+        let mut vhosts = self.vhosts.write();
         let names = &mut vhosts.entry(vhost.clone()).or_default()[kind as usize];
         if matches!(kind, Kind::Pattern | Kind::Prefix)
             && names.len() >= SUBSCRIPTIONS_MAX
@@ -85,7 +96,7 @@ impl Subscriptions {
     }
 
     pub(super) fn remove(&self, vhost: &VhostName, kind: Kind, name: &[u8], mailbox: &Arc<Mailbox>) {
-        let mut vhosts = self.0.write();
+        let mut vhosts = self.vhosts.write();
         let Some(kinds) = vhosts.get_mut(vhost) else {
             return;
         };
@@ -100,23 +111,18 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn counts(&self, vhost: &VhostName, kind: Kind) -> BTreeMap<Bytes, usize> {
-        let vhosts = self.0.read();
-        let names = vhosts
-            .get(vhost)
-            .into_iter()
-            .flat_map(|kinds| &kinds[kind as usize]);
-        names
-            .map(|(name, mailboxes)| (name.clone(), mailboxes.len()))
-            .collect()
+    pub(super) fn has_any_in(&self, vhost: &VhostName) -> bool {
+        self.vhosts.read().contains_key(vhost)
     }
 
-    /// Returns the number of deliveries.
-    pub(crate) fn deliver(&self, vhost: &VhostName, message: &Arc<Message>) -> usize {
-        let vhosts = self.0.read();
-        let Some([channels, shards, patterns, prefixes]) = vhosts.get(vhost) else {
-            return 0;
-        };
+    pub(super) fn count(&self, vhost: &VhostName, kind: Kind, name: &[u8]) -> usize {
+        let vhosts = self.vhosts.read();
+        let mailboxes = vhosts.get(vhost).and_then(|kinds| kinds[kind as usize].get(name));
+        mailboxes.map_or(0, Vec::len)
+    }
+
+    /// Returns the number of deliveries. It yields while it matches, so a caller keeps its messages in order by awaiting each.
+    pub(super) async fn deliver(&self, vhost: &VhostName, message: &Arc<Message>) -> usize {
         let (channel, weight, mut count) = (message.channel(), message.weight(), 0);
         let mut put = |mailbox: &Arc<Mailbox>, pattern: Option<&Bytes>| {
             count += 1;
@@ -127,36 +133,68 @@ impl Subscriptions {
                 },
                 weight,
             );
+            STEPS_PER_DELIVERY
         };
-        let by_name = if message.is_sharded { shards } else { channels };
-        by_name
-            .get(channel)
-            .into_iter()
-            .flatten()
-            .for_each(|mailbox| put(mailbox, None));
+        let (steps, has_patterns, has_prefixes) = {
+            let vhosts = self.vhosts.read();
+            let Some([channels, shards, patterns, prefixes]) = vhosts.get(vhost) else {
+                return 0;
+            };
+            let by_name = if message.is_sharded { shards } else { channels };
+            let mailboxes = by_name.get(channel).into_iter().flatten();
+            let steps = mailboxes.map(|mailbox| put(mailbox, None)).sum();
+            (steps, !patterns.is_empty(), !prefixes.is_empty())
+        };
+        pace::charge(steps).await;
         if message.is_sharded {
             return count;
         }
-        for (pattern, mailboxes) in patterns {
-            if channel.len() <= CHANNEL_BYTES_MAX && pattern::matches(pattern, channel) {
-                mailboxes.iter().for_each(|mailbox| put(mailbox, Some(pattern)));
-            }
+        if has_patterns && let Some(matcher) = Matcher::new(channel) {
+            self.scan(vhost, Kind::Pattern, |pattern, mailboxes| {
+                let matched = if matcher.matches(pattern) { mailboxes } else { &[] };
+                let delivering: usize = matched.iter().map(|mailbox| put(mailbox, Some(pattern))).sum();
+                matcher.steps(pattern) + delivering
+            })
+            .await;
         }
-        let fits = |prefix: &Bytes| {
-            message
-                .frames
-                .first()
-                .is_some_and(|first| first.starts_with(prefix))
-        };
-        let mut by_prefix: Vec<_> = prefixes
-            .iter()
-            .filter(|(prefix, _)| fits(prefix))
-            .flat_map(|(_, mailboxes)| mailboxes)
-            .collect();
-        by_prefix.sort_unstable_by_key(|mailbox| Arc::as_ptr(mailbox));
-        by_prefix.dedup_by_key(|mailbox| Arc::as_ptr(mailbox));
-        by_prefix.into_iter().for_each(|mailbox| put(mailbox, None));
+        if has_prefixes && let Some(first) = message.frames.first() {
+            let mut served = BTreeSet::new();
+            self.scan(vhost, Kind::Prefix, |prefix, mailboxes| {
+                let matched = if first.starts_with(prefix) { mailboxes } else { &[] };
+                for mailbox in matched {
+                    if served.insert(Arc::as_ptr(mailbox).addr()) {
+                        put(mailbox, None);
+                    }
+                }
+                prefix.len() / 16 + matched.len() * STEPS_PER_DELIVERY
+            })
+            .await;
+        }
         count
+    }
+
+    /// Visits the names of one kind in order, with their subscribers. `visit` returns the [steps](pace) that it took. The scan
+    /// yields in between, so it may or may not visit a name that is added or removed meanwhile.
+    pub(super) async fn scan(
+        &self,
+        vhost: &VhostName,
+        kind: Kind,
+        mut visit: impl FnMut(&Bytes, &[Arc<Mailbox>]) -> usize,
+    ) {
+        let mut start = Bound::Unbounded;
+        loop {
+            let mut steps = 0;
+            let paused_after = self.vhosts.read().get(vhost).and_then(|kinds| {
+                let mut names = kinds[kind as usize].range((start, Bound::Unbounded));
+                names.find_map(|(name, mailboxes)| {
+                    steps += STEPS_PER_NAME + visit(name, mailboxes);
+                    (steps >= pace::STEPS_PER_LOCK).then(|| name.clone())
+                })
+            });
+            pace::charge(steps).await;
+            let Some(name) = paused_after else { return };
+            start = Bound::Excluded(name);
+        }
     }
 }
 

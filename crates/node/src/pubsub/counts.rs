@@ -1,0 +1,208 @@
+//! Counts the subscribers of all nodes.
+//!
+//! The node that is asked calls every other member. A member that does not answer in time, or whose release lacks the call,
+//! counts as having no subscribers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quorate_core::ids::{NodeId, VhostName};
+use quorate_core::outcome::Rejection;
+use quorate_proto::internal::forward_client::ForwardClient;
+use quorate_proto::internal::{
+    CountSubscribersRequest, CountSubscribersResponse, SubscriberCount, SubscriptionKind,
+};
+use quorate_raft::Consensus;
+
+use super::pattern::Matcher;
+use super::{CHANNEL_BYTES_MAX, Kind, PATTERN_BYTES_MAX, PubSub, Subscriptions, pace};
+use crate::error::BrokerError;
+
+/// How long a node that is down delays a count.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// The largest result. It holds as many of the longest channels as one connection can subscribe to.
+const RESULT_BYTES_MAX: usize = 16 << 20;
+/// Bytes that a name in a result counts for beyond its length.
+const NAME_OVERHEAD_BYTES: usize = 64;
+/// The [steps](pace) of looking up or indexing a name.
+const STEPS_PER_LOOKUP: usize = 2048;
+
+/// The channels or patterns to count.
+#[derive(Clone, Copy, Debug)]
+pub enum Names<'a> {
+    /// All that have a subscriber.
+    All,
+    /// Those that a glob pattern matches.
+    Matching(&'a Bytes),
+    /// Only these.
+    Listed(&'a [Bytes]),
+}
+
+impl PubSub {
+    /// The names that have subscribers in this vhost on any node that answers, with their subscriber counts.
+    pub async fn subscribers(
+        &self,
+        kind: Kind,
+        names: Names<'_>,
+    ) -> Result<BTreeMap<Bytes, usize>, BrokerError> {
+        self.check_may_read()?;
+        let mut request = CountSubscribersRequest {
+            vhost: self.client().vhost.as_str().to_owned(),
+            kind: to_wire(kind).into(),
+            ..CountSubscribersRequest::default()
+        };
+        match names {
+            Names::All => {}
+            Names::Matching(pattern) if pattern.len() > PATTERN_BYTES_MAX => {
+                return Err(BrokerError::Invalid {
+                    field: "pattern",
+                    problem: format!("at most {PATTERN_BYTES_MAX} bytes, not {}", pattern.len()),
+                });
+            }
+            Names::Matching(pattern) => request.pattern = Some(pattern.clone()),
+            Names::Listed(names) => {
+                let possible = names.iter().filter(|name| name.len() <= CHANNEL_BYTES_MAX);
+                request.names = possible.cloned().collect();
+                request.names.sort_unstable();
+                request.names.dedup();
+                if request.names.is_empty() {
+                    return Ok(BTreeMap::new());
+                }
+            }
+        }
+        let consensus = self.broker.consensus();
+        let mut next = Some(self.broker.subscriptions().count_here(&request).await);
+        let members = consensus
+            .status()
+            .members
+            .into_iter()
+            .map(|member| member.node_id);
+        let mut answers: FuturesUnordered<_> = members
+            .filter(|node| *node != consensus.node_id())
+            .map(|node| count_on(consensus, node, request.clone()))
+            .collect();
+        let (mut totals, mut bytes) = (BTreeMap::new(), 0);
+        while let Some(answer) = next {
+            for SubscriberCount { name, count } in answer.counts {
+                let name_bytes = name.len() + NAME_OVERHEAD_BYTES;
+                *totals.entry(name).or_insert_with(|| {
+                    bytes += name_bytes;
+                    0
+                }) += count as usize;
+                pace::charge(STEPS_PER_LOOKUP).await;
+            }
+            if answer.is_incomplete || bytes > RESULT_BYTES_MAX {
+                return Err(Rejection::LimitExceeded(format!(
+                    "a list of channels has at most {RESULT_BYTES_MAX} bytes; give a narrower pattern"
+                ))
+                .into());
+            }
+            next = answers.next().await;
+        }
+        Ok(totals)
+    }
+}
+
+async fn count_on(
+    consensus: &Consensus,
+    node: NodeId,
+    mut request: CountSubscribersRequest,
+) -> CountSubscribersResponse {
+    let Some(channel) = consensus.peer_channel(node) else {
+        return CountSubscribersResponse::default();
+    };
+    let mut client = ForwardClient::new(channel).max_decoding_message_size(RESULT_BYTES_MAX);
+    request.envelope = Some(consensus.envelope(node));
+    if let Ok(Ok(answer)) = tokio::time::timeout(ANSWER_WITHIN, client.count_subscribers(request)).await {
+        return answer.into_inner();
+    }
+    tracing::debug!(node = node.0, "the subscribers of a node were not counted");
+    CountSubscribersResponse::default()
+}
+
+impl Subscriptions {
+    /// Counts the subscribers on this node. An unknown vhost or kind has none.
+    pub(crate) async fn count_here(&self, request: &CountSubscribersRequest) -> CountSubscribersResponse {
+        let (mut response, mut bytes) = (CountSubscribersResponse::default(), 0);
+        let kind = Kind::ALL
+            .into_iter()
+            .find(|kind| to_wire(*kind) == request.kind());
+        let (Ok(vhost), Some(kind)) = (VhostName::new(&request.vhost), kind) else {
+            return response;
+        };
+        let mut add = |name: &Bytes, count: usize| {
+            bytes += name.len() + NAME_OVERHEAD_BYTES;
+            response.is_incomplete = bytes > RESULT_BYTES_MAX;
+            if !response.is_incomplete {
+                response.counts.push(SubscriberCount {
+                    name: name.clone(),
+                    count: u32::try_from(count).unwrap_or(u32::MAX),
+                });
+            }
+        };
+        for name in &request.names {
+            match self.count(&vhost, kind, name) {
+                0 => {}
+                count => add(name, count),
+            }
+            pace::charge(STEPS_PER_LOOKUP).await;
+        }
+        if request.names.is_empty() {
+            self.scan(&vhost, kind, |name, mailboxes| {
+                let (is_wanted, steps) = match &request.pattern {
+                    None => (true, 0),
+                    Some(pattern) => Matcher::new(name).map_or((false, 0), |matcher| {
+                        (
+                            matcher.matches(pattern),
+                            STEPS_PER_LOOKUP + matcher.steps(pattern),
+                        )
+                    }),
+                };
+                if is_wanted {
+                    add(name, mailboxes.len());
+                }
+                steps
+            })
+            .await;
+        }
+        response
+    }
+}
+
+fn to_wire(kind: Kind) -> SubscriptionKind {
+    match kind {
+        Kind::Channel => SubscriptionKind::Channel,
+        Kind::Shard => SubscriptionKind::Shard,
+        Kind::Pattern => SubscriptionKind::Pattern,
+        Kind::Prefix => SubscriptionKind::Prefix,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use prost::Message as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_list_that_is_too_large_is_cut_and_marked() {
+        let (subscriptions, mailbox) = (Subscriptions::default(), Arc::default());
+        let vhost = VhostName::new("many").unwrap();
+        for number in 0..RESULT_BYTES_MAX / CHANNEL_BYTES_MAX {
+            let name = format!("{number:0CHANNEL_BYTES_MAX$}").into();
+            assert!(subscriptions.add(&vhost, Kind::Channel, &name, &mailbox));
+        }
+        let request = CountSubscribersRequest {
+            vhost: "many".to_owned(),
+            kind: SubscriptionKind::Channel.into(),
+            ..CountSubscribersRequest::default()
+        };
+        let response = subscriptions.count_here(&request).await;
+        assert!(response.is_incomplete && response.encoded_len() <= RESULT_BYTES_MAX);
+    }
+}
