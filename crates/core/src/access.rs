@@ -236,6 +236,7 @@ impl Broker {
         }
         self.access.vhosts.remove(name);
         self.access.quotas.remove(&QuotaOwner::Vhost(name.clone()));
+        self.follow_quotas();
         for user in self
             .access
             .users
@@ -253,8 +254,9 @@ impl Broker {
         {
             self.check_vhost(vhost)?;
         }
-        self.quota_bytes = None;
+        self.ignored_by_quotas = None;
         self.access.change(change, self.now)?;
+        self.follow_quotas();
         Ok(Reply::Done)
     }
 }

@@ -22,9 +22,9 @@ use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSIO
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
 use crate::queue::{Queue, State, check_lease};
-use crate::quota::QuotaOwner;
 use crate::requests::{Admission, Executed, Requests};
 use crate::session::{ConsumerOptions, Sessions, check_credit};
+use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
 
 /// The metadata of a log entry.
@@ -93,6 +93,8 @@ pub struct Broker {
     pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
     pub(crate) deadlines: Deadlines,
+    /// Index.
+    pub(crate) usage: Usage,
 
     /// The version that the current entry requests; in force after that entry.
     pub(crate) upgrade: Option<MachineVersion>,
@@ -106,8 +108,8 @@ pub struct Broker {
     pub(crate) events_before: usize,
     /// Copies that dead-letter exchanges have fanned out in the current entry.
     pub(crate) copies: usize,
-    /// Bytes used by each owner of a byte quota, computed when a publish of the current entry first needs them.
-    pub(crate) quota_bytes: Option<BTreeMap<QuotaOwner, u64>>,
+    /// Changes of `usage.bytes`, other than by publishes, since the current entry [measured](Self::measure_quotas) them.
+    pub(crate) ignored_by_quotas: Option<Sums>,
     /// Expired messages that assignment removed in the current entry before their deadline was processed.
     pub(crate) ended_early: usize,
     /// Dirty queues, on which assignment must run; empty between commands.
@@ -149,7 +151,7 @@ impl Broker {
         }
         self.now = now;
         self.copies = 0;
-        self.quota_bytes = None;
+        self.ignored_by_quotas = None;
         self.ended_early = 0;
         self.events.reserve(self.events_before);
         self.effects.reserve(contents.len());

@@ -43,6 +43,9 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     checker.check_sessions();
     checker.check_waiters();
     checker.check_deadlines();
+    checker.ensure(broker.usage == broker.recount_usage(), || {
+        "the usage of vhosts and users is not that of their queues".into()
+    });
     checker.ensure(broker.requests.is_consistent(), || {
         "requests: order of use is not that of the clients".into()
     });

@@ -131,6 +131,7 @@ mod shared_credit;
 mod single_active;
 pub mod snapshot;
 mod transact;
+mod usage;
 pub mod version;
 mod view;
 pub mod work;

@@ -16,7 +16,7 @@ use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::outcome::RemovalReason;
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Queue, Record, State, backoff};
+use crate::queue::{Holder, Lease, Queue, Record, State, Tally, backoff};
 
 impl Broker {
     /// A lease ended in failure: the message waits for its next attempt, or its
@@ -145,6 +145,7 @@ impl Broker {
 
     /// Appends a record to a queue, in the named group or in none if the name is empty. Returns its position.
     pub(crate) fn insert(&mut self, id: QueueId, mut record: Record, group: &str) -> u64 {
+        self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);
         let position = queue.append(record);
@@ -165,13 +166,14 @@ impl Broker {
         self.index_record(queue, position);
     }
 
-    pub(crate) fn take(&mut self, queue: QueueId, position: u64) -> Record {
-        self.unindex_record(queue, position);
-        let queue = self.held_mut(queue);
+    pub(crate) fn take(&mut self, id: QueueId, position: u64) -> Record {
+        self.unindex_record(id, position);
+        let queue = self.held_mut(id);
         let record = queue.records.remove(position).expect("the caller saw it");
         queue.lookup.remove(position, &record);
         queue.isolated.remove(&position);
         queue.groups.leave(record.group);
+        self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());
         record
     }
 

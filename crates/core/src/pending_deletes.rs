@@ -76,6 +76,7 @@ impl Broker {
 
     /// Removes a message from all indexes and counters of its queue.
     fn unindex_deleted(&mut self, id: QueueId, position: u64, record: &Record) {
+        self.count_bytes(id, -Tally::of(record).bytes.cast_signed());
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
         let tally = queue.tallies.of_mut(&record.state);
         *tally = tally.minus(Tally::of(record));

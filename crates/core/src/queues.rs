@@ -62,6 +62,7 @@ impl Broker {
         };
         self.names.insert(name.clone(), id);
         self.queues.insert(id, Queue::new(head));
+        self.count_queue(id, 1);
         self.note_use(id);
         Ok(Reply::Declared { created: true })
     }
@@ -76,12 +77,15 @@ impl Broker {
             return Err(Rejection::QueueLocked(name.clone()));
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
+        // The update may name another user as the one who declared it.
+        self.count_queue(id, -1);
         self.change_queue_window(id, |queue| {
             if settings.dedup_window == Millis(0) {
                 queue.dedup.clear();
             }
             queue.set_settings(settings);
         });
+        self.count_queue(id, 1);
         if single_active_changed {
             self.single_active_changed(id);
         }
@@ -179,6 +183,7 @@ impl Broker {
         if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
             owner.owned.remove(&id);
         }
+        self.count_queue(id, -1);
         self.queues.remove(&id);
         self.names.remove(&name);
         count

@@ -81,38 +81,21 @@ impl Broker {
     /// One more queue is allowed.
     pub(crate) fn check_queue_quotas(&self, name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
         for owner in QuotaOwner::of_queue(name, settings) {
-            if let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.queues) {
-                let owned = self
-                    .queues
-                    .values()
-                    .filter(|queue| owner.owns(&queue.head.name, &queue.head.settings));
-                if owned.count() as u64 >= max {
-                    return Err(owner.exceeded(max, "queues"));
-                }
+            if let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.queues)
+                && self.usage.queues.of(&owner).cast_unsigned() >= max
+            {
+                return Err(owner.exceeded(max, "queues"));
             }
         }
         Ok(())
     }
 
-    /// Counts the bytes of each owner of a byte quota, once per entry. Messages removed later in that entry still
-    /// count.
+    /// Fixes the bytes that quotas see, once per entry. From here on only publishes add to them: messages removed later in
+    /// that entry still count.
     pub(crate) fn measure_quotas(&mut self) {
-        if self.quota_bytes.is_some() || self.quotas().is_empty() {
-            return;
+        if self.usage.bytes.is_some() {
+            self.ignored_by_quotas.get_or_insert_default();
         }
-        let limited = self.quotas().iter().filter(|(_, quota)| quota.bytes.is_some());
-        let mut used: BTreeMap<QuotaOwner, u64> = limited.map(|(owner, _)| (owner.clone(), 0)).collect();
-        if !used.is_empty() {
-            for queue in self.queues.values().filter(|queue| queue.tallies.all().bytes > 0) {
-                add(
-                    &mut used,
-                    &queue.head.name,
-                    &queue.head.settings,
-                    queue.tallies.all().bytes,
-                );
-            }
-        }
-        self.quota_bytes = Some(used);
     }
 
     /// Checks that the byte quotas allow `needs` in addition to the reservations in `reservations`.
@@ -121,20 +104,18 @@ impl Broker {
         needs: impl Iterator<Item = (QueueId, Tally)>,
         reservations: &Reservations,
     ) -> Result<(), Rejection> {
-        let Some(used) = self.quota_bytes.as_ref().filter(|used| !used.is_empty()) else {
+        let (Some(held), Some(ignored)) = (&self.usage.bytes, &self.ignored_by_quotas) else {
             return Ok(());
         };
         let mut totals = BTreeMap::new();
         for (queue, more) in needs.filter(|(_, more)| more.count > 0) {
             let head = &self.held(queue).head;
             for owner in QuotaOwner::of_queue(&head.name, &head.settings) {
-                let (Some(used), Some(max)) = (
-                    used.get(&owner),
-                    self.quotas().get(&owner).and_then(|quota| quota.bytes),
-                ) else {
+                let Some(max) = self.quotas().get(&owner).and_then(|quota| quota.bytes) else {
                     continue;
                 };
                 let total = totals.entry(owner.clone()).or_insert_with(|| {
+                    let used = (held.of(&owner) - ignored.of(&owner)).cast_unsigned();
                     (used + self.bytes_of(&owner, &reservations.more))
                         .saturating_sub(self.bytes_of(&owner, &reservations.freed))
                 });
@@ -151,12 +132,10 @@ impl Broker {
         Ok(())
     }
 
-    /// A publish has put bytes into a queue.
+    /// A publish puts bytes into a queue.
     pub(crate) fn count_for_quotas(&mut self, queue: QueueId, bytes: u64) {
-        if let Some(used) = &mut self.quota_bytes
-            && let Some(queue) = self.queues.get(&queue)
-        {
-            add(used, &queue.head.name, &queue.head.settings, bytes);
+        if let Some(ignored) = &mut self.ignored_by_quotas {
+            ignored.add(&self.queues[&queue].head, -bytes.cast_signed());
         }
     }
 
@@ -166,11 +145,5 @@ impl Broker {
             owner.owns(&head.name, &head.settings)
         });
         owned.map(|(_, tally)| tally.bytes).sum()
-    }
-}
-
-fn add(used: &mut BTreeMap<QuotaOwner, u64>, name: &QueueName, settings: &Settings, bytes: u64) {
-    for owner in QuotaOwner::of_queue(name, settings) {
-        used.entry(owner).and_modify(|used| *used += bytes);
     }
 }

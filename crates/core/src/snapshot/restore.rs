@@ -453,6 +453,7 @@ fn build_indexes(broker: &mut Broker) {
             .iter()
             .for_each(|(_, record)| broker.shared.count(record));
     }
+    broker.usage = broker.recount_usage();
     // Assignment had finished before the snapshot was taken.
     broker.dirty_queues = DirtyQueues::default();
     broker.served_first.clear();

@@ -2,6 +2,7 @@
 //! uses.
 
 mod log;
+mod quotas;
 mod random;
 
 use quorate_core::MachineVersion;
