@@ -1,11 +1,15 @@
 //! The `Admin` service: vhosts, users, permissions, connections and consumers.
 
-use quorate_node::types::TokenName;
+use quorate_node::types::{Role, TokenName};
+use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_rabbitmq::definitions::{self, Exported, Report};
-use tonic::Request;
+use tonic::{Code, Request};
 
-use crate::service::{Answer, Service};
+use crate::addresses::Addresses;
+use crate::caller::Caller;
+use crate::error::invalid;
+use crate::service::{Answer, Service, respond};
 use crate::{answer_size, convert, queues};
 
 #[tonic::async_trait]
@@ -14,7 +18,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::DeclareVhostRequest>,
     ) -> Answer<v1::DeclareVhostResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("add a vhost", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, created) = broker.declare_vhost(id, name).await?;
@@ -28,7 +32,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::DeleteVhostRequest>,
     ) -> Answer<v1::DeleteVhostResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("delete a vhost", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, deleted) = broker.delete_vhost(id, name, !request.force).await?;
@@ -48,7 +52,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn put_user(&self, request: Request<v1::PutUserRequest>) -> Answer<v1::PutUserResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("add or change a user", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (name, role) = (convert::user_name(&request.name)?, convert::role(request.role)?);
             let password = Some(&request.password[..]).filter(|password| !password.is_empty());
@@ -66,7 +70,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn delete_user(&self, request: Request<v1::DeleteUserRequest>) -> Answer<v1::DeleteUserResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("delete a user", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (position, ()) = broker.delete_user(id, convert::user_name(&request.name)?).await?;
             let commit = Some(convert::commit(position));
@@ -79,7 +83,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::SetPermissionsRequest>,
     ) -> Answer<v1::SetPermissionsResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("set permissions", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (user, vhost) = (
                 convert::user_name(&request.user)?,
@@ -97,7 +101,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Answer<v1::CreateTokenResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("add a token", request, |broker, request| async move {
             let (user, name) = (
                 convert::user_name(&request.user)?,
                 convert::named("name", &request.name, TokenName::new)?,
@@ -117,7 +121,7 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Answer<v1::RevokeTokenResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("revoke a token", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (user, name) = (
                 convert::user_name(&request.user)?,
@@ -131,7 +135,7 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
+        self.change("set a quota", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (owner, quota) = convert::quota(request.quota)?;
             let (position, ()) = broker.set_quota(id, owner, quota).await?;
@@ -142,12 +146,16 @@ impl v1::admin_server::Admin for Service {
     }
 
     async fn set_auth(&self, request: Request<v1::SetAuthRequest>) -> Answer<v1::SetAuthResponse> {
-        self.answer_without_vhost(request, |broker, request| async move {
-            let id = convert::request_id(request.request_id)?;
-            let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
-            let commit = Some(convert::commit(position));
-            Ok(v1::SetAuthResponse { commit })
-        })
+        self.change(
+            "enable or disable authentication",
+            request,
+            |broker, request| async move {
+                let id = convert::request_id(request.request_id)?;
+                let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
+                let commit = Some(convert::commit(position));
+                Ok(v1::SetAuthResponse { commit })
+            },
+        )
         .await
     }
 
@@ -203,22 +211,43 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::ImportDefinitionsRequest>,
     ) -> Answer<v1::ImportDefinitionsResponse> {
-        self.answer(request, |broker, vhost, request| async move {
-            let Report { counts, notes } =
-                Box::pin(definitions::import(&broker, vhost, request.json, request.dry_run)).await?;
-            let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
-                kind: it.kind.to_owned(),
-                created: it.created,
-                updated: it.updated,
-                unchanged: it.unchanged,
-                skipped: it.skipped,
+        let (addresses, broker) = (Addresses::of(&request), Caller::broker(&request)?);
+        let change = match request.get_ref().dry_run {
+            true => "import definitions (dry run)",
+            false => "import definitions",
+        };
+        // Before the vhost is checked, so that this refusal is logged whichever vhost the call names.
+        if let Err(refused) = broker.require_role(Role::Admin) {
+            return respond(broker.audited(change, async { Err(refused) }).await, &addresses);
+        }
+        let vhost = match Caller::in_vhost(&request).await {
+            Ok((_, vhost)) => vhost,
+            Err(status) if status.code() == Code::Unavailable => return Err(status),
+            Err(status) => {
+                let refused = async { Err::<(), _>(invalid("vhost", status.message())) };
+                let _ = broker.audited(change, refused).await;
+                return Err(status);
+            }
+        };
+        let request = request.into_inner();
+        let import = Box::pin(definitions::import(&broker, vhost, request.json, request.dry_run));
+        let response = broker
+            .audited(change, import)
+            .await
+            .map(|Report { counts, notes }| {
+                let counts = counts.into_iter().map(|it| v1::DefinitionCounts {
+                    kind: it.kind.to_owned(),
+                    created: it.created,
+                    updated: it.updated,
+                    unchanged: it.unchanged,
+                    skipped: it.skipped,
+                });
+                v1::ImportDefinitionsResponse {
+                    counts: counts.collect(),
+                    notes,
+                }
             });
-            Ok(v1::ImportDefinitionsResponse {
-                counts: counts.collect(),
-                notes,
-            })
-        })
-        .await
+        respond(response, &addresses)
     }
 
     async fn export_definitions(
@@ -228,6 +257,30 @@ impl v1::admin_server::Admin for Service {
         self.answer_without_vhost(request, |broker, _| async move {
             let Exported { json, notes } = Box::pin(definitions::export(&broker)).await?;
             Ok(v1::ExportDefinitionsResponse { json, notes })
+        })
+        .await
+    }
+}
+
+impl Service {
+    /// Runs an administrative change. The handle writes the audit line of a well-formed change, and this writes that of a
+    /// malformed one.
+    async fn change<R, T, F>(
+        &self,
+        what: &str,
+        request: Request<R>,
+        call: impl FnOnce(Broker, R) -> F,
+    ) -> Answer<T>
+    where
+        F: Future<Output = Result<T, BrokerError>>,
+    {
+        self.answer_without_vhost(request, |broker, request| async move {
+            match call(broker.clone(), request).await {
+                Err(malformed @ BrokerError::Invalid { .. }) => {
+                    broker.audited(what, async { Err(malformed) }).await
+                }
+                result => result,
+            }
         })
         .await
     }

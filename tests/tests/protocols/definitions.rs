@@ -179,3 +179,37 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_default_exchange_and_exclusive_queues_are_skipped() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let (_connection, channel) = nodes.amqp.channel(0).await?;
+    let exclusive = lapin::options::QueueDeclareOptions {
+        exclusive: true,
+        ..Default::default()
+    };
+    channel
+        .queue_declare("private".into(), exclusive, table([]))
+        .await?;
+    let binding = |source, kind, destination, key| json!({ "source": source, "destination_type": kind, "destination": destination, "routing_key": key });
+    let file = json!({
+        "exchanges": [{ "name": "amq.default", "type": "fanout" }],
+        "queues": [{ "name": "jobs" }, { "name": "private", "durable": false }],
+        "bindings": [
+            binding("", "queue", "jobs", "jobs"),
+            binding("", "queue", "jobs", "other"),
+            binding("amq.default", "exchange", "amq.fanout", "amq.fanout"),
+            binding("amq.fanout", "exchange", "", ""),
+            binding("amq.fanout", "queue", "private", ""),
+        ],
+    });
+    for query in ["?dry_run=true", ""] {
+        let report = import(&nodes, query, &file).await?;
+        let totals = ["created", "unchanged", "skipped"].map(|outcome| total(&report, outcome));
+        assert_eq!(totals, [1, 1, 6], "{report}");
+        let notes = report["notes"].to_string();
+        let counts = ["cannot be bound", "is exclusive"].map(|part| notes.matches(part).count());
+        assert_eq!(counts, [3, 2], "{notes}");
+    }
+    Ok(())
+}

@@ -7,7 +7,7 @@ use quorate_client::{Client, Reason, Role};
 use quorate_test_cluster::Cluster;
 use quorate_tests::{harm, program};
 
-use super::{PASSWORD, log, logged, login, reason, secured, user};
+use super::{PASSWORD, log, logged, login, permissions, reason, secured, user};
 use crate::amqp::{AmqpCluster, PATIENCE, consume, next};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -230,5 +230,43 @@ async fn whoever_can_start_a_node_can_get_back_in() -> Result<()> {
     root.add_user("second", None, Role::Admin).await?;
     let old = login("root").endpoints(cluster.endpoints()).connect_lazy()?;
     assert_eq!(reason(old.describe_access().await)?, Reason::LoginRefused);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn imports_and_malformed_changes_have_audit_lines_when_they_are_refused() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let nodes = &cluster.nodes;
+    let ann = user(nodes, &root, "ann", [".*"; 3]).await?;
+    root.add_user("outsider", Some(PASSWORD), Role::User).await?;
+    let outsider = login("outsider").endpoints(nodes.endpoints()).connect().await?;
+    for (client, expected) in [
+        (&ann, Reason::AccessRefused),
+        (&outsider, Reason::AccessRefused),
+        (&root, Reason::InvalidArgument),
+    ] {
+        assert_eq!(
+            reason(client.import_definitions("not JSON", false).await)?,
+            expected
+        );
+    }
+    reason(ann.add_user("a:b", None, Role::Admin).await)?;
+    reason(ann.set_permissions("ann", "/", Some(permissions(["("; 3]))).await)?;
+    reason(ann.declare_vhost("").await)?;
+    logged(nodes, 0, "add a vhost").await?;
+    let log = log(nodes, 0);
+    for (user, change) in [
+        ("ann", "import definitions"),
+        ("outsider", "import definitions"),
+        ("root", "import definitions"),
+        ("ann", "add or change a user"),
+        ("ann", "set permissions"),
+    ] {
+        let parts = ["quorate::audit", &format!("user={user:?}"), change];
+        let lines = log
+            .lines()
+            .filter(|line| parts.iter().all(|part| line.contains(part)));
+        assert_eq!(lines.count(), 1, "{parts:?} in {log}");
+    }
     Ok(())
 }

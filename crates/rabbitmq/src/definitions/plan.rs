@@ -12,7 +12,7 @@ use quorate_node::types::{
 use super::format::{self, Arguments, DestinationType, field_table, is_empty};
 use super::topology::Topology;
 use crate::arguments::{self, ExchangeFlags, Invalid, WITHOUT_EFFECT};
-use crate::exchanges::{self, RESERVED_PREFIX};
+use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 
 pub(super) enum Change {
     Vhost(VhostName),
@@ -182,6 +182,7 @@ impl Planner {
             is_read(name) || WITHOUT_EFFECT.contains(&name)
         });
         if let Some(known) = self.topology.queues.get(&name) {
+            check_shared(&name, known)?;
             return equivalent(&known.conflicts(&patch));
         }
         let settings = Settings::default().patched(&patch);
@@ -204,14 +205,22 @@ impl Planner {
         let (source, kind) = exchange(&given.source)?;
         let destination = match given.destination_type {
             DestinationType::Exchange => Destination::Exchange(exchange(&given.destination)?.0),
-            DestinationType::Queue => match QueueName::in_vhost(&vhost, &given.destination)? {
-                queue if self.topology.queues.contains_key(&queue) => Destination::Queue(queue),
-                queue => return Err(missing("queue", &queue)),
-            },
+            DestinationType::Queue => {
+                let queue = QueueName::in_vhost(&vhost, &given.destination)?;
+                let known = self.topology.queues.get(&queue);
+                check_shared(&queue, known.ok_or_else(|| missing("queue", &queue))?)?;
+                Destination::Queue(queue)
+            }
         };
-        if given.source.is_empty() && given.routing_key == given.destination {
+        let is_default = |exchange: &ExchangeName| exchange.as_str() == DEFAULT_EXCHANGE;
+        match &destination {
             // The default exchange routes by queue name without a binding.
-            return Ok(None);
+            Destination::Queue(_) if is_default(&source) && given.routing_key == given.destination => {
+                return Ok(None);
+            }
+            Destination::Queue(_) if !is_default(&source) => {}
+            Destination::Exchange(to) if !is_default(&source) && !is_default(to) => {}
+            _ => return Err(Invalid("the default exchange cannot be bound".to_owned())),
         }
         let headers = arguments::header_match(&field_table(&given.arguments), Some(kind))?;
         let binding = Binding {
@@ -254,6 +263,15 @@ impl Planner {
         let unknown = arguments.keys().filter(|name| !is_known(name));
         self.ignored
             .extend(unknown.map(|name| format!("the argument {name} is ignored")));
+    }
+}
+
+fn check_shared(queue: &QueueName, settings: &Settings) -> Result<(), Invalid> {
+    match settings.owner {
+        None => Ok(()),
+        Some(_) => Err(Invalid(format!(
+            "the queue '{queue}' is exclusive to a connection"
+        ))),
     }
 }
 
