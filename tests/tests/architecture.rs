@@ -119,6 +119,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-cli",
             "quorate-load",
             "quorate-values",
+            "quorate-tls",
             "quorate-test-cluster",
         ],
     ),

@@ -1,14 +1,14 @@
 //! `quorate tls init`: creates a CA and issues certificates for nodes and clients.
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anstream::println;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -52,16 +52,26 @@ pub(crate) fn run(TlsCommand::Init(args): TlsCommand) -> Result<(), Fatal> {
     let wanted = wanted(&args).map_err(|error| Fatal::usage(format!("{error:#}")))?;
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
     created.with_context(|| format!("create {}", args.dir.display()))?;
-    let ca = ca(&args.dir)?;
+    let (ca, ca_file) = (ca(&args.dir)?, args.dir.join("ca.pem"));
     for (name, params) in &wanted {
         let file = args.dir.join(format!("{name}.pem"));
         if file.exists() && !args.renew {
-            println!("kept {}", file.display());
+            match read(&file).and_then(|kept| verify(&kept, &ca_file)) {
+                Ok(()) => println!("kept {}", file.display()),
+                Err(error) => println!("kept {}, but {error:#}; --renew replaces it", file.display()),
+            }
             continue;
         }
+        if !args.renew {
+            check_no_key(&args.dir, name)?;
+        }
         let key = KeyPair::generate().context("make a key")?;
-        let certificate = params.signed_by(&key, &ca).context("sign a certificate")?;
-        write_pair(&args.dir, name, &certificate.pem(), &key)?;
+        let certificate = params.signed_by(&key, &ca).context("sign a certificate")?.pem();
+        verify(certificate.as_bytes(), &ca_file).context(
+            "ca.pem and ca.key are not a CA that `quorate tls init` created. Issue certificates with the tools of that CA, or \
+             use another --dir",
+        )?;
+        write_pair(&args.dir, name, &certificate, &key)?;
     }
     println!("A node needs ca.pem and its own two files; a client needs ca.pem. Keep ca.key off the nodes.");
     Ok(())
@@ -127,6 +137,7 @@ fn ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
             .with_context(|| format!("read {}, which signs new certificates", key_file.display()))?;
         KeyPair::from_pem(&pem).with_context(|| format!("read {}", key_file.display()))?
     } else {
+        check_no_key(dir, "ca")?;
         KeyPair::generate().context("make a key")?
     };
     // The name follows from the key, so it is the same in a later run and differs between clusters.
@@ -144,6 +155,28 @@ fn ca(dir: &Path) -> Result<Issuer<'static, KeyPair>> {
         write_pair(dir, "ca", &params.self_signed(&key)?.pem(), &key)?;
     }
     Ok(Issuer::new(params, key))
+}
+
+/// A key without a certificate is not from a complete run, and may be the operator's only copy.
+fn check_no_key(dir: &Path, name: &str) -> Result<()> {
+    let file = dir.join(format!("{name}.key"));
+    ensure!(
+        !file.exists(),
+        "{} exists without {name}.pem; move it away, or use another --dir",
+        file.display()
+    );
+    Ok(())
+}
+
+/// Verifies a certificate as a node would. Those of nodes are valid for clients too.
+fn verify(certificate: &[u8], ca_file: &Path) -> Result<()> {
+    let verified =
+        quorate_tls::roots(&read(ca_file)?).and_then(|roots| quorate_tls::verify_client(certificate, roots));
+    verified.map_err(|cause| anyhow!("{} does not verify the certificate: {cause}", ca_file.display()))
+}
+
+fn read(file: &Path) -> Result<Vec<u8>> {
+    fs::read(file).with_context(|| format!("read {}", file.display()))
 }
 
 fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams> {
@@ -172,7 +205,13 @@ fn write_pair(dir: &Path, name: &str, certificate: &str, key: &KeyPair) -> Resul
             .mode(mode)
             .open(&file);
         opened
-            .and_then(|mut opened| opened.write_all(text.as_bytes()))
+            .and_then(|mut opened| {
+                // The mode above applies only to a new file. Not every file system has modes.
+                if ending == "key" {
+                    let _ = opened.set_permissions(Permissions::from_mode(mode));
+                }
+                opened.write_all(text.as_bytes())
+            })
             .with_context(|| format!("write {}", file.display()))?;
         println!("wrote {}", file.display());
     }

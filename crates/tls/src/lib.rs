@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription as Alert, CertificateError, ClientConfig, Error, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -64,6 +65,19 @@ pub fn identity(chain: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, String> {
         }
         Err(error) => Err(error.to_string()),
     }
+}
+
+/// Checks that a CA of `roots` has signed a certificate chain in PEM, and that it is now valid for a client.
+///
+/// # Errors
+///
+/// The cause, if not.
+pub fn verify_client(chain: &[u8], roots: RootCertStore) -> Result<(), String> {
+    let chain = certificates(chain)?;
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider()).build();
+    let verifier = verifier.map_err(|error| error.to_string())?;
+    let verified = verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+    verified.map(drop).map_err(|error| error.to_string())
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {

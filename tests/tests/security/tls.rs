@@ -318,3 +318,33 @@ async fn tls_to_a_plain_port_is_named_by_both_sides() -> Result<()> {
     );
     logged(&cluster, 0, "a TLS handshake on a plain-text port").await
 }
+
+#[test]
+fn tls_init_refuses_a_ca_that_it_did_not_create_and_keeps_its_files() -> Result<()> {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let key = KeyPair::generate()?;
+    let own = (
+        params.self_signed(&key)?.pem().into_bytes(),
+        key.serialize_pem().into_bytes(),
+    );
+    let files = Files::new()?;
+    let created = (files.read("ca.pem"), files.read("ca.key"));
+    let init =
+        |code| program::at("", &["tls", "init", "localhost", "new", "--dir", &files.path("")])?.exits(code);
+    for (certificate, key) in [(Some(&own.0), &own.1), (Some(&created.0), &own.1), (None, &own.1)] {
+        match certificate {
+            Some(certificate) => fs::write(files.path("ca.pem"), certificate)?,
+            None => fs::remove_file(files.path("ca.pem"))?,
+        }
+        fs::write(files.path("ca.key"), key)?;
+        assert!(init(1)?.error.contains("another --dir"));
+        assert_eq!(&files.read("ca.key"), key);
+        assert!(!fs::exists(files.path("new.key"))? && !fs::exists(files.path("new.pem"))?);
+    }
+    // While the CA is being changed, ca.pem holds both.
+    fs::write(files.path("ca.pem"), [own.0, created.0].concat())?;
+    fs::write(files.path("ca.key"), created.1)?;
+    assert!(init(0)?.output.contains("new.pem"));
+    Ok(())
+}
