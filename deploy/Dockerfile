@@ -42,7 +42,7 @@ FROM ${RUNTIME_IMAGE}
 # A fixed id, so that a volume keeps its owner from one image to the next.
 RUN groupadd --system --gid 10001 quorate \
  && useradd --system --uid 10001 --gid quorate --no-create-home --home-dir /var/lib/quorate quorate \
- && install -d -o quorate -g quorate -m 0750 /var/lib/quorate
+ && install -d -o quorate -g quorate -m 0700 /var/lib/quorate
 COPY --from=build /quorate /usr/local/bin/quorate
 USER quorate
 WORKDIR /var/lib/quorate

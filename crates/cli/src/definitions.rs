@@ -138,7 +138,14 @@ async fn export(file: &Path, context: &Context) -> Result<(), Failure> {
         .create(true)
         .truncate(true)
         .open(file)
-        .and_then(|mut file| file.write_all(content.as_bytes()));
+        .and_then(|mut file| {
+            // The mode above applies only to a new file. One of another user keeps its mode, and so does a device.
+            #[cfg(unix)]
+            if file.metadata()?.is_file() {
+                let _ = file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o600));
+            }
+            file.write_all(content.as_bytes())
+        });
     written.map_err(Failure::io(format!("write {}", file.display())))?;
     context.output.show(
         || json!({ "file": file.to_string_lossy(), "notes": definitions.notes }),

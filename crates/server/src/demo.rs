@@ -198,7 +198,7 @@ fn shape(args: &DemoArgs) -> Result<Shape, Fatal> {
 
 fn kept_directory() -> anyhow::Result<PathBuf> {
     let directory = std::env::temp_dir().join(format!("quorate-demo-{}", std::process::id()));
-    std::fs::create_dir(&directory)?;
+    std::os::unix::fs::DirBuilderExt::mode(&mut std::fs::DirBuilder::new(), 0o700).create(&directory)?;
     Ok(directory)
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 #[cfg(target_os = "linux")]
@@ -81,6 +81,18 @@ pub(crate) fn create_dir(dir: &Path) -> Result<(), StorageError> {
             Err(StorageError::io(format!("create {}", dir.display()))(error))
         }
         _ => sync_parent(dir),
+    }
+}
+
+/// Takes all access to a directory from its group and from others, if this process owns it. A failure is only logged,
+/// because not every file system has modes.
+pub(crate) fn make_private(dir: &Path) {
+    let Ok(metadata) = fs::metadata(dir) else { return };
+    if metadata.uid() == nix::unistd::geteuid().as_raw()
+        && metadata.mode() & 0o077 != 0
+        && let Err(error) = fs::set_permissions(dir, fs::Permissions::from_mode(metadata.mode() & 0o7700))
+    {
+        tracing::warn!(dir = %dir.display(), %error, "other users may be able to read this directory");
     }
 }
 

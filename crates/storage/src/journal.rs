@@ -342,6 +342,7 @@ impl Shared {
     /// Indexes the directory, and removes unsynced and invalid chunks.
     fn load(&self) -> Result<(), StorageError> {
         files::create_dir(&self.dir)?;
+        files::make_private(&self.dir);
         for name in files::names(&self.dir)? {
             let path = self.dir.join(&name);
             if !name.ends_with(".chunk") {

@@ -61,6 +61,10 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     }
 
     // All checks passed: from here on the directory is written to.
+    // The top directory may be a mount point that belongs to another user.
+    for dir in [&paths.dir, &paths.data, &paths.journal] {
+        files::make_private(dir);
+    }
     clean_up(&paths)?;
     contents.clean_up()?;
     let identity = begin_run(&*log, &recovered, &recovered_meta, created)?;

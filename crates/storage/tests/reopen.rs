@@ -2,6 +2,10 @@
 
 mod common;
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
 use common::{Acks, append, indexes, on_each_engine, record, with};
 use quorate_storage::{LogEngine, Options, StorageError, Store};
 use tempfile::tempdir;
@@ -13,6 +17,7 @@ on_each_engine!(
     a_purge_survives_a_restart_and_goes_on_after_it,
     entries_of_every_size,
     a_closed_store_refuses,
+    only_its_owner_can_enter_a_data_directory,
     a_callback_may_drop_the_last_handle,
 );
 
@@ -224,4 +229,24 @@ fn a_directory_keeps_its_engine_and_its_identity_file() {
             assert_eq!(identity(), before);
         }
     }
+}
+
+fn only_its_owner_can_enter_a_data_directory(engine: LogEngine) {
+    let mode = |dir: &Path| fs::metadata(dir).unwrap().permissions().mode() & 0o777;
+    let open_to_all = |dir: &Path| fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
+    let parent = tempdir().unwrap();
+    let (dir, data) = (parent.path().join("node"), parent.path().join("node/data"));
+    open_to_all(parent.path());
+    for state in ["new", "existing"] {
+        Store::open(&dir, with(engine)).unwrap().close().unwrap();
+        assert_eq!([mode(&dir), mode(&data)], [0o700; 2], "{state}");
+        open_to_all(&dir);
+        open_to_all(&data);
+    }
+    assert!(Store::open(parent.path(), with(engine)).is_err());
+    assert_eq!(
+        mode(parent.path()),
+        0o755,
+        "a directory that is refused stays as it is"
+    );
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -104,12 +105,14 @@ impl Builder {
         let binary = self.binary.clone().map_or_else(binary::find, Ok)?;
         let directory = match &self.data_dir {
             Some(path) => {
-                fs::create_dir_all(path).with_context(|| format!("create {}", path.display()))?;
+                let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+                created.with_context(|| format!("create {}", path.display()))?;
                 Directory::Kept(path.canonicalize().context("find the data directory")?)
             }
             None => Directory::Temporary(
                 tempfile::Builder::new()
                     .prefix("quorate-")
+                    .permissions(fs::Permissions::from_mode(0o700))
                     .tempdir()
                     .context("create a temporary directory")?,
             ),
