@@ -77,6 +77,7 @@ mod worker;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use futures_util::future::BoxFuture;
 use quorate_json as json;
 
 use exit::Failure;
@@ -160,19 +161,24 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
     ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
 
-/// Executes a command, reports any failure, and returns the exit code. Must be called within a Tokio runtime.
-pub async fn run(mut command: Command) -> ExitCode {
-    if let Command::User(args) = &mut command {
-        args.take_lone_password();
-    }
-    let context = match Context::new(command.options()) {
-        Ok(context) => context,
-        Err(failure) => return failure.report(command.options().json, None),
-    };
-    match command.carry_out(&context).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(context.output.is_json(), context.vhost.as_deref()),
-    }
+/// Executes a command, reports any failure, and returns the exit code. Must be awaited within a Tokio runtime.
+///
+/// The future is boxed so that the commands are compiled in this crate, not in the one that awaits it.
+#[inline(never)]
+pub fn run(mut command: Command) -> BoxFuture<'static, ExitCode> {
+    Box::pin(async move {
+        if let Command::User(args) = &mut command {
+            args.take_lone_password();
+        }
+        let context = match Context::new(command.options()) {
+            Ok(context) => context,
+            Err(failure) => return failure.report(command.options().json, None),
+        };
+        match command.carry_out(&context).await {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(failure) => failure.report(context.output.is_json(), context.vhost.as_deref()),
+        }
+    })
 }
 
 impl Command {

@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_proto::v1;
 use quorate_proto::v1::cluster_client::ClusterClient;
-use tonic::{Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
-use crate::call::{Call, Effect};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::failure::Failure;
+use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::Link;
 
 /// A backup file streamed from the leader; see [`Cluster::backup`].
@@ -55,34 +56,52 @@ impl Backup {
     ///
     /// Fails if the transfer is interrupted. Discard the chunks received so far.
     pub async fn next(&mut self) -> Result<Option<BackupPart>> {
-        let cause = match tokio::time::timeout(self.timeout, self.parts.message()).await {
-            Ok(Ok(part)) => {
-                return Ok(part.map(|part| BackupPart {
-                    data: part.data,
-                    index: part.index,
-                    estimated_bytes: part.estimated_bytes,
-                }));
-            }
-            Ok(Err(status)) => match Failure::from_status(&status) {
-                Failure::Retryable(hint) => hint.cause,
-                Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
-                    refusal.to_string()
+        self.read_part().await
+    }
+
+    #[inline(never)]
+    fn read_part(&mut self) -> BoxFuture<'_, Result<Option<BackupPart>>> {
+        Box::pin(async move {
+            let cause = match tokio::time::timeout(self.timeout, self.parts.message()).await {
+                Ok(Ok(part)) => {
+                    return Ok(part.map(|part| BackupPart {
+                        data: part.data,
+                        index: part.index,
+                        estimated_bytes: part.estimated_bytes,
+                    }));
                 }
-            },
-            Err(_) => "no answer in time".to_owned(),
-        };
-        Err(Error::no_leader(format!("the backup was interrupted: {cause}")))
+                Ok(Err(status)) => match Failure::from_status(&status) {
+                    Failure::Retryable(hint) => hint.cause,
+                    Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
+                        refusal.to_string()
+                    }
+                },
+                Err(_) => "no answer in time".to_owned(),
+            };
+            Err(Error::no_leader(format!("the backup was interrupted: {cause}")))
+        })
     }
 }
 
 impl Call for v1::BackupRequest {
     type Answer = Streaming<v1::BackupResponse>;
-    const ACTION: &'static str = "backup";
-    const EFFECT: Effect = Effect::None;
+}
 
-    async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-        ClusterClient::new(link.channel.clone())
-            .backup(link.request(self))
-            .await
+impl Method for v1::BackupRequest {
+    fn action(&self) -> &'static str {
+        "backup"
+    }
+
+    fn effect(&self) -> Effect {
+        Effect::None
+    }
+
+    #[inline(never)]
+    fn send<'a>(&self, link: &'a Link, _: Option<v1::RequestId>) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
+        let request = link.request(*self);
+        Box::pin(async move {
+            let parts = ClusterClient::new(link.channel.clone()).backup(request).await?;
+            Ok(Box::new(parts.into_inner()) as AnyAnswer)
+        })
     }
 }

@@ -7,13 +7,13 @@ use futures_util::Stream;
 use quorate_proto::v1;
 use quorate_proto::v1::message_selector::Selector as WireSelector;
 
-use crate::call::Call;
 use crate::client::Client;
 use crate::config::bare;
 use crate::delivery::DeadLetterInfo;
 use crate::error::Result;
 use crate::filter::MessageFilter;
 use crate::message::{given, nonzero};
+use crate::method::Call;
 use crate::pages::pages;
 use crate::state::MessageState;
 

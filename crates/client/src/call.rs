@@ -1,17 +1,17 @@
 //! Unary calls and their retry loop.
+//!
+//! An `async fn` is compiled again in every crate that awaits it. So the generic functions here only convert
+//! types, and the work is in non-generic functions that return a boxed future.
 
 use std::time::Duration;
 
-use quorate_proto::v1;
-use quorate_proto::v1::admin_client::AdminClient;
-use quorate_proto::v1::broker_client::BrokerClient;
-use quorate_proto::v1::cluster_client::ClusterClient;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Response, Status};
 
-use crate::config::{ANSWER_BYTES_MAX, Config};
+use crate::config::Config;
 use crate::error::{CallTarget, Error, Result};
 use crate::failure::{Failure, RetryHint};
+use crate::method::{AnyAnswer, Call, Effect, Method};
 use crate::pool::{Link, Pool};
 use crate::request_id::{PendingRequest, RequestId, RequestIds};
 use crate::retry_policy::RetryPolicy;
@@ -25,30 +25,6 @@ pub(crate) struct Caller {
     /// A separate client id for long polls. Under the shared id, one pending long poll would force the broker
     /// to retain the outcomes of all later requests.
     waiting_ids: RequestIds,
-}
-
-/// A unary API method, implemented on its request type.
-pub(crate) trait Call: Clone + Send {
-    type Answer: Send;
-    /// The name of the call in [`Error::Unknown`].
-    const ACTION: &'static str;
-    const EFFECT: Effect;
-    /// Sets the request id. Only used for [`Effect::Repeatable`].
-    fn identify(&mut self, _id: v1::RequestId) {}
-    fn send(self, link: &Link) -> impl Future<Output = Result<Response<Self::Answer>, Status>> + Send;
-}
-
-/// A call's effect on the cluster, which decides whether it can be retried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
-    /// No effect on replicated state: always safe to retry.
-    None,
-    /// Has a request id: retried with the same id.
-    Repeatable,
-    /// It has no request id, and applying it twice has the effect of applying it once.
-    Idempotent,
-    /// Has no request id: not retried once it may have been applied.
-    Once,
 }
 
 /// Timeouts of one call.
@@ -84,18 +60,46 @@ impl Caller {
         call: C,
         limits: Limits,
     ) -> Result<(C::Answer, Option<RequestId>)> {
-        let mut pending_request = self.pending_request::<C>(limits).await?;
-        let answer = self.attempts(call, limits, &mut pending_request).await;
-        let id = pending_request.map(|pending_request| RequestId::from(pending_request.id()));
-        match (answer, id) {
-            (Ok(answer), id) => Ok((answer, id)),
-            (Err(error), Some(id)) => Err(error.of(id)),
-            (Err(error), None) => Err(error),
-        }
+        let (answer, id) = self.on_leader(&call, limits).await?;
+        Ok((C::answer(answer), id))
     }
 
-    async fn pending_request<C: Call>(&self, limits: Limits) -> Result<Option<PendingRequest>> {
-        match C::EFFECT {
+    /// Calls one node, leader or not, with `patience` as the timeout. Only for calls that change no
+    /// replicated state.
+    pub(crate) async fn call_node<C: Call>(
+        &self,
+        address: &str,
+        call: C,
+        patience: Duration,
+    ) -> Result<C::Answer> {
+        Ok(C::answer(self.on_node(address, &call, patience).await?))
+    }
+
+    /// Tries the known nodes in turn until one responds. For calls that any node can serve.
+    pub(crate) async fn call_any<C: Call>(&self, call: C) -> Result<C::Answer> {
+        Ok(C::answer(self.on_any_node(&call).await?))
+    }
+
+    #[inline(never)]
+    fn on_leader<'a>(
+        &'a self,
+        call: &'a dyn Method,
+        limits: Limits,
+    ) -> BoxFuture<'a, Result<(AnyAnswer, Option<RequestId>)>> {
+        Box::pin(async move {
+            let mut pending_request = self.pending_request(call.effect(), limits).await?;
+            let answer = self.attempts(call, limits, &mut pending_request).await;
+            let id = pending_request.map(|pending_request| RequestId::from(pending_request.id()));
+            match (answer, id) {
+                (Ok(answer), id) => Ok((answer, id)),
+                (Err(error), Some(id)) => Err(error.of(id)),
+                (Err(error), None) => Err(error),
+            }
+        })
+    }
+
+    async fn pending_request(&self, effect: Effect, limits: Limits) -> Result<Option<PendingRequest>> {
+        match effect {
             Effect::Repeatable => match timeout_at(limits.deadline, self.ids(limits).begin()).await {
                 Ok(pending_request) => Ok(Some(pending_request)),
                 Err(_) => {
@@ -107,13 +111,13 @@ impl Caller {
         }
     }
 
-    async fn attempts<C: Call>(
+    async fn attempts(
         &self,
-        mut call: C,
+        call: &dyn Method,
         limits: Limits,
         pending_request: &mut Option<PendingRequest>,
-    ) -> Result<C::Answer> {
-        let mut retry_state = RetryState::new::<C>(&self.config, limits);
+    ) -> Result<AnyAnswer> {
+        let mut retry_state = RetryState::new(call, &self.config, limits);
         loop {
             let link = match timeout_at(limits.deadline, self.pool.leader()).await {
                 Ok(Ok(link)) => link,
@@ -123,11 +127,9 @@ impl Caller {
                 }
                 Err(_) => return Err(retry_state.out_of_time()),
             };
-            if let Some(pending_request) = pending_request.as_ref() {
-                call.identify(pending_request.id());
-            }
-            let failure = match timeout_at(retry_state.attempt_ends(&link), call.clone().send(&link)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            let id = pending_request.as_ref().map(PendingRequest::id);
+            let failure = match timeout_at(retry_state.attempt_ends(&link), call.send(&link, id)).await {
+                Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => Failure::from_status(&status),
                 Err(_) => Failure::lost(format!("{} did not answer in time", link.address), true),
             };
@@ -145,54 +147,57 @@ impl Caller {
         }
     }
 
-    /// Calls one node, leader or not, with `patience` as the timeout. Only for calls that change no
-    /// replicated state.
-    pub(crate) async fn call_node<C: Call>(
-        &self,
-        address: &str,
-        call: C,
+    #[inline(never)]
+    fn on_node<'a>(
+        &'a self,
+        address: &'a str,
+        call: &'a dyn Method,
         patience: Duration,
-    ) -> Result<C::Answer> {
-        debug_assert_eq!(C::EFFECT, Effect::None);
-        let unreachable = |cause: String| Error::Unreachable {
-            who: CallTarget::Node(address.to_owned()),
-            cause,
-            request_id: None,
-        };
-        let ask = async {
-            let link = self.pool.link(address).await.map_err(unreachable)?;
-            match call.send(&link).await {
-                Ok(answer) => Ok(answer.into_inner()),
-                Err(status) => Err(match Failure::from_status(&status) {
-                    Failure::Final(refusal) | Failure::Forgotten(refusal) | Failure::SessionLost(refusal) => {
-                        refusal.into()
-                    }
-                    Failure::Retryable(hint) => unreachable(hint.cause),
-                }),
-            }
-        };
-        timeout(patience, ask)
-            .await
-            .unwrap_or_else(|_| Err(unreachable("no answer in time".to_owned())))
+    ) -> BoxFuture<'a, Result<AnyAnswer>> {
+        Box::pin(async move {
+            debug_assert_eq!(call.effect(), Effect::None);
+            let unreachable = |cause: String| Error::Unreachable {
+                who: CallTarget::Node(address.to_owned()),
+                cause,
+                request_id: None,
+            };
+            let ask = async {
+                let link = self.pool.link(address).await.map_err(unreachable)?;
+                match call.send(&link, None).await {
+                    Ok(answer) => Ok(answer),
+                    Err(status) => Err(match Failure::from_status(&status) {
+                        Failure::Final(refusal)
+                        | Failure::Forgotten(refusal)
+                        | Failure::SessionLost(refusal) => refusal.into(),
+                        Failure::Retryable(hint) => unreachable(hint.cause),
+                    }),
+                }
+            };
+            timeout(patience, ask)
+                .await
+                .unwrap_or_else(|_| Err(unreachable("no answer in time".to_owned())))
+        })
     }
 
-    /// Tries the known nodes in turn until one responds. For calls that any node can serve.
-    pub(crate) async fn call_any<C: Call>(&self, call: C) -> Result<C::Answer> {
-        // Each node is tried only once, so it gets twice the attempt timeout.
-        let patience = self.config.attempt_timeout * 2;
-        let mut causes = Vec::new();
-        for address in self.pool.addresses() {
-            let answer = self.call_node(&address, call.clone(), patience).await;
-            match answer {
-                Ok(answer) => return Ok(answer),
-                Err(Error::Unreachable { cause, .. }) => causes.push(format!("{address}: {cause}")),
-                Err(error) => return Err(error),
+    #[inline(never)]
+    fn on_any_node<'a>(&'a self, call: &'a dyn Method) -> BoxFuture<'a, Result<AnyAnswer>> {
+        Box::pin(async move {
+            // Each node is tried only once, so it gets twice the attempt timeout.
+            let patience = self.config.attempt_timeout * 2;
+            let mut causes = Vec::new();
+            for address in self.pool.addresses() {
+                let answer = self.on_node(&address, call, patience).await;
+                match answer {
+                    Ok(answer) => return Ok(answer),
+                    Err(Error::Unreachable { cause, .. }) => causes.push(format!("{address}: {cause}")),
+                    Err(error) => return Err(error),
+                }
             }
-        }
-        Err(Error::Unreachable {
-            who: CallTarget::Any,
-            cause: causes.join("; "),
-            request_id: None,
+            Err(Error::Unreachable {
+                who: CallTarget::Any,
+                cause: causes.join("; "),
+                request_id: None,
+            })
         })
     }
 
@@ -229,10 +234,10 @@ struct RetryState {
 }
 
 impl RetryState {
-    fn new<C: Call>(config: &Config, limits: Limits) -> Self {
+    fn new(call: &dyn Method, config: &Config, limits: Limits) -> Self {
         Self {
-            action: C::ACTION,
-            effect: C::EFFECT,
+            action: call.action(),
+            effect: call.effect(),
             limits,
             retry_policy: RetryPolicy::new(config),
             maybe: false,
@@ -298,108 +303,9 @@ impl RetryState {
     }
 }
 
-/// Returns a broker service client with this crate's response size limit.
-pub(crate) fn broker(link: &Link) -> BrokerClient<tonic::transport::Channel> {
-    BrokerClient::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
-}
-
-fn admin(link: &Link) -> AdminClient<tonic::transport::Channel> {
-    AdminClient::new(link.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
-}
-
-macro_rules! calls {
-    ($service:ident: $($request:ident => $answer:ident, $method:ident, $action:literal, $effect:ident;)*) => {$(
-        impl Call for v1::$request {
-            type Answer = v1::$answer;
-            const ACTION: &'static str = $action;
-            const EFFECT: Effect = Effect::$effect;
-            calls!(@identify $effect);
-            async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-                link.check_vhost().await?;
-                $service(link).$method(link.request(self)).await
-            }
-        }
-    )*};
-    (@identify Repeatable) => {
-        fn identify(&mut self, id: v1::RequestId) {
-            self.request_id = Some(id);
-        }
-    };
-    (@identify $effect:ident) => {};
-}
-
-calls! {
-    broker:
-    DeclareQueueRequest => DeclareQueueResponse, declare_queue, "declare queue", Repeatable;
-    UpdateQueueRequest => UpdateQueueResponse, update_queue, "update queue", Repeatable;
-    DescribeQueueRequest => DescribeQueueResponse, describe_queue, "describe queue", None;
-    ListQueuesRequest => ListQueuesResponse, list_queues, "list queues", None;
-    PurgeQueueRequest => PurgeQueueResponse, purge_queue, "purge queue", Repeatable;
-    PauseQueueRequest => PauseQueueResponse, pause_queue, "pause queue", Repeatable;
-    ExplainQueueRequest => ExplainQueueResponse, explain_queue, "explain queue", None;
-    DeleteQueueRequest => DeleteQueueResponse, delete_queue, "delete queue", Repeatable;
-    DeclareExchangeRequest => DeclareExchangeResponse, declare_exchange, "declare exchange", Repeatable;
-    UpdateExchangeRequest => UpdateExchangeResponse, update_exchange, "update exchange", Repeatable;
-    DeleteExchangeRequest => DeleteExchangeResponse, delete_exchange, "delete exchange", Repeatable;
-    ListExchangesRequest => ListExchangesResponse, list_exchanges, "list exchanges", None;
-    BindRequest => BindResponse, bind, "bind", Repeatable;
-    UnbindRequest => UnbindResponse, unbind, "unbind", Repeatable;
-    PublishRequest => PublishResponse, publish, "publish", Repeatable;
-    LeaseRequest => LeaseResponse, lease, "lease", Repeatable;
-    SettleRequest => SettleResponse, settle, "settle", Repeatable;
-    TransactRequest => TransactResponse, transact, "transact", Repeatable;
-    BrowseRequest => BrowseResponse, browse, "browse", None;
-    GetMessageRequest => GetMessageResponse, get_message, "get message", None;
-    OperateMessagesRequest => OperateMessagesResponse, operate_messages, "operate on messages", Repeatable;
-    RedriveRequest => RedriveResponse, redrive, "redrive", Repeatable;
-    UndoRedriveRequest => UndoRedriveResponse, undo_redrive, "undo redrive", Repeatable;
-    TraceRequest => TraceResponse, trace, "trace", None;
-}
-
-calls! {
-    admin:
-    DeclareVhostRequest => DeclareVhostResponse, declare_vhost, "declare vhost", Repeatable;
-    DeleteVhostRequest => DeleteVhostResponse, delete_vhost, "delete vhost", Repeatable;
-    ListVhostsRequest => ListVhostsResponse, list_vhosts, "list vhosts", None;
-    PutUserRequest => PutUserResponse, put_user, "put user", Repeatable;
-    DeleteUserRequest => DeleteUserResponse, delete_user, "delete user", Repeatable;
-    SetPermissionsRequest => SetPermissionsResponse, set_permissions, "set permissions", Repeatable;
-    CreateTokenRequest => CreateTokenResponse, create_token, "create token", Once;
-    RevokeTokenRequest => RevokeTokenResponse, revoke_token, "revoke token", Repeatable;
-    SetQuotaRequest => SetQuotaResponse, set_quota, "set quota", Repeatable;
-    SetAuthRequest => SetAuthResponse, set_auth, "switch authentication", Repeatable;
-    DescribeAccessRequest => DescribeAccessResponse, describe_access, "describe access", None;
-    ListConnectionsRequest => ListConnectionsResponse, list_connections, "list connections", None;
-    ListConsumersRequest => ListConsumersResponse, list_consumers, "list consumers", None;
-    PreviewRouteRequest => PreviewRouteResponse, preview_route, "preview route", None;
-    ImportDefinitionsRequest => ImportDefinitionsResponse, import_definitions, "import definitions", Idempotent;
-    ExportDefinitionsRequest => ExportDefinitionsResponse, export_definitions, "export definitions", None;
-}
-
-macro_rules! cluster_calls {
-    ($($request:ident => $answer:ident, $method:ident, $action:literal, $effect:ident;)*) => {$(
-        impl Call for v1::$request {
-            type Answer = v1::$answer;
-            const ACTION: &'static str = $action;
-            const EFFECT: Effect = Effect::$effect;
-            async fn send(self, link: &Link) -> Result<Response<Self::Answer>, Status> {
-                ClusterClient::new(link.channel.clone()).$method(link.request(self)).await
-            }
-        }
-    )*};
-}
-
-cluster_calls! {
-    StatusRequest => StatusResponse, status, "status", None;
-    AddNodeRequest => AddNodeResponse, add_node, "add node", Once;
-    RemoveNodeRequest => RemoveNodeResponse, remove_node, "remove node", Once;
-    TransferLeaderRequest => TransferLeaderResponse, transfer_leader, "transfer leader", Once;
-    SnapshotRequest => SnapshotResponse, snapshot, "snapshot", None;
-    UsageRequest => UsageResponse, usage, "usage", None;
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_proto::v1;
     use tonic::transport::Endpoint;
 
     use super::*;
@@ -409,7 +315,7 @@ mod tests {
     async fn an_attempt_that_is_often_repeated_ends_by_the_deadline() {
         let client = Client::builder().endpoint("nobody:1").connect_lazy().unwrap();
         let limits = client.caller.limits(Duration::from_secs(3_600));
-        let mut retry_state = RetryState::new::<v1::StatusRequest>(&client.caller.config, limits);
+        let mut retry_state = RetryState::new(&v1::StatusRequest {}, &client.caller.config, limits);
         let link = Link {
             address: "nobody:1".to_owned(),
             channel: Endpoint::from_static("http://nobody:1").connect_lazy(),

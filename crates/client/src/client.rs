@@ -4,13 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::backoff::Backoff;
-use crate::call::{Call, Caller};
+use crate::call::Caller;
 use crate::config::{Builder, Config};
 use crate::error::{Error, Result};
 use crate::message::{Message, Published};
+use crate::method::Call;
 use crate::random::Random;
 use crate::request_id::RequestId;
 use crate::settle::{QueuedSettlement, SettleBatcher};
@@ -145,26 +147,29 @@ impl Client {
         self.caller.call(call, limits).await
     }
 
-    pub(crate) async fn find_leader(&self) -> Result<()> {
-        let deadline = Instant::now() + self.timeout;
-        let mut backoff = Backoff::new(&self.caller.config);
-        loop {
-            let cause = match self.caller.pool.leader().await {
-                Ok(_) => {
-                    return self
-                        .caller
-                        .pool
-                        .refusal()
-                        .map_or(Ok(()), |refusal| Err(refusal.into()));
+    #[inline(never)]
+    pub(crate) fn find_leader(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.timeout;
+            let mut backoff = Backoff::new(&self.caller.config);
+            loop {
+                let cause = match self.caller.pool.leader().await {
+                    Ok(_) => {
+                        return self
+                            .caller
+                            .pool
+                            .refusal()
+                            .map_or(Ok(()), |refusal| Err(refusal.into()));
+                    }
+                    Err(cause) => cause,
+                };
+                let pause = backoff.pause();
+                if Instant::now() + pause >= deadline {
+                    return Err(Error::no_leader(cause));
                 }
-                Err(cause) => cause,
-            };
-            let pause = backoff.pause();
-            if Instant::now() + pause >= deadline {
-                return Err(Error::no_leader(cause));
+                sleep(pause).await;
             }
-            sleep(pause).await;
-        }
+        })
     }
 
     pub(crate) fn place(&self, order: QueuedSettlement) {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_proto::v1;
 
 use crate::client::Client;
@@ -190,23 +190,30 @@ impl Cluster {
 
     /// Like [`status_all`](Self::status_all), but returns [`NodeDetails`].
     pub async fn details_all(&self) -> Vec<(String, Result<NodeDetails>)> {
-        let mut asked: Vec<String> = self.client.caller.pool.addresses();
-        let mut answers = self.ask(&asked).await;
-        let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-        let told: Vec<String> = known
-            .clone()
-            .flat_map(|status| &status.members)
-            // Skip members that have already responded, possibly at another address.
-            .filter(|member| known.clone().all(|status| status.node_id != member.node_id))
-            .map(|member| bare(&member.client_address).to_owned())
-            .collect();
-        for address in told {
-            if !address.is_empty() && !asked.contains(&address) {
-                answers.extend(self.ask(std::slice::from_ref(&address)).await);
-                asked.push(address);
+        self.ask_all().await
+    }
+
+    #[inline(never)]
+    fn ask_all(&self) -> BoxFuture<'_, Vec<(String, Result<NodeDetails>)>> {
+        Box::pin(async move {
+            let mut asked: Vec<String> = self.client.caller.pool.addresses();
+            let mut answers = self.ask(&asked).await;
+            let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+            let told: Vec<String> = known
+                .clone()
+                .flat_map(|status| &status.members)
+                // Skip members that have already responded, possibly at another address.
+                .filter(|member| known.clone().all(|status| status.node_id != member.node_id))
+                .map(|member| bare(&member.client_address).to_owned())
+                .collect();
+            for address in told {
+                if !address.is_empty() && !asked.contains(&address) {
+                    answers.extend(self.ask(std::slice::from_ref(&address)).await);
+                    asked.push(address);
+                }
             }
-        }
-        answers
+            answers
+        })
     }
 
     async fn ask(&self, addresses: &[String]) -> Vec<(String, Result<NodeDetails>)> {

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::Stream;
+use futures_util::future::BoxFuture;
 use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -149,33 +150,40 @@ impl Consume {
     /// [`Invalid`](crate::Error::Invalid) if the prefetch is out of range. [`Refused`](crate::Error::Refused)
     /// with `QUEUE_NOT_FOUND`, `LIMIT_EXCEEDED` or `INVALID_ARGUMENT`.
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
-    pub async fn open(mut self) -> Result<Consumer> {
-        check_credit(self.open.credit, 1)?;
-        self.open.session = self.client.random().id();
-        let (notices, notices_receiver) = mpsc::unbounded_channel();
-        let (sender, deliveries) = mpsc::unbounded_channel();
-        let (commands, commands_receiver) = mpsc::channel(8);
-        let epoch = Arc::new(AtomicU64::new(0));
-        let deadline = Instant::now() + self.client.timeout();
-        let origin = Arc::new(ConsumerOrigin {
-            client: self.client.clone(),
-            notices,
-        });
-        let mut session = Session::new(
-            self.client,
-            self.open,
-            self.hold_max,
-            origin,
-            Arc::clone(&epoch),
-            sender,
-        );
-        let stream = session.connect(deadline).await?;
-        let task = tokio::spawn(session.run(stream, notices_receiver, commands_receiver));
-        Ok(Consumer {
-            deliveries,
-            commands,
-            epoch,
-            task,
+    pub async fn open(self) -> Result<Consumer> {
+        self.start().await
+    }
+
+    #[inline(never)]
+    fn start(mut self) -> BoxFuture<'static, Result<Consumer>> {
+        Box::pin(async move {
+            check_credit(self.open.credit, 1)?;
+            self.open.session = self.client.random().id();
+            let (notices, notices_receiver) = mpsc::unbounded_channel();
+            let (sender, deliveries) = mpsc::unbounded_channel();
+            let (commands, commands_receiver) = mpsc::channel(8);
+            let epoch = Arc::new(AtomicU64::new(0));
+            let deadline = Instant::now() + self.client.timeout();
+            let origin = Arc::new(ConsumerOrigin {
+                client: self.client.clone(),
+                notices,
+            });
+            let mut session = Session::new(
+                self.client,
+                self.open,
+                self.hold_max,
+                origin,
+                Arc::clone(&epoch),
+                sender,
+            );
+            let stream = session.connect(deadline).await?;
+            let task = tokio::spawn(session.run(stream, notices_receiver, commands_receiver));
+            Ok(Consumer {
+                deliveries,
+                commands,
+                epoch,
+                task,
+            })
         })
     }
 }

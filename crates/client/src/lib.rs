@@ -106,6 +106,7 @@ pub mod idempotent;
 mod lease;
 mod lease_timer;
 mod message;
+mod method;
 mod operate;
 mod pages;
 mod pipeline;

@@ -1,13 +1,13 @@
 //! Paginated listings as streams.
 
-use futures_util::stream;
-use futures_util::{Stream, StreamExt as _};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
 
 use crate::error::Result;
 
 /// Streams the items of all pages, fetching each page on demand. `fetch` takes a page's cursor and returns
 /// its items and the next cursor, or `None` after the last page. The stream ends after the first error.
-pub(crate) fn pages<P, T, F, A>(first: P, fetch: F) -> impl Stream<Item = Result<T>> + Send + Unpin + 'static
+pub(crate) fn pages<P, T, F, A>(first: P, fetch: F) -> BoxStream<'static, Result<T>>
 where
     P: Send + 'static,
     T: Send + 'static,

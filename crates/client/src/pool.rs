@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use quorate_mutants::mutant;
 use quorate_proto::v1;
-use quorate_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
@@ -20,6 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::{Config, bare};
 use crate::error::{CallTarget, Error, Reason, Refusal};
 use crate::failure::{Failure, describe};
+use crate::method::{Call as _, Method as _};
 use crate::vhost::Vhost;
 
 /// How long to wait for a leader of a higher term after a first one was found.
@@ -135,36 +136,37 @@ impl Pool {
     }
 
     /// Requests a node's status.
-    pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, Error> {
-        let unreachable = |cause| Error::Unreachable {
-            who: CallTarget::Node(address.to_owned()),
-            cause,
-            request_id: None,
-        };
-        let ask = async {
-            let link = self.connected(address).await.map_err(unreachable)?;
-            let answer = ClusterClient::new(link.channel.clone())
-                .status(link.request(v1::StatusRequest {}))
-                .await;
+    #[inline(never)]
+    pub(crate) fn status<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<v1::StatusResponse, Error>> {
+        Box::pin(async move {
+            let unreachable = |cause| Error::Unreachable {
+                who: CallTarget::Node(address.to_owned()),
+                cause,
+                request_id: None,
+            };
+            let ask = async {
+                let link = self.connected(address).await.map_err(unreachable)?;
+                let answer = v1::StatusRequest {}.send(&link, None).await;
+                answer
+                    .map(v1::StatusRequest::answer)
+                    .map_err(|status| match Failure::from_status(&status) {
+                        Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
+                        _ if describe(&status).contains(NEEDS_TLS) => unreachable(NEEDS_TLS.to_owned()),
+                        _ => unreachable(describe(&status)),
+                    })
+            };
+            let answer = match timeout(self.config.probe_timeout, ask).await {
+                Ok(answer) => answer,
+                Err(_) => Err(unreachable(format!(
+                    "no answer within {:?}",
+                    self.config.probe_timeout
+                ))),
+            };
+            if answer.is_err() {
+                self.lock().connections.remove(address);
+            }
             answer
-                .map(tonic::Response::into_inner)
-                .map_err(|status| match Failure::from_status(&status) {
-                    Failure::Final(refusal) if refusal.reason == Reason::LoginRefused => refusal.into(),
-                    _ if describe(&status).contains(NEEDS_TLS) => unreachable(NEEDS_TLS.to_owned()),
-                    _ => unreachable(describe(&status)),
-                })
-        };
-        let answer = match timeout(self.config.probe_timeout, ask).await {
-            Ok(answer) => answer,
-            Err(_) => Err(unreachable(format!(
-                "no answer within {:?}",
-                self.config.probe_timeout
-            ))),
-        };
-        if answer.is_err() {
-            self.lock().connections.remove(address);
-        }
-        answer
+        })
     }
 
     /// Returns the login refusal from the last discovery, if no node accepted the client's credentials.

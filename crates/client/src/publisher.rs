@@ -20,11 +20,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::call::broker;
 use crate::client::Client;
 use crate::error::{Error, Reason, Refusal, Result};
 use crate::failure::{Failure, RetryHint};
 use crate::message::{Message, Published};
+use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::request_id::UNANSWERED_MAX;
 use crate::retry_policy::{RetryPolicy, Stall};

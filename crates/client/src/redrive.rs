@@ -203,7 +203,7 @@ impl Redrive {
             handled: 0,
             start: Instant::now(),
         };
-        Box::pin(stream::unfold(progress, Progress::next))
+        stream::unfold(progress, Progress::next).boxed()
     }
 
     fn batch_max(&self, handled: u64) -> u64 {

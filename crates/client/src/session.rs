@@ -15,13 +15,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::call::broker;
 use crate::client::Client;
 use crate::consumer::QueuedDelivery;
 use crate::delivery::{ConsumerOrigin, Delivery, Notice};
 use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::lease_timer::LeaseTimer;
+use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::retry_policy::{RetryPolicy, Stall};
 use crate::settle::{QueuedSettlement, Verdict, results, wire};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_proto::v1;
 use quorate_proto::v1::trace_request::Message as WireTraced;
 
@@ -139,34 +139,40 @@ impl Client {
     /// Fails with the first node's error if no node returns a trace: [`Refused`](crate::Error::Refused) with
     /// `INVALID_ARGUMENT`, or [`Unreachable`](crate::Error::Unreachable).
     pub async fn trace(&self, traced: impl Into<TraceQuery>) -> Result<Trace> {
-        let traced = traced.into();
-        let (addresses, mut failed) = self.nodes_apart().await;
-        let asking = addresses.into_iter().map(|address| {
-            let request = traced.request();
-            async move {
-                let answer = self.trace_at(&address, request).await;
-                (address, answer)
+        self.trace_everywhere(traced.into()).await
+    }
+
+    #[inline(never)]
+    fn trace_everywhere(&self, traced: TraceQuery) -> BoxFuture<'_, Result<Trace>> {
+        Box::pin(async move {
+            let (addresses, mut failed) = self.nodes_apart().await;
+            let asking = addresses.into_iter().map(|address| {
+                let request = traced.request();
+                async move {
+                    let answer = self.trace_at(&address, request).await;
+                    (address, answer)
+                }
+            });
+            let mut node_traces = Vec::new();
+            for (address, answer) in join_all(asking).await {
+                match answer {
+                    Ok(answer) => node_traces.push(NodeTrace { address, answer }),
+                    Err(error) => failed.push((address, error)),
+                }
             }
-        });
-        let mut node_traces = Vec::new();
-        for (address, answer) in join_all(asking).await {
-            match answer {
-                Ok(answer) => node_traces.push(NodeTrace { address, answer }),
-                Err(error) => failed.push((address, error)),
+            if node_traces.is_empty() {
+                let error = failed.into_iter().map(|(_, error)| error).next();
+                return Err(error.unwrap_or_else(|| Error::Unreachable {
+                    who: CallTarget::Any,
+                    cause: "no node is known".to_owned(),
+                    request_id: None,
+                }));
             }
-        }
-        if node_traces.is_empty() {
-            let error = failed.into_iter().map(|(_, error)| error).next();
-            return Err(error.unwrap_or_else(|| Error::Unreachable {
-                who: CallTarget::Any,
-                cause: "no node is known".to_owned(),
-                request_id: None,
-            }));
-        }
-        if !matches!(traced, TraceQuery::MessageId(_)) {
-            self.ask_by_id(&mut node_traces, &mut failed).await;
-        }
-        Ok(merge(node_traces, failed))
+            if !matches!(traced, TraceQuery::MessageId(_)) {
+                self.ask_by_id(&mut node_traces, &mut failed).await;
+            }
+            Ok(merge(node_traces, failed))
+        })
     }
 
     /// Returns one address per responding node, and the errors of the other nodes.

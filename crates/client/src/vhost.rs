@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use quorate_proto::v1;
-use quorate_proto::v1::cluster_client::ClusterClient;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Status};
 
 use crate::failure::status_with;
+use crate::method::{Call as _, Method as _};
 use crate::pool::Link;
 
 pub(crate) const DEFAULT_VHOST: &str = "/";
@@ -37,11 +37,7 @@ impl Vhost {
 
     /// Refuses a node that would ignore the metadata and act on `/`.
     async fn check_support(&self, link: &Link) -> Result<(), Status> {
-        let mut cluster = ClusterClient::new(link.channel.clone());
-        let status = cluster
-            .status(link.request(v1::StatusRequest {}))
-            .await?
-            .into_inner();
+        let status = v1::StatusRequest::answer(v1::StatusRequest {}.send(link, None).await?);
         if status.machine_version_max == 0 {
             let detail = v1::ErrorDetail {
                 reason: v1::Reason::VhostNotFound.into(),
@@ -63,9 +59,7 @@ impl Link {
     /// Checks that the node supports the client's vhost. Call it before each [`request`](Self::request).
     pub(crate) async fn check_vhost(&self) -> Result<(), Status> {
         match &self.vhost {
-            Some(vhost) if !vhost.is_supported.load(Ordering::Relaxed) => {
-                Box::pin(vhost.check_support(self)).await
-            }
+            Some(vhost) if !vhost.is_supported.load(Ordering::Relaxed) => vhost.check_support(self).await,
             _ => Ok(()),
         }
     }

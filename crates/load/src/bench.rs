@@ -11,6 +11,7 @@ use clap::Args;
 use quorate_client::Client;
 use quorate_values::{Size, duration};
 
+use crate::BoxFuture;
 use crate::disk_space;
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
@@ -86,109 +87,112 @@ pub struct BenchArgs {
 /// # Errors
 ///
 /// When the cluster cannot be reached, or the queue is not emptied in time.
-pub async fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> Result<bool> {
-    // Create the plot file first, so that a bad path fails before the run.
-    let plot = args.plot.as_ref().map(|path| {
-        let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
-        anyhow::Ok((path, file))
-    });
-    let plot = plot.transpose()?;
-    let client = cluster.clone().connect().await.context("find the leader")?;
-    let mut clients = vec![client.clone()];
-    for _ in 1..args.connections {
-        clients.push(
-            cluster
-                .clone()
-                .connect()
-                .await
-                .context("open another connection")?,
-        );
-    }
-    let keeps_queue = args.queue.is_some() || args.fill.is_some() || args.drain;
-    let queue = args.queue.clone().unwrap_or_else(|| {
-        if keeps_queue {
-            "bench".to_owned()
-        } else {
-            format!("bench-{:08x}", rand::random::<u32>())
+#[inline(never)]
+pub fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> BoxFuture<'_, Result<bool>> {
+    Box::pin(async move {
+        // Create the plot file first, so that a bad path fails before the run.
+        let plot = args.plot.as_ref().map(|path| {
+            let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
+            anyhow::Ok((path, file))
+        });
+        let plot = plot.transpose()?;
+        let client = cluster.clone().connect().await.context("find the leader")?;
+        let mut clients = vec![client.clone()];
+        for _ in 1..args.connections {
+            clients.push(
+                cluster
+                    .clone()
+                    .connect()
+                    .await
+                    .context("open another connection")?,
+            );
         }
-    });
-    // No attempt limit, so that a message redelivered many times is not dead-lettered and counted as lost.
-    client
-        .declare_queue(queue.as_str())
-        .max_deliveries(0)
-        .send()
-        .await
-        .context("declare the queue")?;
-    let ready = async || {
-        anyhow::Ok(
-            client
-                .describe_queue(queue.as_str())
-                .await
-                .context("describe the queue")?
-                .counts
-                .ready,
-        )
-    };
-    let ready_before = ready().await?;
-
-    let mut bench = Bench {
-        workload: Workload::spread(clients, queue.as_str(), args.shape()),
-        progress: Progress::new(args.json),
-        client: &client,
-        body_bytes: usize::try_from(args.size.0)?,
-        phases: Vec::new(),
-    };
-    match args.fill {
-        None if args.drain => bench.drain(args.drain_timeout).await?,
-        None => bench.steady(args).await?,
-        Some(_) => {
-            bench.fill().await;
-            if args.drain {
-                bench.drain(args.drain_timeout).await?;
+        let keeps_queue = args.queue.is_some() || args.fill.is_some() || args.drain;
+        let queue = args.queue.clone().unwrap_or_else(|| {
+            if keeps_queue {
+                "bench".to_owned()
+            } else {
+                format!("bench-{:08x}", rand::random::<u32>())
             }
-        }
-    }
-    let Bench {
-        workload,
-        progress,
-        phases,
-        ..
-    } = bench;
-    drop(progress);
-    let counts = workload.counts();
-    let problem = workload.problem();
-    let outcome = workload.finish().await;
-    let stays = args.fill.is_some() && !args.drain;
-    let mut checked = outcome.verdict;
-    if stays {
-        // Nothing was consumed, so every confirmed message must be in the queue.
-        checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
-    } else if !keeps_queue {
+        });
+        // No attempt limit, so that a message redelivered many times is not dead-lettered and counted as lost.
         client
-            .delete_queue(queue.as_str())
+            .declare_queue(queue.as_str())
+            .max_deliveries(0)
             .send()
             .await
-            .context("delete the queue")?;
-    }
-    let report = Report {
-        shape: args.shape(),
-        phases,
-        confirm_latency: Latency::of(&outcome.confirm_latency),
-        end_to_end_latency: Latency::of(&outcome.end_to_end),
-        foreign: counts.foreign,
-        problem,
-        checked,
-    };
-    if let Some((path, mut file)) = plot {
-        file.write_all(report.plot().as_bytes())
-            .with_context(|| format!("write {}", path.display()))?;
-    }
-    if args.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        print!("{report}");
-    }
-    Ok(report.checked.is_clean())
+            .context("declare the queue")?;
+        let ready = async || {
+            anyhow::Ok(
+                client
+                    .describe_queue(queue.as_str())
+                    .await
+                    .context("describe the queue")?
+                    .counts
+                    .ready,
+            )
+        };
+        let ready_before = ready().await?;
+
+        let mut bench = Bench {
+            workload: Workload::spread(clients, queue.as_str(), args.shape()),
+            progress: Progress::new(args.json),
+            client: &client,
+            body_bytes: usize::try_from(args.size.0)?,
+            phases: Vec::new(),
+        };
+        match args.fill {
+            None if args.drain => bench.drain(args.drain_timeout).await?,
+            None => bench.steady(args).await?,
+            Some(_) => {
+                bench.fill().await;
+                if args.drain {
+                    bench.drain(args.drain_timeout).await?;
+                }
+            }
+        }
+        let Bench {
+            workload,
+            progress,
+            phases,
+            ..
+        } = bench;
+        drop(progress);
+        let counts = workload.counts();
+        let problem = workload.problem();
+        let outcome = workload.finish().await;
+        let stays = args.fill.is_some() && !args.drain;
+        let mut checked = outcome.verdict;
+        if stays {
+            // Nothing was consumed, so every confirmed message must be in the queue.
+            checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
+        } else if !keeps_queue {
+            client
+                .delete_queue(queue.as_str())
+                .send()
+                .await
+                .context("delete the queue")?;
+        }
+        let report = Report {
+            shape: args.shape(),
+            phases,
+            confirm_latency: Latency::of(&outcome.confirm_latency),
+            end_to_end_latency: Latency::of(&outcome.end_to_end),
+            foreign: counts.foreign,
+            problem,
+            checked,
+        };
+        if let Some((path, mut file)) = plot {
+            file.write_all(report.plot().as_bytes())
+                .with_context(|| format!("write {}", path.display()))?;
+        }
+        if args.json {
+            println!("{}", serde_json::to_string_pretty(&report)?);
+        } else {
+            print!("{report}");
+        }
+        Ok(report.checked.is_clean())
+    })
 }
 
 impl BenchArgs {

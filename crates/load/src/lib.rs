@@ -36,3 +36,6 @@ pub mod workload;
 
 pub use ledger::{Ledger, Verdict};
 pub use workload::{Shape, Workload};
+
+/// A future that is compiled once, in this crate. An `async fn` is compiled again in every crate that awaits it.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -14,6 +14,7 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
+use crate::BoxFuture;
 use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
@@ -247,27 +248,34 @@ impl Workload {
     /// # Errors
     ///
     /// If neither happens within `limit`.
-    pub async fn drain(&self, limit: Duration) -> Result<()> {
-        let give_up = Instant::now() + limit;
-        loop {
-            let Counts {
-                confirmed,
-                acked,
-                foreign,
-                ..
-            } = self.counts();
-            // Check the local counters before querying the broker.
-            if confirmed > 0 && foreign == 0 && acked >= confirmed && self.shared.ledger.outstanding() == 0 {
-                return Ok(());
+    #[inline(never)]
+    pub fn drain(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let give_up = Instant::now() + limit;
+            loop {
+                let Counts {
+                    confirmed,
+                    acked,
+                    foreign,
+                    ..
+                } = self.counts();
+                // Check the local counters before querying the broker.
+                if confirmed > 0
+                    && foreign == 0
+                    && acked >= confirmed
+                    && self.shared.ledger.outstanding() == 0
+                {
+                    return Ok(());
+                }
+                let left = self.left().await;
+                match left {
+                    Ok(0) => return Ok(()),
+                    _ if Instant::now() < give_up => tokio::time::sleep(LOOK_EVERY).await,
+                    Ok(left) => bail!("{left} messages are still in the queue after {limit:?}"),
+                    Err(error) => return Err(error).context("describe the queue"),
+                }
             }
-            let left = self.left().await;
-            match left {
-                Ok(0) => return Ok(()),
-                _ if Instant::now() < give_up => tokio::time::sleep(LOOK_EVERY).await,
-                Ok(left) => bail!("{left} messages are still in the queue after {limit:?}"),
-                Err(error) => return Err(error).context("describe the queue"),
-            }
-        }
+        })
     }
 
     /// Messages that the broker still has for the consumers.
@@ -282,15 +290,18 @@ impl Workload {
     }
 
     /// Stops all tasks and counts the outcomes; see [`Ledger::verdict`].
-    pub async fn finish(mut self) -> Outcome {
-        self.stop.send_replace(Stop::All);
-        while self.publishers.join_next().await.is_some() {}
-        while self.consumers.join_next().await.is_some() {}
-        Outcome {
-            verdict: self.shared.ledger.verdict(),
-            confirm_latency: lock(&self.shared.confirm_latency).clone(),
-            end_to_end: lock(&self.shared.end_to_end).clone(),
-        }
+    #[inline(never)]
+    pub fn finish(mut self) -> BoxFuture<'static, Outcome> {
+        Box::pin(async move {
+            self.stop.send_replace(Stop::All);
+            while self.publishers.join_next().await.is_some() {}
+            while self.consumers.join_next().await.is_some() {}
+            Outcome {
+                verdict: self.shared.ledger.verdict(),
+                confirm_latency: lock(&self.shared.confirm_latency).clone(),
+                end_to_end: lock(&self.shared.end_to_end).clone(),
+            }
+        })
     }
 }
 

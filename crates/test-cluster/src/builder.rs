@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{Cluster, Directory, Node, Ports, binary, local};
+use crate::{BoxFuture, Cluster, Directory, Node, Ports, binary, local};
 
 /// How a cluster is started. See [`Cluster::builder`].
 #[derive(Clone, Debug)]
@@ -90,15 +90,18 @@ impl Builder {
     /// When the binary cannot be found or built, when a node ends while it
     /// starts, or when the cluster is not ready in time; with the end of the
     /// nodes' logs.
-    pub async fn start(self) -> Result<Cluster> {
-        let fixed = self.ports.is_some();
-        for _ in 0..10 {
-            match self.clone().try_start().await {
-                Err(error) if !fixed && error.is::<AddressTaken>() => {}
-                result => return result,
+    #[inline(never)]
+    pub fn start(self) -> BoxFuture<'static, Result<Cluster>> {
+        Box::pin(async move {
+            let fixed = self.ports.is_some();
+            for _ in 0..10 {
+                match self.clone().try_start().await {
+                    Err(error) if !fixed && error.is::<AddressTaken>() => {}
+                    result => return result,
+                }
             }
-        }
-        bail!("ten times the ports that had been free were taken by others")
+            bail!("ten times the ports that had been free were taken by others")
+        })
     }
 
     async fn try_start(self) -> Result<Cluster> {

@@ -51,6 +51,9 @@ pub use ports::{Ports, free_port};
 pub use process::Signaller;
 pub use wait::wait_until;
 
+/// A future that is compiled once, in this crate. An `async fn` is compiled again in every crate that awaits it.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 use process::Process;
 
 /// How long a node may take to listen, and a cluster to have a leader.
@@ -179,21 +182,24 @@ impl Cluster {
     /// # Errors
     ///
     /// When it does not run or does not answer within a second.
-    pub async fn details(&self, node: usize) -> Result<NodeDetails> {
-        ensure!(self.is_running(node), "node {node} does not run");
-        let endpoint = self.endpoint(node);
-        let client = self
-            .builder
-            .client
-            .clone()
-            .endpoint(endpoint.as_str())
-            .probe_timeout(STATUS_LIMIT)
-            .connect_lazy()?;
-        client
-            .cluster()
-            .details_of(&endpoint)
-            .await
-            .with_context(|| format!("status of node {node}"))
+    #[inline(never)]
+    pub fn details(&self, node: usize) -> BoxFuture<'_, Result<NodeDetails>> {
+        Box::pin(async move {
+            ensure!(self.is_running(node), "node {node} does not run");
+            let endpoint = self.endpoint(node);
+            let client = self
+                .builder
+                .client
+                .clone()
+                .endpoint(endpoint.as_str())
+                .probe_timeout(STATUS_LIMIT)
+                .connect_lazy()?;
+            client
+                .cluster()
+                .details_of(&endpoint)
+                .await
+                .with_context(|| format!("status of node {node}"))
+        })
     }
 
     /// Waits for a leader and says which node it is.
@@ -201,9 +207,12 @@ impl Cluster {
     /// # Errors
     ///
     /// When there is none within a minute.
-    pub async fn leader(&self) -> Result<usize> {
-        self.wait_until("a leader", async || self.leader_now().await)
-            .await
+    #[inline(never)]
+    pub fn leader(&self) -> BoxFuture<'_, Result<usize>> {
+        Box::pin(async move {
+            self.wait_until("a leader", async || self.leader_now().await)
+                .await
+        })
     }
 
     /// Waits until another node than `former` leads.
@@ -211,25 +220,31 @@ impl Cluster {
     /// # Errors
     ///
     /// When none does within a minute.
-    pub async fn new_leader(&self, former: usize) -> Result<usize> {
-        self.wait_until("a new leader", async || {
-            self.leader_now().await.filter(|&leader| leader != former)
+    #[inline(never)]
+    pub fn new_leader(&self, former: usize) -> BoxFuture<'_, Result<usize>> {
+        Box::pin(async move {
+            self.wait_until("a new leader", async || {
+                self.leader_now().await.filter(|&leader| leader != former)
+            })
+            .await
         })
-        .await
     }
 
     /// The node that leads in the highest term, as far as the nodes say now.
-    pub async fn leader_now(&self) -> Option<usize> {
-        let mut leader = None;
-        for node in 0..self.nodes.len() {
-            if let Ok(status) = self.status(node).await
-                && status.role == "leader"
-                && leader.is_none_or(|(term, _)| term < status.term)
-            {
-                leader = Some((status.term, node));
+    #[inline(never)]
+    pub fn leader_now(&self) -> BoxFuture<'_, Option<usize>> {
+        Box::pin(async move {
+            let mut leader = None;
+            for node in 0..self.nodes.len() {
+                if let Ok(status) = self.status(node).await
+                    && status.role == "leader"
+                    && leader.is_none_or(|(term, _)| term < status.term)
+                {
+                    leader = Some((status.term, node));
+                }
             }
-        }
-        leader.map(|(_, node)| node)
+            leader.map(|(_, node)| node)
+        })
     }
 
     /// Waits until every running node says that it is ready.
@@ -237,15 +252,18 @@ impl Cluster {
     /// # Errors
     ///
     /// When one is not within a minute, or ends.
-    pub async fn ready(&self) -> Result<()> {
-        for node in (0..self.nodes.len()).filter(|&node| self.is_running(node)) {
-            self.wait_until(&format!("node {node} to be ready"), async || {
-                let page = self.http(node, "/readyz").await;
-                page.is_ok_and(|(status, _)| status == 200).then_some(())
-            })
-            .await?;
-        }
-        Ok(())
+    #[inline(never)]
+    pub fn ready(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            for node in (0..self.nodes.len()).filter(|&node| self.is_running(node)) {
+                self.wait_until(&format!("node {node} to be ready"), async || {
+                    let page = self.http(node, "/readyz").await;
+                    page.is_ok_and(|(status, _)| status == 200).then_some(())
+                })
+                .await?;
+            }
+            Ok(())
+        })
     }
 
     /// As [`wait_until`], for at most a minute; it gives up at once when a node
@@ -270,10 +288,13 @@ impl Cluster {
     /// # Errors
     ///
     /// When it does not answer, or not in HTTP.
-    pub async fn http(&self, node: usize, path: &str) -> Result<(u16, String)> {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.nodes[node].ports.http));
-        let answer = tokio::time::timeout(STATUS_LIMIT, http::get(address, path)).await;
-        answer.with_context(|| format!("node {node} does not answer"))?
+    #[inline(never)]
+    pub fn http<'a>(&'a self, node: usize, path: &'a str) -> BoxFuture<'a, Result<(u16, String)>> {
+        Box::pin(async move {
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.nodes[node].ports.http));
+            let answer = tokio::time::timeout(STATUS_LIMIT, http::get(address, path)).await;
+            answer.with_context(|| format!("node {node} does not answer"))?
+        })
     }
 
     /// The process of a node runs, or is paused.
@@ -308,17 +329,20 @@ impl Cluster {
         self.end(node, Signal::SIGTERM).await
     }
 
-    async fn end(&mut self, node: usize, signal: Signal) -> Result<ExitStatus> {
-        self.signal(node, signal)?;
-        let process = self.nodes[node]
-            .process
-            .as_ref()
-            .context("the node does not run")?;
-        let status = tokio::time::timeout(START_LIMIT, process.end()).await;
-        let status =
-            status.with_context(|| format!("node {node} still runs after {signal}{}", self.logs()))?;
-        self.nodes[node].process = None;
-        Ok(status)
+    #[inline(never)]
+    fn end(&mut self, node: usize, signal: Signal) -> BoxFuture<'_, Result<ExitStatus>> {
+        Box::pin(async move {
+            self.signal(node, signal)?;
+            let process = self.nodes[node]
+                .process
+                .as_ref()
+                .context("the node does not run")?;
+            let status = tokio::time::timeout(START_LIMIT, process.end()).await;
+            let status =
+                status.with_context(|| format!("node {node} still runs after {signal}{}", self.logs()))?;
+            self.nodes[node].process = None;
+            Ok(status)
+        })
     }
 
     /// Asks all running nodes at once to stop, waits for them, and says how each
@@ -327,24 +351,27 @@ impl Cluster {
     /// # Errors
     ///
     /// When one still runs after a minute.
-    pub async fn terminate_all(&mut self) -> Result<Vec<(usize, ExitStatus)>> {
-        let running: Vec<_> = (0..self.nodes.len())
-            .filter(|&node| self.is_running(node))
-            .collect();
-        for &node in &running {
-            // One that ended just now needs no signal.
-            let _ = self.signal(node, Signal::SIGTERM);
-        }
-        let mut ended = Vec::new();
-        for node in running {
-            let process = self.nodes[node].process.take().context("the node does not run")?;
-            let status = tokio::time::timeout(START_LIMIT, process.end()).await;
-            ended.push((
-                node,
-                status.with_context(|| format!("node {node} still runs after SIGTERM"))?,
-            ));
-        }
-        Ok(ended)
+    #[inline(never)]
+    pub fn terminate_all(&mut self) -> BoxFuture<'_, Result<Vec<(usize, ExitStatus)>>> {
+        Box::pin(async move {
+            let running: Vec<_> = (0..self.nodes.len())
+                .filter(|&node| self.is_running(node))
+                .collect();
+            for &node in &running {
+                // One that ended just now needs no signal.
+                let _ = self.signal(node, Signal::SIGTERM);
+            }
+            let mut ended = Vec::new();
+            for node in running {
+                let process = self.nodes[node].process.take().context("the node does not run")?;
+                let status = tokio::time::timeout(START_LIMIT, process.end()).await;
+                ended.push((
+                    node,
+                    status.with_context(|| format!("node {node} still runs after SIGTERM"))?,
+                ));
+            }
+            Ok(ended)
+        })
     }
 
     /// Freezes a node (SIGSTOP): its sockets stay open, and it does not answer.
@@ -411,18 +438,21 @@ impl Cluster {
     }
 
     /// Waits until any node but `others` ends by itself; says which and how.
-    pub async fn any_exit(&self, others: &[usize]) -> (usize, ExitStatus) {
-        let mut ends = tokio::task::JoinSet::new();
-        for (node, Node { process, .. }) in self.nodes.iter().enumerate() {
-            if let Some(process) = process.as_ref().filter(|_| !others.contains(&node)) {
-                let end = process.end();
-                ends.spawn(async move { (node, end.await) });
+    #[inline(never)]
+    pub fn any_exit<'a>(&'a self, others: &'a [usize]) -> BoxFuture<'a, (usize, ExitStatus)> {
+        Box::pin(async move {
+            let mut ends = tokio::task::JoinSet::new();
+            for (node, Node { process, .. }) in self.nodes.iter().enumerate() {
+                if let Some(process) = process.as_ref().filter(|_| !others.contains(&node)) {
+                    let end = process.end();
+                    ends.spawn(async move { (node, end.await) });
+                }
             }
-        }
-        match ends.join_next().await {
-            Some(end) => end.expect("waiting does not panic"),
-            None => std::future::pending().await,
-        }
+            match ends.join_next().await {
+                Some(end) => end.expect("waiting does not panic"),
+                None => std::future::pending().await,
+            }
+        })
     }
 
     /// Starts a node again on its ports and data and waits until it listens.
@@ -631,27 +661,30 @@ impl Cluster {
     }
 
     /// Waits until the node has bound its listeners.
-    async fn listening(&self, node: usize) -> Result<()> {
-        let process = self.nodes[node].process.as_ref().context("it was just started")?;
-        let file = self.ready_file(node);
-        let what = format!("node {node} to listen");
-        let outcome = wait_until(&what, START_LIMIT, async || {
-            if let Some(status) = process.exited() {
-                return Some(Err(status));
-            }
-            let ready: ReadyFile = serde_json::from_slice(&fs::read(&file).ok()?).ok()?;
-            (ready.pid == process.pid()).then_some(Ok(()))
-        });
-        match outcome.await.with_context(|| self.logs())? {
-            Ok(()) => Ok(()),
-            Err(status) => {
-                let problem = format!("node {node} ended while it started: {status}{}", self.logs());
-                if status.code() == Some(EXIT_ADDRESS) {
-                    return Err(AddressTaken(problem).into());
+    #[inline(never)]
+    fn listening(&self, node: usize) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let process = self.nodes[node].process.as_ref().context("it was just started")?;
+            let file = self.ready_file(node);
+            let what = format!("node {node} to listen");
+            let outcome = wait_until(&what, START_LIMIT, async || {
+                if let Some(status) = process.exited() {
+                    return Some(Err(status));
                 }
-                bail!(problem)
+                let ready: ReadyFile = serde_json::from_slice(&fs::read(&file).ok()?).ok()?;
+                (ready.pid == process.pid()).then_some(Ok(()))
+            });
+            match outcome.await.with_context(|| self.logs())? {
+                Ok(()) => Ok(()),
+                Err(status) => {
+                    let problem = format!("node {node} ended while it started: {status}{}", self.logs());
+                    if status.code() == Some(EXIT_ADDRESS) {
+                        return Err(AddressTaken(problem).into());
+                    }
+                    bail!(problem)
+                }
             }
-        }
+        })
     }
 
     fn ready_file(&self, node: usize) -> PathBuf {
