@@ -263,10 +263,12 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
             "Change the password with `quorate user set-password {}`.",
             quoted(named("user").unwrap_or("NAME"))
         )),
-        // Only an AMQP declare sets these limits.
-        Reason::QueueFull if named("limit").is_some_and(|limit| limit.starts_with("max_ready")) => Some(
-            "Consume from it, or recreate it with a higher x-max-length or x-max-length-bytes.".to_owned(),
-        ),
+        Reason::QueueFull if named("limit").is_some_and(|limit| limit.starts_with("max_ready")) => {
+            Some(format!(
+                "Consume from it, or raise its limit with `quorate queue update {} --max-ready N` or --max-ready-bytes.",
+                quoted(queue.unwrap_or("NAME"))
+            ))
+        }
         Reason::ResourcesLow => Some("`quorate queue list` shows where the messages are.".to_owned()),
         Reason::Overloaded | Reason::LimitExceeded if refusal.retryable => {
             Some("Try again in a moment.".to_owned())

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
-use quorate_client::{Commit, Explanation, MessageState, QueueDetails, QueueInfo, QueueSettings};
+use quorate_client::{Commit, Explanation, MessageState, QueueDetails, QueueInfo, SettingValues};
 use serde_json::json;
 
 use crate::body::escaped;
@@ -110,13 +110,13 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
     match args.command {
         QueueCommand::Declare { queue, settings } => {
             settings.check_new()?;
-            declare(&queue, (*settings).into(), context).await
+            declare(&queue, settings.0, context).await
         }
         QueueCommand::List => list(context).await,
         QueueCommand::Show { queue } => show(&queue, context).await,
         QueueCommand::Consumers { queue } => connections::consumers(&queue, context).await,
         QueueCommand::Explain { queue } => explain(&queue, context).await,
-        QueueCommand::Update { queue, settings } => update(&queue, (*settings).into(), context).await,
+        QueueCommand::Update { queue, settings } => update(&queue, settings.0, context).await,
         QueueCommand::Pause { queue } => pause(&queue, true, context).await,
         QueueCommand::Resume { queue } => pause(&queue, false, context).await,
         QueueCommand::Purge { queue, state } => {
@@ -135,8 +135,8 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
     }
 }
 
-async fn declare(queue: &str, settings: QueueSettings, context: &Context) -> Result<(), Failure> {
-    let call = context.client.declare_queue(queue).settings(settings);
+async fn declare(queue: &str, settings: SettingValues, context: &Context) -> Result<(), Failure> {
+    let call = context.client.declare_queue(queue).setting_values(settings);
     let declared = call.send().await.map_err(Failure::of_queue(queue))?;
     context.output.show(
         || {
@@ -153,12 +153,14 @@ async fn declare(queue: &str, settings: QueueSettings, context: &Context) -> Res
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let mut queues = context.client.list_queues();
+    let mut queues = context.client.list_queues_with_settings();
     let mut rows = Vec::new();
     while let Some(queue) = queues.next().await {
-        let queue = queue?;
+        let (queue, settings) = queue?;
         if context.output.is_json() {
-            context.output.line(&json::queue(&queue))?;
+            context
+                .output
+                .line(&json::queue_with_settings(&queue, &settings))?;
         } else {
             rows.push(row(&queue));
         }
@@ -227,7 +229,8 @@ fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String
             hint::with_vhost("no messages are delivered until `quorate queue resume`", vhost),
         ));
     }
-    about.extend(settings_pairs(&queue.settings));
+    let settings = settings_pairs(&details.settings);
+    about.extend(settings.iter().map(|(name, text)| (name.as_str(), text.clone())));
     let flags = [
         (details.exclusive, "exclusive", "deleted when its connection ends"),
         (
@@ -324,8 +327,8 @@ fn explain_text(explanation: &Explanation) -> String {
     text
 }
 
-async fn update(queue: &str, settings: QueueSettings, context: &Context) -> Result<(), Failure> {
-    let call = context.client.update_queue(queue).settings(settings);
+async fn update(queue: &str, settings: SettingValues, context: &Context) -> Result<(), Failure> {
+    let call = context.client.update_queue(queue).setting_values(settings);
     let commit = call.send().await.map_err(Failure::of_queue(queue))?;
     changed(queue, "updated", &commit, context)
 }
@@ -378,7 +381,7 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
 mod tests {
     use std::time::Duration;
 
-    use quorate_client::{Obstacle, Overflow, QueueCounts};
+    use quorate_client::{Obstacle, Overflow, QueueCounts, QueueSettings};
 
     use super::*;
 
@@ -426,6 +429,7 @@ jobs       7        0       0     3  2.0 KiB          2  paused
     fn a_queue_is_shown_with_its_limits_in_words() {
         let mut details = QueueDetails::default();
         details.info = jobs();
+        details.settings = jobs().settings.into();
         let text = show_text(&details, None, 91_000);
         for line in [
             "paused            no messages are delivered until `quorate queue resume`",

@@ -1,75 +1,24 @@
-//! Queue settings: their command-line options and their text output.
+//! Queue settings: their command-line options and their text output. Both come from the client's table.
 
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
-use quorate_client::{Overflow, QueueSettings};
+use clap::builder::{BoolishValueParser, EnumValueParser, StringValueParser, TypedValueParser as _};
+use clap::error::ErrorKind;
+use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Args, Command, FromArgMatches, ValueEnum, value_parser};
+use quorate_client::{
+    Overflow, QUEUE_SETTINGS, QueueSettings, Setting, SettingKind, SettingValue, SettingValues,
+};
 
 use crate::body::escaped;
 use crate::exchange::dedup_text;
 use crate::exit::Failure;
 use crate::values::{bytes, duration, group_weight, size, span};
 
+const NO_WEIGHTS: &str = "no-group-weights";
+
 /// The settings of `queue declare` and `queue update`.
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Settings")]
-pub(crate) struct SettingsArgs {
-    /// Default lease duration: 100ms to 12h [new queue: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    lease: Option<Duration>,
-    /// Failed attempts before a message is dead-lettered: 1 to 1,000, 0 = unlimited [new queue: 5]
-    #[arg(long, value_name = "N")]
-    max_deliveries: Option<u32>,
-    /// Queue that receives dead letters; '' = keep them in this queue's dead set [new queue: '']
-    #[arg(long, value_name = "QUEUE")]
-    dead_letter: Option<String>,
-    /// Exchange that routes dead letters, instead of a queue; '' = none [new queue: '']
-    #[arg(long, value_name = "EXCHANGE")]
-    dead_letter_exchange: Option<String>,
-    /// Routing key of dead letters; '' = the message's own, or the name of this queue [new queue: '']
-    #[arg(long, value_name = "KEY")]
-    dead_letter_key: Option<String>,
-    /// Maximum number of ready, delayed and leased messages, 0 = unlimited [new queue: 0]
-    #[arg(long, value_name = "N")]
-    max_length: Option<u64>,
-    /// Maximum total size of ready, delayed and leased messages, such as 1GiB, 0 = unlimited [new queue: 0]
-    #[arg(long, value_name = "SIZE", value_parser = size)]
-    max_bytes: Option<u64>,
-    /// What to do when a publish would exceed a limit [new queue: reject]
-    #[arg(long)]
-    overflow: Option<OverflowArg>,
-    /// Time to live of a message that is not leased, 0s = unlimited [new queue: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    message_ttl: Option<Duration>,
-    /// Delay before the first retry of a failed message [new queue: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    backoff_initial: Option<Duration>,
-    /// Maximum retry delay; the delay doubles with each attempt [new queue: 60s]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    backoff_max: Option<Duration>,
-    /// Raise the priority of a waiting message by one per this interval, 0s = never [new queue: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    priority_ageing: Option<Duration>,
-    /// Maximum number of messages in flight per group: 1 (in order) to 1,000 [new queue: 1]
-    #[arg(long, value_name = "N")]
-    group_concurrency: Option<u32>,
-    /// Weight of a group in deliveries: 1 to 1,000, other groups have 1; may be repeated, and replaces all existing
-    /// weights
-    #[arg(long, value_name = "GROUP=N", value_parser = group_weight)]
-    group_weight: Vec<(String, u32)>,
-    /// Remove all weights, so that every group has the same share
-    #[arg(long, conflicts_with = "group_weight")]
-    no_group_weights: bool,
-    /// Deliver to one consumer at a time; =false turns this off [new queue: false]
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
-    single_active_consumer: Option<bool>,
-    /// How long dedup ids are kept, 0s = no deduplication [new queue: 5m]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    dedup_window: Option<Duration>,
-    /// Maximum number of dedup ids kept, oldest evicted first: 1 to 1,000,000 [new queue: 100,000]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
-    dedup_max_ids: Option<u32>,
-}
+#[derive(Debug, Default)]
+pub(crate) struct SettingsArgs(pub(crate) SettingValues);
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum OverflowArg {
@@ -82,7 +31,9 @@ enum OverflowArg {
 impl SettingsArgs {
     /// Rejects a dead-letter key without an exchange. Only for a declare: an update may rely on the existing exchange.
     pub(crate) fn check_new(&self) -> Result<(), Failure> {
-        if named(&self.dead_letter_key).is_some() && named(&self.dead_letter_exchange).is_none() {
+        if named(&self.0.dead_letter_routing_key()).is_some()
+            && named(&self.0.dead_letter_exchange()).is_none()
+        {
             let problem =
                 "--dead-letter-key needs --dead-letter-exchange: it is the routing key for that exchange";
             return Err(Failure::Usage(problem.to_owned()));
@@ -91,67 +42,140 @@ impl SettingsArgs {
     }
 }
 
-impl From<SettingsArgs> for QueueSettings {
-    fn from(args: SettingsArgs) -> Self {
-        let weights_given = args.no_group_weights || !args.group_weight.is_empty();
-        Self {
-            lease: args.lease,
-            max_deliveries: args.max_deliveries,
-            dead_letter_queue: args.dead_letter,
-            dead_letter_exchange: args.dead_letter_exchange,
-            dead_letter_routing_key: args.dead_letter_key,
-            max_length: args.max_length,
-            max_bytes: args.max_bytes,
-            overflow: args.overflow.map(|overflow| match overflow {
-                OverflowArg::Reject => Overflow::Reject,
-                OverflowArg::DropHead => Overflow::DropHead,
-            }),
-            message_ttl: args.message_ttl,
-            backoff_initial: args.backoff_initial,
-            backoff_max: args.backoff_max,
-            priority_ageing: args.priority_ageing,
-            group_concurrency: args.group_concurrency,
-            group_weights: weights_given.then(|| args.group_weight.into_iter().collect()),
-            single_active_consumer: args.single_active_consumer,
-            dedup_window: args.dedup_window,
-            dedup_max_ids: args.dedup_max_ids,
-        }
+impl Args for SettingsArgs {
+    fn augment_args(command: Command) -> Command {
+        let options: Vec<Arg> = QUEUE_SETTINGS.iter().flat_map(options).collect();
+        let group = ArgGroup::new("SettingsArgs")
+            .multiple(true)
+            .args(options.iter().map(Arg::get_id));
+        command.next_help_heading("Settings").group(group).args(options)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
     }
 }
 
-/// All settings with their names.
-pub(crate) fn settings_pairs(settings: &QueueSettings) -> Vec<(&'static str, String)> {
-    let count = |count: &dyn ToString| count.to_string();
-    vec![
-        ("lease", or_unset(settings.lease.map(span))),
-        (
-            "max deliveries",
-            limit(settings.max_deliveries.map(|n| count(&n))),
-        ),
-        ("dead letters to", dead_letter_text(settings)),
-        ("max length", limit(settings.max_length.map(|n| count(&n)))),
-        ("max bytes", limit(settings.max_bytes.map(bytes))),
-        (
-            "overflow",
-            or_unset(settings.overflow.map(|overflow| overflow.as_str().to_owned())),
-        ),
-        ("message ttl", limit(settings.message_ttl.map(span))),
-        ("backoff", backoff_text(settings)),
-        ("priorities", priorities_text(settings)),
-        ("groups", groups_text(settings)),
-        ("active consumers", active_consumers_text(settings)),
-        ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
-    ]
+impl FromArgMatches for SettingsArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut args = Self::default();
+        args.update_from_arg_matches(matches)?;
+        Ok(args)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        for setting in QUEUE_SETTINGS {
+            let value = match setting.kind {
+                SettingKind::Weights if matches.get_flag(NO_WEIGHTS) => {
+                    Some(SettingValue::Weights([].into()))
+                }
+                SettingKind::Weights => matches
+                    .get_many(setting.flag)
+                    .map(|weights| SettingValue::Weights(weights.cloned().collect())),
+                _ => matches.get_one(setting.flag).cloned(),
+            };
+            if let Some(value) = value {
+                let set = self.0.set(setting, value);
+                set.map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, error))?;
+            }
+        }
+        Ok(())
+    }
 }
 
-fn or_unset(value: Option<String>) -> String {
-    value.unwrap_or_else(|| "-".to_owned())
+/// The options that set a setting.
+fn options(setting: &Setting) -> Vec<Arg> {
+    let option = Arg::new(setting.flag).long(setting.flag).help(setting.help);
+    let number = |min, max| value_parser!(u64).range(min..=max).map(SettingValue::Number);
+    vec![match setting.kind {
+        SettingKind::Duration => option
+            .value_name("DURATION")
+            .value_parser(duration.map(SettingValue::Duration)),
+        SettingKind::Count(min, max) => option.value_name("N").value_parser(number(min, max)),
+        SettingKind::Priority => option.value_name("N").value_parser(number(0, u8::MAX.into())),
+        SettingKind::Size => option
+            .value_name("SIZE")
+            .value_parser(size.map(SettingValue::Number)),
+        SettingKind::CountLimit => option.value_name("N").value_parser(limit(|text| {
+            text.parse()
+                .map_err(|_| "write a whole number, or unlimited".to_owned())
+        })),
+        SettingKind::SizeLimit => option.value_name("SIZE").value_parser(limit(size)),
+        SettingKind::Text(name) => option
+            .value_name(name)
+            .value_parser(StringValueParser::new().map(SettingValue::Text)),
+        SettingKind::Overflow => option
+            .value_name("OVERFLOW")
+            .value_parser(EnumValueParser::new().map(|overflow| match overflow {
+                OverflowArg::Reject => SettingValue::Overflow(Overflow::Reject),
+                OverflowArg::DropHead => SettingValue::Overflow(Overflow::DropHead),
+            })),
+        SettingKind::Flag => option
+            .value_name("BOOL")
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .value_parser(BoolishValueParser::new().map(SettingValue::Flag)),
+        SettingKind::Weights => {
+            let weight = option
+                .value_name("GROUP=N")
+                .action(ArgAction::Append)
+                .value_parser(group_weight);
+            let none = Arg::new(NO_WEIGHTS)
+                .long(NO_WEIGHTS)
+                .action(ArgAction::SetTrue)
+                .conflicts_with(setting.flag)
+                .help("Remove all weights, so that every group has the same share");
+            return vec![weight, none];
+        }
+        kind => unreachable!("the command line has no parser for {kind:?}"),
+    }]
 }
 
-fn limit(value: Option<String>) -> String {
-    match value.as_deref() {
-        Some("0" | "0 B" | "0s") => "unlimited".to_owned(),
-        _ => or_unset(value),
+/// Parses `unlimited`, `none` or a number.
+fn limit(number: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<SettingValue, String> + Clone {
+    move |text| match text.to_lowercase().as_str() {
+        "unlimited" | "none" => Ok(SettingValue::Limit(None)),
+        _ => number(text).map(Some).map(SettingValue::Limit),
+    }
+}
+
+/// All settings with their names. Related settings share a line.
+pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
+    let settings = &QueueSettings::from(values.clone());
+    let pairs = QUEUE_SETTINGS.iter().filter_map(|setting| {
+        let (name, text) = match setting.flag {
+            "dead-letter" => ("dead letters to", dead_letter_text(settings)),
+            "backoff-initial" => ("backoff", backoff_text(settings)),
+            "priority-ageing" => ("priorities", priorities_text(settings)),
+            "group-concurrency" => ("groups", groups_text(settings)),
+            "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
+            "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
+            "dead-letter-exchange" | "dead-letter-key" | "backoff-max" | "group-weight" | "dedup-max-ids" => {
+                return None;
+            }
+            flag => (flag, value_text(setting.kind, values.get(setting))),
+        };
+        Some((name.replace('-', " "), text))
+    });
+    pairs.collect()
+}
+
+fn value_text(kind: SettingKind, value: Option<SettingValue>) -> String {
+    match value {
+        Some(SettingValue::Number(number)) if kind == SettingKind::Priority => number.to_string(),
+        Some(
+            SettingValue::Duration(Duration::ZERO) | SettingValue::Number(0) | SettingValue::Limit(None),
+        ) => "unlimited".to_owned(),
+        Some(SettingValue::Duration(duration)) => span(duration),
+        Some(SettingValue::Number(number) | SettingValue::Limit(Some(number))) => match kind {
+            SettingKind::Size | SettingKind::SizeLimit => bytes(number),
+            _ => number.to_string(),
+        },
+        Some(SettingValue::Text(text)) => escaped(text.as_bytes()),
+        Some(SettingValue::Overflow(overflow)) => overflow.as_str().to_owned(),
+        Some(SettingValue::Flag(is_on)) => is_on.to_string(),
+        _ => "-".to_owned(),
     }
 }
 
@@ -175,7 +199,7 @@ fn backoff_text(settings: &QueueSettings) -> String {
     match (settings.backoff_initial, settings.backoff_max) {
         (Some(Duration::ZERO), _) => "none".to_owned(),
         (Some(initial), Some(max)) => format!("{} doubling to {}", span(initial), span(max)),
-        _ => or_unset(None),
+        _ => "-".to_owned(),
     }
 }
 
@@ -213,7 +237,7 @@ mod tests {
     use super::*;
 
     fn text(settings: &QueueSettings, name: &str) -> String {
-        let pairs = settings_pairs(settings);
+        let pairs = settings_pairs(&settings.clone().into());
         let found = pairs.into_iter().find(|(found, _)| *found == name);
         found.map_or_else(String::new, |(_, text)| text)
     }

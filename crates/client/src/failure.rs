@@ -119,12 +119,16 @@ impl Failure {
         }
     }
 
-    /// Accounts for earlier attempts: a login or access refusal does not show whether one of them was applied.
+    /// Accounts for earlier attempts: a refusal that comes before the request id is looked up does not show
+    /// whether one of them was applied.
     pub(crate) fn after_attempt(self, may_have_applied: bool) -> Self {
         match self {
             Self::Final(refusal)
                 if may_have_applied
-                    && matches!(refusal.reason, Reason::LoginRefused | Reason::AccessRefused) =>
+                    && matches!(
+                        refusal.reason,
+                        Reason::LoginRefused | Reason::AccessRefused | Reason::UpgradePending
+                    ) =>
             {
                 Self::Forgotten(refusal)
             }

@@ -119,6 +119,7 @@ mod redrive;
 mod request_id;
 mod retry_policy;
 mod session;
+mod setting;
 mod settle;
 mod state;
 mod target;
@@ -153,9 +154,10 @@ pub use queue::{
     DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueDetails, QueueInfo, Removed,
     UpdateQueue,
 };
-pub use queue_settings::{Overflow, QueueSettings};
+pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 pub use redrive::{Redrive, RedriveBatch, Redriven, Undone};
 pub use request_id::RequestId;
+pub use setting::{Setting, SettingKind, SettingValue, SettingValues};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use state::MessageState;
 pub use target::Target;

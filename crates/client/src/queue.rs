@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, TryStreamExt as _};
 use quorate_proto::v1;
 
 use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Commit, commit, given, nonzero};
 use crate::pages::pages;
-use crate::queue_settings::{Overflow, QueueSettings, settings_setters};
+use crate::queue_settings::QueueSettings;
+use crate::setting::SettingValues;
 use crate::state::MessageState;
 
 /// Settings and counts of a queue.
@@ -37,12 +38,14 @@ pub struct QueueInfo {
     pub read_index: u64,
 }
 
-/// A [`QueueInfo`] plus the options of an AMQP declare.
+/// A [`QueueInfo`] plus all its settings and the options of an AMQP declare.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueDetails {
     /// Settings and counts.
     pub info: QueueInfo,
+    /// All settings, including those that [`QueueSettings`] has no field for.
+    pub settings: SettingValues,
     /// The queue is deleted when the connection that declared it closes.
     pub exclusive: bool,
     /// The queue is deleted when its last consumer leaves.
@@ -117,7 +120,7 @@ pub struct Removed {
 pub struct DeclareQueue {
     client: Client,
     name: String,
-    settings: QueueSettings,
+    pub(crate) settings: SettingValues,
 }
 
 /// Builder for a request that updates a queue; see [`Client::update_queue`].
@@ -126,7 +129,7 @@ pub struct DeclareQueue {
 pub struct UpdateQueue {
     client: Client,
     name: String,
-    settings: QueueSettings,
+    pub(crate) settings: SettingValues,
 }
 
 /// Builder for a request that purges a queue; see [`Client::purge_queue`].
@@ -167,7 +170,7 @@ impl Client {
         DeclareQueue {
             client: self.clone(),
             name: name.into(),
-            settings: QueueSettings::default(),
+            settings: SettingValues::default(),
         }
     }
 
@@ -177,7 +180,7 @@ impl Client {
         UpdateQueue {
             client: self.clone(),
             name: name.into(),
-            settings: QueueSettings::default(),
+            settings: SettingValues::default(),
         }
     }
 
@@ -192,7 +195,7 @@ impl Client {
         Ok(self.queue_details(name).await?.info)
     }
 
-    /// Like [`describe_queue`](Self::describe_queue), but also returns the AMQP options.
+    /// Like [`describe_queue`](Self::describe_queue), but also returns all settings and the AMQP options.
     ///
     /// # Errors
     ///
@@ -200,11 +203,10 @@ impl Client {
     /// if no response arrives.
     pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
+        let (info, settings) = with_settings(answer.queue.unwrap_or_default(), answer.read_index);
         Ok(QueueDetails {
-            info: QueueInfo {
-                read_index: answer.read_index,
-                ..answer.queue.unwrap_or_default().into()
-            },
+            info,
+            settings,
             exclusive: answer.exclusive,
             auto_delete: answer.auto_delete,
             transient: answer.transient,
@@ -215,6 +217,13 @@ impl Client {
     /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
     /// stream ends after the first error.
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
+        self.list_queues_with_settings().map_ok(|(queue, _)| queue)
+    }
+
+    /// Like [`list_queues`](Self::list_queues), but also returns all settings of each queue.
+    pub fn list_queues_with_settings(
+        &self,
+    ) -> impl Stream<Item = Result<(QueueInfo, SettingValues)>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
             let client = client.clone();
@@ -225,10 +234,10 @@ impl Client {
                 };
                 let page = client.call(request).await?;
                 let read_index = page.read_index;
-                let queues = page.queues.into_iter().map(|queue| QueueInfo {
-                    read_index,
-                    ..queue.into()
-                });
+                let queues = page
+                    .queues
+                    .into_iter()
+                    .map(|queue| with_settings(queue, read_index));
                 Ok((queues.collect(), given(page.next)))
             }
         })
@@ -289,24 +298,21 @@ impl Client {
     }
 }
 
-settings_setters!(DeclareQueue);
-settings_setters!(UpdateQueue);
-
 impl DeclareQueue {
     /// Sends the request.
     ///
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) with `QUEUE_CONFLICT` if the queue exists with other settings (the
-    /// context lists them), `INVALID_ARGUMENT` or `LIMIT_EXCEEDED`. [`Unknown`](crate::Error::Unknown) or
+    /// context lists them), `INVALID_ARGUMENT`, `LIMIT_EXCEEDED`, or `UPGRADE_PENDING` if a node is too old for
+    /// a setting. [`Unknown`](crate::Error::Unknown) or
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn send(self) -> Result<Declared> {
-        let settings = Some(self.settings.into());
-        let request = v1::DeclareQueueRequest {
+        let request = self.settings.request(|settings| v1::DeclareQueueRequest {
             request_id: None,
             name: self.name,
             settings,
-        };
+        });
         let answer = self.client.call(request).await?;
         Ok(Declared {
             commit: commit(answer.commit),
@@ -320,16 +326,15 @@ impl UpdateQueue {
     ///
     /// # Errors
     ///
-    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, `INVALID_ARGUMENT` or `UPGRADE_PENDING`.
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives.
     pub async fn send(self) -> Result<Commit> {
-        let settings = Some(self.settings.into());
-        let request = v1::UpdateQueueRequest {
+        let request = self.settings.request(|settings| v1::UpdateQueueRequest {
             request_id: None,
             name: self.name,
             settings,
-        };
+        });
         let answer = self.client.call(request).await?;
         Ok(commit(answer.commit))
     }
@@ -385,6 +390,17 @@ impl DeleteQueue {
             count: answer.deleted,
         })
     }
+}
+
+fn with_settings(wire: v1::QueueInfo, read_index: u64) -> (QueueInfo, SettingValues) {
+    let settings = SettingValues(wire.settings.clone().unwrap_or_default());
+    (
+        QueueInfo {
+            read_index,
+            ..wire.into()
+        },
+        settings,
+    )
 }
 
 impl From<v1::QueueInfo> for QueueInfo {

@@ -1,60 +1,229 @@
-//! Queue settings and their builder methods.
+//! The table of queue settings.
+//!
+//! It defines the fields of [`QueueSettings`], the builder methods and [`QUEUE_SETTINGS`], from which the command
+//! line, the JSON, the HTTP API and the dashboard take their flags, fields and forms.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::v1;
 
-use crate::message::millis;
+use crate::queue::{DeclareQueue, UpdateQueue};
+use crate::setting::{Field, Setting, SettingKind, SettingValues};
 
-/// Settings of a queue.
-///
-/// In a declare, an unset field takes the default for a new queue and matches any value of an existing one.
-/// In an update, an unset field is unchanged. [`Client::describe_queue`](crate::Client::describe_queue)
-/// returns every field set.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct QueueSettings {
-    /// The lease duration for consumers that do not request one: 100 ms to 12 h; default 30 s.
-    pub lease: Option<Duration>,
-    /// The number of failed attempts after which a message is dead-lettered: 1 to 1,000, or 0 for unlimited;
-    /// default 5.
-    pub max_deliveries: Option<u32>,
-    /// The queue that receives dead letters. If empty (default), they go to this queue's dead set.
-    pub dead_letter_queue: Option<String>,
-    /// The maximum number of ready, delayed and leased messages; 0 (default) for unlimited.
-    pub max_length: Option<u64>,
-    /// The maximum bytes of ready, delayed and leased messages; 0 (default) for unlimited.
-    pub max_bytes: Option<u64>,
-    /// The policy for a publish that exceeds a limit. The default is to reject it.
-    pub overflow: Option<Overflow>,
-    /// The message TTL: up to 10 years; zero (default) for none. A message does not expire while it is leased.
-    pub message_ttl: Option<Duration>,
-    /// The delay before the first retry after an expired lease or a nack without a delay. Zero (default)
-    /// retries immediately.
-    pub backoff_initial: Option<Duration>,
-    /// The maximum retry delay; default 60 s. The delay doubles with each attempt.
-    pub backoff_max: Option<Duration>,
-    /// The exchange that routes dead letters. Empty (default) means none. Cannot be combined with a
-    /// dead-letter queue.
-    pub dead_letter_exchange: Option<String>,
-    /// The routing key for dead letters. If empty (default), the message's own key is used, or this queue's
-    /// name if it has none.
-    pub dead_letter_routing_key: Option<String>,
-    /// A waiting message gains one priority level per interval of this length. Zero (default) keeps
-    /// priorities strict.
-    pub priority_ageing: Option<Duration>,
-    /// The maximum number of messages per group that are leased or awaiting a retry: 1 to 1,000. The default,
-    /// 1, keeps each group in order.
-    pub group_concurrency: Option<u32>,
-    /// Each group's relative share of deliveries: 1 to 1,000. Unlisted groups have weight 1.
-    pub group_weights: Option<BTreeMap<String, u32>>,
-    /// Whether only one consumer at a time receives messages; default false.
-    pub single_active_consumer: Option<bool>,
-    /// How long dedup ids are remembered; default 5 min. Zero disables deduplication.
-    pub dedup_window: Option<Duration>,
-    /// The maximum number of remembered dedup ids: 1 to 1,000,000; default 100,000. The oldest are evicted
-    /// first.
-    pub dedup_max_ids: Option<u32>,
+type Weights = BTreeMap<String, u32>;
+type Limit = Option<u64>;
+
+/// A row is `method: type = protocol field, kind, flag, label, help`.
+macro_rules! queue_settings {
+    (fields { $($fields:tt)* } added { $($added:tt)* }) => {
+        queue_settings!(@struct $($fields)*);
+        queue_settings!(@table [false $($fields)*] [true $($added)*]);
+    };
+    (@struct $($(#[$doc:meta])* $field:ident: $type:ident = $wire:ident, $($rest:expr),*;)*) => {
+        /// Settings of a queue. [`SettingValues`] also has those that are not a field here.
+        ///
+        /// In a declare, an unset field takes the default for a new queue and matches any value of an existing
+        /// one. In an update, an unset field is unchanged.
+        /// [`Client::describe_queue`](crate::Client::describe_queue) returns every field set.
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub struct QueueSettings {
+            $($(#[$doc])* pub $field: Option<$type>,)*
+        }
+
+        impl From<QueueSettings> for v1::QueueSettings {
+            fn from(settings: QueueSettings) -> Self {
+                Self { $($wire: settings.$field.map(Field::into_wire),)* ..Self::default() }
+            }
+        }
+
+        impl From<v1::QueueSettings> for QueueSettings {
+            fn from(wire: v1::QueueSettings) -> Self {
+                Self { $($field: wire.$wire.and_then(Field::from_wire),)* }
+            }
+        }
+    };
+    (@table $([$is_added:literal $(
+        $(#[$doc:meta])* $field:ident: $type:ident = $wire:ident,
+        $kind:ident $(($($argument:expr),*))?, $flag:literal, $label:literal, $help:literal;
+    )*])*) => {
+        /// All settings of a queue, in the order in which they are shown.
+        pub static QUEUE_SETTINGS: &[Setting] = &[$($(Setting {
+            name: stringify!($wire),
+            kind: SettingKind::$kind $(($($argument),*))?,
+            flag: $flag,
+            label: $label,
+            help: $help,
+            is_added: $is_added,
+            get: |wire| Some(<$type>::from_wire(Clone::clone(&wire.$wire)?)?.into_value()),
+            set: |wire, value| {
+                wire.$wire = Some(<$type>::from_value(value)?.into_wire());
+                Some(())
+            },
+        },)*)*];
+
+        impl SettingValues {$($(
+            $(#[$doc])*
+            #[must_use]
+            pub fn $field(&self) -> Option<$type> {
+                Clone::clone(&self.0.$wire).and_then(Field::from_wire)
+            }
+        )*)*}
+
+        queue_settings!(@setters DeclareQueue $($($(#[$doc])* $field $type $wire)*)*);
+        queue_settings!(@setters UpdateQueue $($($(#[$doc])* $field $type $wire)*)*);
+    };
+    (@setters $builder:ident $($(#[$doc:meta])* $field:ident $type:ident $wire:ident)*) => {
+        impl $builder {
+            /// Replaces all settings given so far.
+            pub fn settings(self, settings: QueueSettings) -> Self {
+                self.setting_values(settings.into())
+            }
+
+            /// Replaces all settings given so far.
+            pub fn setting_values(mut self, values: SettingValues) -> Self {
+                self.settings = values;
+                self
+            }
+
+            /// Sets the retry delay: `initial` after the first failed attempt, doubling up to `max`.
+            pub fn backoff(self, initial: Duration, max: Duration) -> Self {
+                self.backoff_initial(initial).backoff_max(max)
+            }
+
+            $(queue_settings!(@setter $(#[$doc])* $field $type $wire);)*
+        }
+    };
+    (@setter $(#[$doc:meta])* $field:ident String $wire:ident) => {
+        $(#[$doc])*
+        pub fn $field(mut self, text: impl Into<String>) -> Self {
+            self.settings.0.$wire = Some(text.into());
+            self
+        }
+    };
+    (@setter $(#[$doc:meta])* $field:ident Weights $wire:ident) => {
+        $(#[$doc])*
+        pub fn $field<I, G>(mut self, weights: I) -> Self
+        where
+            I: IntoIterator<Item = (G, u32)>,
+            G: Into<String>,
+        {
+            let weights = weights.into_iter().map(|(group, weight)| (group.into(), weight));
+            self.settings.0.$wire = Some(weights.collect::<Weights>().into_wire());
+            self
+        }
+    };
+    (@setter $(#[$doc:meta])* $field:ident $type:ident $wire:ident) => {
+        $(#[$doc])*
+        pub fn $field(mut self, value: $type) -> Self {
+            self.settings.0.$wire = Some(value.into_wire());
+            self
+        }
+    };
+}
+
+queue_settings! {
+    // The fields of `QueueSettings`. Programs build it with struct literals, so it cannot gain a field.
+    fields {
+        /// The lease duration for consumers that do not request one: 100 ms to 12 h; default 30 s.
+        lease: Duration = lease_ms, Duration, "lease",
+            "Lease",
+            "Default lease duration: 100ms to 12h [new queue: 30s]";
+        /// The number of failed attempts after which a message is dead-lettered: 1 to 1,000, or 0 for unlimited;
+        /// default 5.
+        max_deliveries: u32 = max_deliveries, Count(0, u32::MAX as u64), "max-deliveries",
+            "Max deliveries (0: unlimited)",
+            "Failed attempts before a message is dead-lettered: 1 to 1,000, 0 = unlimited [new queue: 5]";
+        /// The queue that receives dead letters. If empty (default), they go to this queue's dead set.
+        dead_letter_queue: String = dead_letter_queue, Text("QUEUE"), "dead-letter",
+            "Dead-letter queue",
+            "Queue that receives dead letters; '' = keep them in this queue's dead set [new queue: '']";
+        /// The exchange that routes dead letters. Empty (default) means none. Cannot be combined with a
+        /// dead-letter queue.
+        dead_letter_exchange: String = dead_letter_exchange, Text("EXCHANGE"), "dead-letter-exchange",
+            "Dead-letter exchange",
+            "Exchange that routes dead letters, instead of a queue; '' = none [new queue: '']";
+        /// The routing key for dead letters. If empty (default), the message's own key is used, or this queue's
+        /// name if it has none.
+        dead_letter_routing_key: String = dead_letter_routing_key, Text("KEY"), "dead-letter-key",
+            "Dead-letter routing key",
+            "Routing key of dead letters; '' = the message's own, or the name of this queue [new queue: '']";
+        /// The maximum number of ready, delayed and leased messages; 0 (default) for unlimited.
+        max_length: u64 = max_length, Count(0, u64::MAX), "max-length",
+            "Max length (0: unlimited)",
+            "Maximum number of ready, delayed and leased messages, 0 = unlimited [new queue: 0]";
+        /// The maximum bytes of ready, delayed and leased messages; 0 (default) for unlimited.
+        max_bytes: u64 = max_bytes, Size, "max-bytes",
+            "Max bytes (0: unlimited)",
+            "Maximum total size of ready, delayed and leased messages, such as 1GiB, 0 = unlimited [new \
+             queue: 0]";
+        /// The policy for a publish that exceeds a limit. The default is to reject it.
+        overflow: Overflow = overflow, Overflow, "overflow",
+            "On overflow",
+            "What to do when a publish would exceed a limit [new queue: reject]";
+        /// The message TTL: up to 10 years; zero (default) for none. A message does not expire while it is leased.
+        message_ttl: Duration = message_ttl_ms, Duration, "message-ttl",
+            "Message TTL (0: none)",
+            "Time to live of a message that is not leased, 0s = unlimited [new queue: 0s]";
+        /// The delay before the first retry after an expired lease or a nack without a delay. Zero (default)
+        /// retries immediately.
+        backoff_initial: Duration = backoff_initial_ms, Duration, "backoff-initial",
+            "First retry delay",
+            "Delay before the first retry of a failed message [new queue: 0s]";
+        /// The maximum retry delay; default 60 s. The delay doubles with each attempt.
+        backoff_max: Duration = backoff_max_ms, Duration, "backoff-max",
+            "Longest retry delay",
+            "Maximum retry delay; the delay doubles with each attempt [new queue: 60s]";
+        /// A waiting message gains one priority level per interval of this length. Zero (default) keeps
+        /// priorities strict.
+        priority_ageing: Duration = priority_ageing_ms, Duration, "priority-ageing",
+            "Priority ageing (0: strict)",
+            "Raise the priority of a waiting message by one per this interval, 0s = never [new queue: 0s]";
+        /// The maximum number of messages per group that are leased or awaiting a retry: 1 to 1,000. The default,
+        /// 1, keeps each group in order.
+        group_concurrency: u32 = group_concurrency, Count(0, u32::MAX as u64), "group-concurrency",
+            "Group concurrency",
+            "Maximum number of messages in flight per group: 1 (in order) to 1,000 [new queue: 1]";
+        /// Each group's relative share of deliveries: 1 to 1,000. Unlisted groups have weight 1.
+        group_weights: Weights = group_weights, Weights, "group-weight",
+            "Group weights (group=weight)",
+            "Weight of a group in deliveries: 1 to 1,000, other groups have 1; may be repeated, and replaces \
+             all existing weights";
+        /// Whether only one consumer at a time receives messages; default false.
+        single_active_consumer: bool = single_active_consumer, Flag, "single-active-consumer",
+            "Single active consumer",
+            "Deliver to one consumer at a time; =false turns this off [new queue: false]";
+        /// How long dedup ids are remembered; default 5 min. Zero disables deduplication.
+        dedup_window: Duration = dedup_window_ms, Duration, "dedup-window",
+            "Dedup window (0: none)",
+            "How long dedup ids are kept, 0s = no deduplication [new queue: 5m]";
+        /// The maximum number of remembered dedup ids: 1 to 1,000,000; default 100,000. The oldest are evicted
+        /// first.
+        dedup_max_ids: u32 = dedup_max_ids, Count(1, 1_000_000), "dedup-max-ids",
+            "Max dedup ids",
+            "Maximum number of dedup ids kept, oldest evicted first: 1 to 1,000,000 [new queue: 100,000]";
+    }
+    // A new setting goes here. It is sent only to a node that reports that it knows it.
+    added {
+        /// Higher priorities count as this one: 0 (first in, first out) to 255; default 9.
+        max_priority: u32 = max_priority, Priority, "max-priority",
+            "Max priority (0: no priorities)",
+            "Higher priorities count as this one: 0 (first in, first out) to 255 [new queue: 9]";
+        /// The queue is deleted with its messages when it has had no consumer, declare, update or lease for
+        /// this long; zero (default) for never.
+        idle_ttl: Duration = idle_ttl_ms, Duration, "idle-ttl",
+            "Idle TTL (0: none)",
+            "Delete the queue and its messages after this long without a consumer, declare, update or lease, \
+             0s = never [new queue: 0s]";
+        /// The maximum number of ready messages; `None` (default) for unlimited. Zero is a limit.
+        max_ready: Limit = max_ready, CountLimit, "max-ready",
+            "Max ready (empty: unlimited)",
+            "Maximum number of ready messages, or unlimited; 0 is a limit [new queue: unlimited]";
+        /// The maximum bytes of ready messages; `None` (default) for unlimited. Zero is a limit.
+        max_ready_bytes: Limit = max_ready_bytes, SizeLimit, "max-ready-bytes",
+            "Max ready bytes (empty: unlimited)",
+            "Maximum total size of ready messages, or unlimited; 0 is a limit [new queue: unlimited]";
+    }
 }
 
 /// The policy for a publish that exceeds a queue's length or byte limit.
@@ -67,128 +236,6 @@ pub enum Overflow {
     DropHead,
 }
 
-macro_rules! settings_setters {
-    ($builder:ident) => {
-        impl $builder {
-            /// Replaces all settings given so far.
-            pub fn settings(mut self, settings: QueueSettings) -> Self {
-                self.settings = settings;
-                self
-            }
-
-            /// Sets the lease duration for consumers that do not request one: 100 ms to 12 h.
-            pub fn lease(mut self, lease: Duration) -> Self {
-                self.settings.lease = Some(lease);
-                self
-            }
-
-            /// Sets the number of failed attempts after which a message is dead-lettered: 1 to 1,000, or 0
-            /// for unlimited.
-            pub fn max_deliveries(mut self, count: u32) -> Self {
-                self.settings.max_deliveries = Some(count);
-                self
-            }
-
-            /// Sets the queue that receives dead letters. If empty, they go to this queue's dead set.
-            pub fn dead_letter_queue(mut self, name: impl Into<String>) -> Self {
-                self.settings.dead_letter_queue = Some(name.into());
-                self
-            }
-
-            /// Sets the maximum number of ready, delayed and leased messages; 0 for unlimited.
-            pub fn max_length(mut self, messages: u64) -> Self {
-                self.settings.max_length = Some(messages);
-                self
-            }
-
-            /// Sets the maximum bytes of ready, delayed and leased messages; 0 for unlimited.
-            pub fn max_bytes(mut self, bytes: u64) -> Self {
-                self.settings.max_bytes = Some(bytes);
-                self
-            }
-
-            /// Sets the policy for a publish that exceeds a limit.
-            pub fn overflow(mut self, overflow: Overflow) -> Self {
-                self.settings.overflow = Some(overflow);
-                self
-            }
-
-            /// Sets the message TTL; zero for none. A message does not expire while it is leased.
-            pub fn message_ttl(mut self, ttl: Duration) -> Self {
-                self.settings.message_ttl = Some(ttl);
-                self
-            }
-
-            /// Sets the retry delay: `initial` after the first failed attempt, doubling up to `max`.
-            pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
-                self.settings.backoff_initial = Some(initial);
-                self.settings.backoff_max = Some(max);
-                self
-            }
-
-            /// Sets the exchange that routes dead letters. Empty means none. Cannot be combined with a
-            /// dead-letter queue.
-            pub fn dead_letter_exchange(mut self, name: impl Into<String>) -> Self {
-                self.settings.dead_letter_exchange = Some(name.into());
-                self
-            }
-
-            /// Sets the routing key for dead letters. If empty, the message's own key is used, or this
-            /// queue's name if it has none.
-            pub fn dead_letter_routing_key(mut self, key: impl Into<String>) -> Self {
-                self.settings.dead_letter_routing_key = Some(key.into());
-                self
-            }
-
-            /// Sets the interval after which a waiting message gains one priority level. Zero keeps
-            /// priorities strict.
-            pub fn priority_ageing(mut self, ageing: Duration) -> Self {
-                self.settings.priority_ageing = Some(ageing);
-                self
-            }
-
-            /// Sets the maximum number of messages per group that are leased or awaiting a retry: 1 to 1,000.
-            /// With 1, each group stays in order.
-            pub fn group_concurrency(mut self, messages: u32) -> Self {
-                self.settings.group_concurrency = Some(messages);
-                self
-            }
-
-            /// Replaces all group weights. A weight, 1 to 1,000, is a group's relative share of deliveries.
-            pub fn group_weights<I, G>(mut self, weights: I) -> Self
-            where
-                I: IntoIterator<Item = (G, u32)>,
-                G: Into<String>,
-            {
-                let weights = weights
-                    .into_iter()
-                    .map(|(group, weight)| (group.into(), weight));
-                self.settings.group_weights = Some(weights.collect());
-                self
-            }
-
-            /// Sets whether only one consumer at a time receives messages.
-            pub fn single_active_consumer(mut self, single: bool) -> Self {
-                self.settings.single_active_consumer = Some(single);
-                self
-            }
-
-            /// Sets how long dedup ids are remembered. Zero disables deduplication.
-            pub fn dedup_window(mut self, window: Duration) -> Self {
-                self.settings.dedup_window = Some(window);
-                self
-            }
-
-            /// Sets the maximum number of remembered dedup ids: 1 to 1,000,000.
-            pub fn dedup_max_ids(mut self, ids: u32) -> Self {
-                self.settings.dedup_max_ids = Some(ids);
-                self
-            }
-        }
-    };
-}
-pub(crate) use settings_setters;
-
 impl Overflow {
     /// Returns the name used on the command line: `reject` or `drop-head`.
     #[must_use]
@@ -196,63 +243,6 @@ impl Overflow {
         match self {
             Overflow::Reject => "reject",
             Overflow::DropHead => "drop-head",
-        }
-    }
-}
-
-impl From<QueueSettings> for v1::QueueSettings {
-    fn from(settings: QueueSettings) -> Self {
-        let overflow = settings.overflow.map(|overflow| match overflow {
-            Overflow::Reject => v1::Overflow::Reject.into(),
-            Overflow::DropHead => v1::Overflow::DropHead.into(),
-        });
-        Self {
-            lease_ms: settings.lease.map(millis),
-            max_deliveries: settings.max_deliveries,
-            dead_letter_queue: settings.dead_letter_queue,
-            max_length: settings.max_length,
-            max_bytes: settings.max_bytes,
-            overflow,
-            message_ttl_ms: settings.message_ttl.map(millis),
-            backoff_initial_ms: settings.backoff_initial.map(millis),
-            backoff_max_ms: settings.backoff_max.map(millis),
-            dead_letter_exchange: settings.dead_letter_exchange,
-            dead_letter_routing_key: settings.dead_letter_routing_key,
-            priority_ageing_ms: settings.priority_ageing.map(millis),
-            group_concurrency: settings.group_concurrency,
-            group_weights: settings.group_weights.map(|weights| v1::GroupWeights { weights }),
-            single_active_consumer: settings.single_active_consumer,
-            dedup_window_ms: settings.dedup_window.map(millis),
-            dedup_max_ids: settings.dedup_max_ids,
-        }
-    }
-}
-
-impl From<v1::QueueSettings> for QueueSettings {
-    fn from(wire: v1::QueueSettings) -> Self {
-        let overflow = match wire.overflow() {
-            v1::Overflow::Reject => Some(Overflow::Reject),
-            v1::Overflow::DropHead => Some(Overflow::DropHead),
-            v1::Overflow::Unspecified => None,
-        };
-        Self {
-            lease: wire.lease_ms.map(Duration::from_millis),
-            max_deliveries: wire.max_deliveries,
-            dead_letter_queue: wire.dead_letter_queue,
-            max_length: wire.max_length,
-            max_bytes: wire.max_bytes,
-            overflow,
-            message_ttl: wire.message_ttl_ms.map(Duration::from_millis),
-            backoff_initial: wire.backoff_initial_ms.map(Duration::from_millis),
-            backoff_max: wire.backoff_max_ms.map(Duration::from_millis),
-            dead_letter_exchange: wire.dead_letter_exchange,
-            dead_letter_routing_key: wire.dead_letter_routing_key,
-            priority_ageing: wire.priority_ageing_ms.map(Duration::from_millis),
-            group_concurrency: wire.group_concurrency,
-            group_weights: wire.group_weights.map(|weights| weights.weights),
-            single_active_consumer: wire.single_active_consumer,
-            dedup_window: wire.dedup_window_ms.map(Duration::from_millis),
-            dedup_max_ids: wire.dedup_max_ids,
         }
     }
 }

@@ -62,6 +62,10 @@ impl v1::cluster_server::Cluster for Service {
             diverged: status.diverged.map(|found| found.to_string()),
             not_ready: broker.ready().err(),
             alarm: status.alarm,
+            queue_settings: crate::convert::QUEUE_SETTINGS
+                .iter()
+                .map(|&name| name.to_owned())
+                .collect(),
             members,
             quorum_ack_age_ms: status
                 .quorum_ack_age

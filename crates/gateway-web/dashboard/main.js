@@ -13,6 +13,7 @@ import { overviewView } from "./views/overview.js";
 import { queueView } from "./views/queue.js";
 import { queuesView } from "./views/queues.js";
 import { routingView } from "./views/routing.js";
+import { loadSettings } from "./views/settings.js";
 import { traceView } from "./views/trace.js";
 import { alert, badge, button, formValues, input, note, tabs } from "./widgets.js";
 
@@ -199,4 +200,4 @@ addEventListener("keydown", (event) => {
   }
 });
 showHeader();
-loadNodes().finally(load);
+Promise.allSettled([loadNodes(), loadSettings()]).then(load);

@@ -6,6 +6,8 @@ use axum::extract::State;
 use axum::http::header;
 use axum::routing::get;
 use axum::{Json, Router};
+use quorate_client::{QUEUE_SETTINGS, SettingKind};
+use serde_json::{Value, json};
 
 use crate::Web;
 
@@ -48,7 +50,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; i
 pub(crate) fn router() -> Router<Arc<Web>> {
     let nodes = get(async |State(web): State<Arc<Web>>| Json(web.sites.nodes.clone()));
     FILES.iter().fold(
-        Router::new().route("/dashboard/nodes.json", nodes),
+        Router::new()
+            .route("/dashboard/nodes.json", nodes)
+            .route("/dashboard/settings.json", get(async || Json(settings()))),
         |router, &(name, content)| {
             let (path, content_type) = match name.rsplit('.').next() {
                 Some("html") => ("/".to_owned(), "text/html; charset=utf-8"),
@@ -67,4 +71,21 @@ pub(crate) fn router() -> Router<Arc<Web>> {
             router.route(&path, get(serve))
         },
     )
+}
+
+/// The fields of the form for queue settings. `views/settings.js` defines the kinds.
+fn settings() -> Value {
+    let fields = QUEUE_SETTINGS.iter().map(|setting| {
+        let kind = match setting.kind {
+            SettingKind::Duration => "duration",
+            SettingKind::CountLimit | SettingKind::SizeLimit => "limit",
+            SettingKind::Text(_) => "text",
+            SettingKind::Overflow => "overflow",
+            SettingKind::Weights => "weights",
+            SettingKind::Flag => "flag",
+            _ => "count",
+        };
+        json!({ "name": setting.name, "label": setting.label, "kind": kind })
+    });
+    fields.collect()
 }

@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use quorate_client::{
     Binding, Commit, Connections, Consumers, Destination, Error, ExchangeInfo, ExchangeKind, Explanation,
-    ImportReport, LeaseInfo, MessageInfo, OperateResult, Overflow, QueueDetails, QueueInfo, QueueSettings,
-    Reason, Route, Trace, TraceEvent,
+    ImportReport, LeaseInfo, MessageInfo, OperateResult, QUEUE_SETTINGS, QueueDetails, QueueInfo, Reason,
+    Route, SettingValue, SettingValues, Trace, TraceEvent,
 };
 use serde_json::{Value, json};
 
@@ -71,8 +71,13 @@ pub fn with_error(mut value: Value, error: &Error) -> Value {
     value
 }
 
-/// A queue with its settings and counts.
+/// A queue with its counts and the settings that [`QueueInfo`] has.
 pub fn queue(queue: &QueueInfo) -> Value {
+    queue_with_settings(queue, &queue.settings.clone().into())
+}
+
+/// A queue with its counts and all its settings.
+pub fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Value {
     let counts = &queue.counts;
     json!({
         "name": queue.name,
@@ -81,7 +86,7 @@ pub fn queue(queue: &QueueInfo) -> Value {
         "oldest_ready_published_at_ms": queue.oldest_ready_published_at_ms,
         "oldest_leased_published_at_ms": queue.oldest_leased_published_at_ms,
         "active_consumer": queue.active_consumer,
-        "settings": queue_settings(&queue.settings),
+        "settings": queue_settings(settings),
         "counts": {
             "ready": counts.ready,
             "delayed": counts.delayed,
@@ -106,7 +111,7 @@ pub fn queue(queue: &QueueInfo) -> Value {
 
 /// A [`queue`], and what AMQP has declared of it.
 pub fn queue_details(details: &QueueDetails) -> Value {
-    let mut value = queue(&details.info);
+    let mut value = queue_with_settings(&details.info, &details.settings);
     value["exclusive"] = details.exclusive.into();
     value["auto_delete"] = details.auto_delete.into();
     value["transient"] = details.transient.into();
@@ -114,26 +119,23 @@ pub fn queue_details(details: &QueueDetails) -> Value {
     value
 }
 
-fn queue_settings(settings: &QueueSettings) -> Value {
-    json!({
-        "lease_ms": settings.lease.map(millis),
-        "max_deliveries": settings.max_deliveries,
-        "dead_letter_queue": settings.dead_letter_queue,
-        "dead_letter_exchange": settings.dead_letter_exchange,
-        "dead_letter_routing_key": settings.dead_letter_routing_key,
-        "max_length": settings.max_length,
-        "max_bytes": settings.max_bytes,
-        "overflow": settings.overflow.map(Overflow::as_str),
-        "message_ttl_ms": settings.message_ttl.map(millis),
-        "backoff_initial_ms": settings.backoff_initial.map(millis),
-        "backoff_max_ms": settings.backoff_max.map(millis),
-        "priority_ageing_ms": settings.priority_ageing.map(millis),
-        "group_concurrency": settings.group_concurrency,
-        "group_weights": settings.group_weights,
-        "single_active_consumer": settings.single_active_consumer,
-        "dedup_window_ms": settings.dedup_window.map(millis),
-        "dedup_max_ids": settings.dedup_max_ids,
-    })
+/// Leaves out an added setting that is not known, because `null` would say that there is no limit.
+fn queue_settings(settings: &SettingValues) -> Value {
+    let fields = QUEUE_SETTINGS.iter().filter_map(|setting| {
+        let value = match settings.get(setting) {
+            Some(SettingValue::Duration(span)) => json!(millis(span)),
+            Some(SettingValue::Number(number)) => json!(number),
+            Some(SettingValue::Limit(limit)) => json!(limit),
+            Some(SettingValue::Text(text)) => json!(text),
+            Some(SettingValue::Overflow(overflow)) => json!(overflow.as_str()),
+            Some(SettingValue::Weights(weights)) => json!(weights),
+            Some(SettingValue::Flag(is_on)) => json!(is_on),
+            _ if setting.is_added() => return None,
+            _ => Value::Null,
+        };
+        Some((setting.name, value))
+    });
+    fields.collect()
 }
 
 /// Why a queue delivers nothing.

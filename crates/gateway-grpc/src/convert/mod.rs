@@ -25,7 +25,7 @@ pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange
 pub(crate) use self::explain::explanation;
 pub(crate) use self::leasing::{delivery, settled, settled_result, settlements};
 pub(crate) use self::publish::{publish, published};
-pub(crate) use self::queues::{purge_states, queue_info, settings_patch};
+pub(crate) use self::queues::{QUEUE_SETTINGS, purge_states, queue_info, settings_patch};
 pub(crate) use self::trace::{trace_of, traced};
 use crate::error::invalid;
 

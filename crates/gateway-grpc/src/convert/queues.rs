@@ -12,41 +12,107 @@ use quorate_proto::v1;
 use super::{at_ms, named, optional};
 use crate::error::invalid;
 
-pub(crate) fn settings_patch(
-    vhost: &VhostName,
-    settings: Option<v1::QueueSettings>,
-) -> Result<SettingsPatch, BrokerError> {
-    let settings = settings.unwrap_or_default();
-    let dead_letter_queue =
-        |name: &str| named("dead_letter_queue", name, |name| QueueName::in_vhost(vhost, name));
-    let dead_letter_exchange = |name: &str| {
-        named("dead_letter_exchange", name, |name| {
-            ExchangeName::in_vhost(vhost, name)
-        })
+/// Each row pairs a field of the API with the field of the core.
+macro_rules! settings {
+    ($($wire:ident => $core:ident,)*) => {
+        /// The fields of `v1::QueueSettings`.
+        pub(crate) const QUEUE_SETTINGS: &[&str] = &[$(stringify!($wire),)*];
+
+        pub(crate) fn settings_patch(
+            vhost: &VhostName,
+            settings: Option<v1::QueueSettings>,
+        ) -> Result<SettingsPatch, BrokerError> {
+            let settings = settings.unwrap_or_default();
+            Ok(SettingsPatch {
+                $($core: match settings.$wire {
+                    Some(wire) => Setting::parse(wire, stringify!($wire), vhost)?,
+                    None => None,
+                },)*
+                ..Default::default()
+            })
+        }
+
+        fn settings(settings: &Settings) -> v1::QueueSettings {
+            v1::QueueSettings { $($wire: settings.$core.wire(),)* }
+        }
     };
-    Ok(SettingsPatch {
-        lease: settings.lease_ms.map(Millis),
-        deliveries_max: settings.max_deliveries,
-        dead_letter_queue: cleared_if_empty(settings.dead_letter_queue, dead_letter_queue)?,
-        dead_letter_exchange: cleared_if_empty(settings.dead_letter_exchange, dead_letter_exchange)?,
-        dead_letter_routing_key: cleared_if_empty(
-            settings.dead_letter_routing_key,
-            |key| Ok(key.to_owned()),
-        )?,
-        length_max: settings.max_length,
-        bytes_max: settings.max_bytes,
-        overflow: overflow(settings.overflow)?,
-        message_ttl: settings.message_ttl_ms.map(Millis),
-        backoff_initial: settings.backoff_initial_ms.map(Millis),
-        backoff_max: settings.backoff_max_ms.map(Millis),
-        priority_ageing: settings.priority_ageing_ms.map(Millis),
-        group_concurrency: settings.group_concurrency,
-        group_weights: settings.group_weights.map(|groups| groups.weights),
-        single_active_consumer: settings.single_active_consumer,
-        dedup_window: settings.dedup_window_ms.map(Millis),
-        dedup_count_max: settings.dedup_max_ids,
-        ..Default::default()
-    })
+}
+
+settings! {
+    lease_ms => lease,
+    max_deliveries => deliveries_max,
+    dead_letter_queue => dead_letter_queue,
+    dead_letter_exchange => dead_letter_exchange,
+    dead_letter_routing_key => dead_letter_routing_key,
+    max_length => length_max,
+    max_bytes => bytes_max,
+    overflow => overflow,
+    message_ttl_ms => message_ttl,
+    backoff_initial_ms => backoff_initial,
+    backoff_max_ms => backoff_max,
+    priority_ageing_ms => priority_ageing,
+    group_concurrency => group_concurrency,
+    group_weights => group_weights,
+    single_active_consumer => single_active_consumer,
+    dedup_window_ms => dedup_window,
+    dedup_max_ids => dedup_count_max,
+    max_priority => priority_max,
+    idle_ttl_ms => idle_ttl,
+    max_ready => ready_max,
+    max_ready_bytes => ready_bytes_max,
+}
+
+/// A type of the core's settings.
+trait Setting: Sized {
+    type Wire;
+    /// `None` leaves the setting unchanged.
+    fn parse(wire: Self::Wire, field: &'static str, vhost: &VhostName) -> Result<Option<Self>, BrokerError>;
+    fn wire(&self) -> Option<Self::Wire>;
+}
+
+macro_rules! setting_types {
+    ($($type:ty as $wire:ty: |$given:ident, $field:pat, $vhost:pat_param| $parse:expr, |$value:ident| $show:expr;)*) => {$(
+        impl Setting for $type {
+            type Wire = $wire;
+
+            fn parse($given: $wire, $field: &'static str, $vhost: &VhostName) -> Result<Option<Self>, BrokerError> {
+                $parse
+            }
+
+            fn wire(&self) -> Option<$wire> {
+                let $value = self;
+                $show
+            }
+        }
+    )*};
+}
+
+setting_types! {
+    bool as bool: |flag, _, _| Ok(Some(flag)), |flag| Some(*flag);
+    u32 as u32: |count, _, _| Ok(Some(count)), |count| Some(*count);
+    u64 as u64: |count, _, _| Ok(Some(count)), |count| Some(*count);
+    u8 as u32:
+        |count, field, _| count.try_into().map(Some).map_err(|_| invalid(field, format!("0 to 255, not {count}"))),
+        |count| Some((*count).into());
+    Millis as u64: |ms, _, _| Ok(Some(Millis(ms))), |span| Some(span.0);
+    Option<u64> as v1::Limit: |limit, _, _| Ok(Some(limit.value)), |limit| Some(v1::Limit { value: *limit });
+    BTreeMap<String, u32> as v1::GroupWeights:
+        |groups, _, _| Ok(Some(groups.weights)),
+        |weights| Some(v1::GroupWeights { weights: weights.clone() });
+    Overflow as i32: |policy, _, _| overflow(policy), |policy| Some(wire_overflow(*policy).into());
+    Option<String> as String:
+        |text, _, _| cleared_if_empty(Some(text), |text| Ok(text.to_owned())),
+        |text| text.clone();
+    Option<QueueName> as String:
+        |name, field, vhost| cleared_if_empty(Some(name), |name| {
+            named(field, name, |name| QueueName::in_vhost(vhost, name))
+        }),
+        |name| name.as_ref().map(ToString::to_string);
+    Option<ExchangeName> as String:
+        |name, field, vhost| cleared_if_empty(Some(name), |name| {
+            named(field, name, |name| ExchangeName::in_vhost(vhost, name))
+        }),
+        |name| name.as_ref().map(ToString::to_string);
 }
 
 /// Of a patch: unset leaves a setting, and empty clears it.
@@ -57,41 +123,19 @@ pub(super) fn cleared_if_empty<T>(
     text.map(|text| optional(&text, parse)).transpose()
 }
 
-fn overflow(overflow: Option<i32>) -> Result<Option<Overflow>, BrokerError> {
-    match overflow.map(v1::Overflow::try_from) {
-        None | Some(Ok(v1::Overflow::Unspecified)) => Ok(None),
-        Some(Ok(v1::Overflow::Reject)) => Ok(Some(Overflow::Reject)),
-        Some(Ok(v1::Overflow::DropHead)) => Ok(Some(Overflow::DropHead)),
-        Some(Err(_)) => Err(invalid("overflow", "not a known policy")),
+fn overflow(overflow: i32) -> Result<Option<Overflow>, BrokerError> {
+    match v1::Overflow::try_from(overflow) {
+        Ok(v1::Overflow::Unspecified) => Ok(None),
+        Ok(v1::Overflow::Reject) => Ok(Some(Overflow::Reject)),
+        Ok(v1::Overflow::DropHead) => Ok(Some(Overflow::DropHead)),
+        Err(_) => Err(invalid("overflow", "not a known policy")),
     }
 }
 
-fn settings(settings: &Settings) -> v1::QueueSettings {
-    let overflow = match settings.overflow {
+fn wire_overflow(overflow: Overflow) -> v1::Overflow {
+    match overflow {
         Overflow::Reject => v1::Overflow::Reject,
         Overflow::DropHead => v1::Overflow::DropHead,
-    };
-    let weights: &BTreeMap<String, u32> = &settings.group_weights;
-    v1::QueueSettings {
-        lease_ms: Some(settings.lease.0),
-        max_deliveries: Some(settings.deliveries_max),
-        dead_letter_queue: settings.dead_letter_queue.as_ref().map(ToString::to_string),
-        max_length: Some(settings.length_max),
-        max_bytes: Some(settings.bytes_max),
-        overflow: Some(overflow.into()),
-        message_ttl_ms: Some(settings.message_ttl.0),
-        backoff_initial_ms: Some(settings.backoff_initial.0),
-        backoff_max_ms: Some(settings.backoff_max.0),
-        dead_letter_exchange: settings.dead_letter_exchange.as_ref().map(ToString::to_string),
-        dead_letter_routing_key: settings.dead_letter_routing_key.clone(),
-        priority_ageing_ms: Some(settings.priority_ageing.0),
-        group_concurrency: Some(settings.group_concurrency),
-        group_weights: Some(v1::GroupWeights {
-            weights: weights.clone(),
-        }),
-        single_active_consumer: Some(settings.single_active_consumer),
-        dedup_window_ms: Some(settings.dedup_window.0),
-        dedup_max_ids: Some(settings.dedup_count_max),
     }
 }
 
@@ -196,6 +240,11 @@ mod tests {
             ..v1::QueueSettings::default()
         });
         assert!(overflow.starts_with("overflow: "), "{overflow}");
+        let priority = named(v1::QueueSettings {
+            max_priority: Some(256),
+            ..v1::QueueSettings::default()
+        });
+        assert_eq!(priority, "max_priority: 0 to 255, not 256");
     }
 
     #[test]
@@ -220,28 +269,13 @@ mod tests {
             single_active_consumer: Some(true),
             dedup_window_ms: Some(11),
             dedup_max_ids: Some(12),
+            max_priority: Some(255),
+            idle_ttl_ms: Some(13),
+            max_ready: Some(v1::Limit { value: Some(0) }),
+            max_ready_bytes: Some(v1::Limit { value: None }),
         };
         let patch = settings_patch(&VhostName::default(), Some(asked.clone())).unwrap();
-        let kept = Settings {
-            lease: patch.lease.unwrap(),
-            deliveries_max: patch.deliveries_max.unwrap(),
-            dead_letter_queue: patch.dead_letter_queue.flatten(),
-            dead_letter_exchange: patch.dead_letter_exchange.flatten(),
-            dead_letter_routing_key: patch.dead_letter_routing_key.flatten(),
-            length_max: patch.length_max.unwrap(),
-            bytes_max: patch.bytes_max.unwrap(),
-            overflow: patch.overflow.unwrap(),
-            message_ttl: patch.message_ttl.unwrap(),
-            backoff_initial: patch.backoff_initial.unwrap(),
-            backoff_max: patch.backoff_max.unwrap(),
-            priority_ageing: patch.priority_ageing.unwrap(),
-            group_concurrency: patch.group_concurrency.unwrap(),
-            group_weights: patch.group_weights.unwrap(),
-            single_active_consumer: patch.single_active_consumer.unwrap(),
-            dedup_window: patch.dedup_window.unwrap(),
-            dedup_count_max: patch.dedup_count_max.unwrap(),
-            ..Settings::default()
-        };
+        let kept = Settings::default().patched(&patch);
         assert_eq!(settings(&kept), asked);
     }
 

@@ -15,6 +15,7 @@ import { button, pairs } from "../widgets.js";
 const KINDS = {
   duration: { show: (ms) => duration(Number(ms)), parse: parseDuration },
   count: { show: String, parse: parseCount },
+  limit: { show: (limit) => String(limit ?? ""), parse: (text) => (text.trim() ? parseCount(text) : null) },
   text: { show: (text) => String(text ?? ""), parse: (text) => text.trim() },
   overflow: { show: String, parse: String, options: ["reject", "drop-head"] },
   flag: { show: (isSet) => (isSet ? "yes" : "no"), parse: (text) => text === "yes", options: ["no", "yes"] },
@@ -29,34 +30,30 @@ const KINDS = {
   },
 };
 
-/** @type {[name: string, label: string, kind: Kind][]} */
-const SETTINGS = [
-  ["lease_ms", "Lease", KINDS.duration],
-  ["max_deliveries", "Max deliveries (0: unlimited)", KINDS.count],
-  ["backoff_initial_ms", "First retry delay", KINDS.duration],
-  ["backoff_max_ms", "Longest retry delay", KINDS.duration],
-  ["message_ttl_ms", "Message TTL (0: none)", KINDS.duration],
-  ["max_length", "Max length (0: unlimited)", KINDS.count],
-  ["max_bytes", "Max bytes (0: unlimited)", KINDS.count],
-  ["overflow", "On overflow", KINDS.overflow],
-  ["dead_letter_queue", "Dead-letter queue", KINDS.text],
-  ["dead_letter_exchange", "Dead-letter exchange", KINDS.text],
-  ["dead_letter_routing_key", "Dead-letter routing key", KINDS.text],
-  ["priority_ageing_ms", "Priority ageing (0: strict)", KINDS.duration],
-  ["single_active_consumer", "Single active consumer", KINDS.flag],
-  ["dedup_window_ms", "Dedup window (0: none)", KINDS.duration],
-  ["dedup_max_ids", "Max dedup ids", KINDS.count],
-  ["group_concurrency", "Group concurrency", KINDS.count],
-  ["group_weights", "Group weights (group=weight)", KINDS.weights],
-];
+/** @type {{ name: string, label: string, kind: string }[]} */
+let table = [];
+
+/** @returns {Promise<void>} */
+export async function loadSettings() {
+  table = await (await fetch("dashboard/settings.json")).json();
+}
+
+/**
+ * @param {Queue["settings"]} settings
+ * @returns {[name: string, label: string, kind: Kind][]} Without those that an older leader does not report.
+ */
+function fieldsOf(settings) {
+  return table.filter(({ name }) => name in settings).map(({ name, label, kind }) => [name, label, KINDS[kind]]);
+}
 
 /**
  * @param {Queue} queue
  * @returns {HTMLElement}
  */
 export function settingsSection(queue) {
+  const { settings } = queue;
   /** @type {[string, string][]} */
-  const entries = SETTINGS.map(([name, label, { show }]) => [label, show(queue.settings[name]) || "none"]);
+  const entries = fieldsOf(settings).map(([name, label, { show }]) => [label, show(settings[name]) || "none"]);
   entries.push(...Object.entries(queue.arguments));
   const half = Math.ceil(entries.length / 2);
   return h(
@@ -74,9 +71,10 @@ export function settingsSection(queue) {
 
 /** @param {Queue} queue */
 function edit({ name: queue, settings }) {
+  const fields = fieldsOf(settings);
   ask({
     title: `Settings of ${queue}`,
-    fields: SETTINGS.map(([name, label, { show, options, type }]) => ({
+    fields: fields.map(([name, label, { show, options, type }]) => ({
       name,
       label,
       options,
@@ -86,7 +84,7 @@ function edit({ name: queue, settings }) {
     submit: "Save",
     run: async (values) => {
       // Only the changed ones are sent, so that a concurrent change of another setting is kept.
-      const changed = SETTINGS.filter(([name, , { show }]) => values[name] !== show(settings[name]));
+      const changed = fields.filter(([name, , { show }]) => values[name] !== show(settings[name]));
       const patch = Object.fromEntries(changed.map(([name, , { parse }]) => [name, parse(values[name])]));
       await request("PATCH", ["queues", queue], {}, patch);
       return ["The settings are saved."];

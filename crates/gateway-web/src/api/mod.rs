@@ -3,6 +3,7 @@
 //! | file | what it is |
 //! | --- | --- |
 //! | `queues`, `exchanges` | what there is, and where messages go |
+//! | `queue_settings` | the body of a queue's declare and update, and its schema |
 //! | `summaries` | totals and queue lists for the dashboard |
 //! | `publish` | `/topics`, publishes and transactions |
 //! | `consume` | leases, their settlements, and server-sent events |
@@ -16,6 +17,7 @@ pub(crate) mod consume;
 mod exchanges;
 mod messages;
 pub(crate) mod publish;
+mod queue_settings;
 mod queues;
 mod summaries;
 

@@ -1,49 +1,18 @@
 //! Queues.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
-use quorate_client::{DeleteQueue, MessageState, Overflow, QueueSettings};
+use quorate_client::{DeleteQueue, MessageState};
 use serde::Deserialize;
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
+use super::queue_settings::QueueSettingsInput;
 use super::{Answer, Routes, changed, listed};
 use crate::caller::Caller;
-use crate::input::{Input, Query, With as _, duration};
-
-/// Queue settings. One that is not given has its default in a declare, and stays unchanged in an update.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct QueueSettingsInput {
-    lease_ms: Option<u64>,
-    max_deliveries: Option<u32>,
-    dead_letter_queue: Option<String>,
-    dead_letter_exchange: Option<String>,
-    dead_letter_routing_key: Option<String>,
-    max_length: Option<u64>,
-    max_bytes: Option<u64>,
-    overflow: Option<OverflowInput>,
-    message_ttl_ms: Option<u64>,
-    backoff_initial_ms: Option<u64>,
-    backoff_max_ms: Option<u64>,
-    priority_ageing_ms: Option<u64>,
-    group_concurrency: Option<u32>,
-    group_weights: Option<BTreeMap<String, u32>>,
-    single_active_consumer: Option<bool>,
-    dedup_window_ms: Option<u64>,
-    dedup_max_ids: Option<u32>,
-}
-
-#[derive(Deserialize, ToSchema)]
-#[serde(rename_all = "kebab-case")]
-enum OverflowInput {
-    Reject,
-    DropHead,
-}
+use crate::input::{Input, Query, With as _};
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -76,8 +45,13 @@ pub(super) fn routes() -> Routes {
 /// List all queues with their settings and counts.
 #[utoipa::path(get, path = "/api/v1/queues")]
 async fn list_queues(Caller(client): Caller) -> Answer {
-    let queues: Vec<_> = client.list_queues().try_collect().await?;
-    listed("queues", queues.iter().map(quorate_json::queue))
+    let queues: Vec<_> = client.list_queues_with_settings().try_collect().await?;
+    listed(
+        "queues",
+        queues
+            .iter()
+            .map(|(queue, settings)| quorate_json::queue_with_settings(queue, settings)),
+    )
 }
 
 /// Show the settings and counts of a queue.
@@ -97,7 +71,7 @@ async fn declare_queue(
 ) -> Answer {
     let declared = client
         .declare_queue(&queue)
-        .settings(settings.into())
+        .setting_values(settings.0)
         .send()
         .await?;
     changed(
@@ -115,7 +89,7 @@ async fn update_queue(
 ) -> Answer {
     let commit = client
         .update_queue(&queue)
-        .settings(settings.into())
+        .setting_values(settings.0)
         .send()
         .await?;
     changed(json!({ "queue": queue }), &commit)
@@ -184,31 +158,4 @@ async fn purge_queue(
     };
     let purged = client.purge_queue(&queue).states(states).send().await?;
     changed(json!({ "queue": queue, "purged": purged.count }), &purged.commit)
-}
-
-impl From<QueueSettingsInput> for QueueSettings {
-    fn from(input: QueueSettingsInput) -> Self {
-        Self {
-            lease: duration(input.lease_ms),
-            max_deliveries: input.max_deliveries,
-            dead_letter_queue: input.dead_letter_queue,
-            dead_letter_exchange: input.dead_letter_exchange,
-            dead_letter_routing_key: input.dead_letter_routing_key,
-            max_length: input.max_length,
-            max_bytes: input.max_bytes,
-            overflow: input.overflow.map(|overflow| match overflow {
-                OverflowInput::Reject => Overflow::Reject,
-                OverflowInput::DropHead => Overflow::DropHead,
-            }),
-            message_ttl: duration(input.message_ttl_ms),
-            backoff_initial: duration(input.backoff_initial_ms),
-            backoff_max: duration(input.backoff_max_ms),
-            priority_ageing: duration(input.priority_ageing_ms),
-            group_concurrency: input.group_concurrency,
-            group_weights: input.group_weights,
-            single_active_consumer: input.single_active_consumer,
-            dedup_window: duration(input.dedup_window_ms),
-            dedup_max_ids: input.dedup_max_ids,
-        }
-    }
 }

@@ -6,6 +6,7 @@ use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Outcome, Rejection, RemovalReason, Reply, Settled};
 use quorate_raft::{BeforeReply, Payload};
+use serde_json::Value;
 
 use super::record::{
     Binding, Change, Command as AuditCommand, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
@@ -433,23 +434,17 @@ fn binding(asked: &command::Binding) -> Binding {
     }
 }
 
+/// The record takes the settings that it has a field for.
 fn settings(settings: &command::Settings) -> Settings {
+    // The text of a name can look like a number, or like the text of no name.
+    let pairs = settings
+        .pairs()
+        .filter(|(name, _)| !name.starts_with("dead_letter"));
+    let values = pairs.map(|(name, text)| (name, serde_json::from_str(&text).unwrap_or(Value::String(text))));
     Settings {
-        lease_ms: settings.lease.0,
-        max_deliveries: settings.deliveries_max,
-        max_length: settings.length_max,
-        max_bytes: settings.bytes_max,
-        overflow: settings.overflow.name().to_owned(),
-        message_ttl_ms: settings.message_ttl.0,
-        backoff_initial_ms: settings.backoff_initial.0,
-        backoff_max_ms: settings.backoff_max.0,
-        priority_ageing_ms: settings.priority_ageing.0,
-        group_concurrency: settings.group_concurrency,
-        single_active_consumer: settings.single_active_consumer,
-        dedup_window_ms: settings.dedup_window.0,
-        dedup_max_ids: settings.dedup_count_max,
         dead_letter_queue: settings.dead_letter_queue.as_ref().map(ToString::to_string),
         dead_letter_exchange: settings.dead_letter_exchange.as_ref().map(ToString::to_string),
+        ..serde_json::from_value(values.collect()).expect("the record has the types of the settings")
     }
 }
 

@@ -1,0 +1,267 @@
+//! Access to queue settings by name, for programs that handle all of them alike.
+
+use std::collections::BTreeMap;
+use std::convert::identity;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_proto::v1;
+use tonic::{Code, Status};
+
+use crate::error::{Error, Result};
+use crate::failure::status_with;
+use crate::message::millis;
+use crate::method::{AnyAnswer, Call, Effect, Method};
+use crate::pool::Link;
+use crate::queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
+
+/// A row of [`QUEUE_SETTINGS`].
+#[derive(Debug)]
+pub struct Setting {
+    /// The name in the protocol, in JSON and in errors.
+    pub name: &'static str,
+    /// The values that it takes.
+    pub kind: SettingKind,
+    /// The command-line flag, without `--`.
+    pub flag: &'static str,
+    /// The label in a form.
+    pub label: &'static str,
+    /// The help text of the flag.
+    pub help: &'static str,
+    /// Not a field of [`QueueSettings`], and unknown to older nodes.
+    pub(crate) is_added: bool,
+    pub(crate) get: fn(&v1::QueueSettings) -> Option<SettingValue>,
+    /// Returns `None` if the value does not fit the type.
+    pub(crate) set: fn(&mut v1::QueueSettings, SettingValue) -> Option<()>,
+}
+
+/// The values that a setting takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SettingKind {
+    /// [`SettingValue::Duration`].
+    Duration,
+    /// [`SettingValue::Number`], from the first to the second number. The broker may have narrower bounds.
+    Count(u64, u64),
+    /// [`SettingValue::Number`] of bytes.
+    Size,
+    /// [`SettingValue::Number`] from 0 to 255.
+    Priority,
+    /// [`SettingValue::Limit`] of messages.
+    CountLimit,
+    /// [`SettingValue::Limit`] of bytes.
+    SizeLimit,
+    /// [`SettingValue::Text`], with its placeholder in a help text.
+    Text(&'static str),
+    /// [`SettingValue::Overflow`].
+    Overflow,
+    /// [`SettingValue::Weights`].
+    Weights,
+    /// [`SettingValue::Flag`].
+    Flag,
+}
+
+/// The value of a setting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SettingValue {
+    /// A duration, in whole milliseconds.
+    Duration(Duration),
+    /// A count, size or priority.
+    Number(u64),
+    /// A limit for which zero is a valid value. `None` is unlimited.
+    Limit(Option<u64>),
+    /// A name or a key. Empty means none.
+    Text(String),
+    /// An overflow policy.
+    Overflow(Overflow),
+    /// Weights by group.
+    Weights(BTreeMap<String, u32>),
+    /// On or off.
+    Flag(bool),
+}
+
+/// Values for any of the [`QUEUE_SETTINGS`]. An unset one has the same meaning as in [`QueueSettings`]. In a
+/// response, it is empty or unknown to the node.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SettingValues(pub(crate) v1::QueueSettings);
+
+// No setting is a floating-point number.
+impl Eq for SettingValues {}
+
+impl Setting {
+    /// Returns whether [`QueueSettings`] lacks this setting. Older nodes do not report it.
+    #[must_use]
+    pub fn is_added(&self) -> bool {
+        self.is_added
+    }
+}
+
+impl SettingValues {
+    /// Returns the value of a setting, if it is set.
+    #[must_use]
+    pub fn get(&self, setting: &Setting) -> Option<SettingValue> {
+        (setting.get)(&self.0)
+    }
+
+    /// Sets the value of a setting.
+    ///
+    /// # Errors
+    ///
+    /// [`Invalid`](Error::Invalid) if the value does not fit the setting's type. The broker checks its bounds.
+    pub fn set(&mut self, setting: &Setting, value: SettingValue) -> Result<()> {
+        let invalid = || {
+            Error::Invalid(format!(
+                "{}: the value is too large or of another type",
+                setting.name
+            ))
+        };
+        (setting.set)(&mut self.0, value).ok_or_else(invalid)
+    }
+
+    /// Builds a request that is sent only to a node that knows all these settings.
+    pub(crate) fn request<C>(self, request: impl FnOnce(Option<v1::QueueSettings>) -> C) -> WithSettings<C> {
+        let added = QUEUE_SETTINGS
+            .iter()
+            .filter(|setting| setting.is_added && self.get(setting).is_some());
+        WithSettings {
+            added: added.map(|setting| setting.name).collect(),
+            request: request(Some(self.0)),
+        }
+    }
+}
+
+impl From<QueueSettings> for SettingValues {
+    fn from(settings: QueueSettings) -> Self {
+        Self(settings.into())
+    }
+}
+
+impl From<SettingValues> for QueueSettings {
+    fn from(values: SettingValues) -> Self {
+        values.0.into()
+    }
+}
+
+/// A request with queue settings. A node ignores the fields that it does not know, so each attempt first checks
+/// that the node knows the `added` settings.
+pub(crate) struct WithSettings<C> {
+    added: Vec<&'static str>,
+    request: C,
+}
+
+impl<C: Call> Call for WithSettings<C> {
+    type Answer = C::Answer;
+}
+
+impl<C: Method> Method for WithSettings<C> {
+    fn action(&self) -> &'static str {
+        self.request.action()
+    }
+
+    fn effect(&self) -> Effect {
+        self.request.effect()
+    }
+
+    fn send<'a>(
+        &self,
+        link: &'a Link,
+        id: Option<v1::RequestId>,
+    ) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
+        if_known(self.added.clone(), link, self.request.send(link, id))
+    }
+}
+
+#[inline(never)]
+fn if_known<'a>(
+    added: Vec<&'static str>,
+    link: &'a Link,
+    attempt: BoxFuture<'a, Result<AnyAnswer, Status>>,
+) -> BoxFuture<'a, Result<AnyAnswer, Status>> {
+    if added.is_empty() {
+        return attempt;
+    }
+    Box::pin(async move {
+        let known = v1::StatusRequest::answer(v1::StatusRequest {}.send(link, None).await?).queue_settings;
+        let Some(name) = added
+            .iter()
+            .find(|name| !known.iter().any(|known| known == *name))
+        else {
+            return attempt.await;
+        };
+        let detail = v1::ErrorDetail {
+            reason: v1::Reason::UpgradePending.into(),
+            message: format!(
+                "node {} runs a release that cannot set {name}; upgrade it",
+                link.address
+            ),
+            retryable: true,
+            ..Default::default()
+        };
+        Err(status_with(Code::FailedPrecondition, &detail))
+    })
+}
+
+/// The Rust type of a setting.
+pub(crate) trait Field: Sized {
+    type Wire;
+    fn into_wire(self) -> Self::Wire;
+    fn from_wire(wire: Self::Wire) -> Option<Self>;
+    fn into_value(self) -> SettingValue;
+    fn from_value(value: SettingValue) -> Option<Self>;
+}
+
+macro_rules! fields {
+    ($($type:ty as $variant:ident, $wire:ty: $into_wire:expr, $from_wire:expr;)*) => {$(
+        #[allow(clippy::useless_conversion, clippy::redundant_closure_call, reason = "only for some types")]
+        impl Field for $type {
+            type Wire = $wire;
+
+            fn into_wire(self) -> $wire {
+                $into_wire(self)
+            }
+
+            fn from_wire(wire: $wire) -> Option<Self> {
+                $from_wire(wire)
+            }
+
+            fn into_value(self) -> SettingValue {
+                SettingValue::$variant(self.into())
+            }
+
+            fn from_value(value: SettingValue) -> Option<Self> {
+                match value {
+                    SettingValue::$variant(value) => value.try_into().ok(),
+                    _ => None,
+                }
+            }
+        }
+    )*};
+}
+
+fields! {
+    Duration as Duration, u64: millis, |ms| Some(Duration::from_millis(ms));
+    u32 as Number, u32: identity, Some;
+    u64 as Number, u64: identity, Some;
+    Option<u64> as Limit, v1::Limit: |value| v1::Limit { value }, |limit: v1::Limit| Some(limit.value);
+    String as Text, String: identity, Some;
+    Overflow as Overflow, i32: overflow_to_wire, overflow_from_wire;
+    BTreeMap<String, u32> as Weights, v1::GroupWeights:
+        |weights| v1::GroupWeights { weights }, |groups: v1::GroupWeights| Some(groups.weights);
+    bool as Flag, bool: identity, Some;
+}
+
+fn overflow_to_wire(overflow: Overflow) -> i32 {
+    match overflow {
+        Overflow::Reject => v1::Overflow::Reject.into(),
+        Overflow::DropHead => v1::Overflow::DropHead.into(),
+    }
+}
+
+fn overflow_from_wire(wire: i32) -> Option<Overflow> {
+    match v1::Overflow::try_from(wire).ok()? {
+        v1::Overflow::Reject => Some(Overflow::Reject),
+        v1::Overflow::DropHead => Some(Overflow::DropHead),
+        v1::Overflow::Unspecified => None,
+    }
+}
