@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
-use quorate_client::{CallTarget, Error, Reason, Refusal};
+use quorate_client::{CallTarget, Error, ReasonClass, Refusal};
 use serde_json::{Value, json};
 
 use crate::{hint, json};
@@ -28,11 +28,12 @@ pub(crate) enum Failure {
     Interrupted,
 }
 
-/// The queue or exchange that a request concerned.
+/// The object that a request concerned.
 #[derive(Clone, Debug)]
 pub(crate) enum Subject {
     Queue(String),
     Exchange(String),
+    Vhost(String),
 }
 
 impl Subject {
@@ -40,12 +41,13 @@ impl Subject {
         match self {
             Subject::Queue(_) => "queue",
             Subject::Exchange(_) => "exchange",
+            Subject::Vhost(_) => "vhost",
         }
     }
 
     pub(crate) fn name(&self) -> &str {
         match self {
-            Subject::Queue(name) | Subject::Exchange(name) => name,
+            Subject::Queue(name) | Subject::Exchange(name) | Subject::Vhost(name) => name,
         }
     }
 }
@@ -223,136 +225,40 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
     }
 }
 
+/// The advice of the reason, unless the refusal's context allows a more specific one.
 fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String> {
     let named = |key: &str| refusal.context.get(key).map(String::as_str);
-    let queue = named("queue").or(match subject {
-        Some(Subject::Queue(queue)) => Some(queue),
-        _ => None,
-    });
-    let exchange = named("exchange").or(match subject {
-        Some(Subject::Exchange(exchange)) => Some(exchange),
-        _ => None,
-    });
-    match refusal.reason {
-        Reason::ExchangeNotFound | Reason::ExchangeConflict | Reason::ExchangeInUse | Reason::Unroutable => {
-            exchange_advice(refusal.reason, &quoted(exchange.unwrap_or("NAME")))
+    let limit = named("limit").unwrap_or_default();
+    let advice = match refusal.reason.class() {
+        ReasonClass::Conflict if matches!(subject, Some(Subject::Vhost(_))) => {
+            "The vhost holds messages. Consume or purge them, or use --force to delete them too."
         }
-
-        Reason::VhostNotFound => {
-            Some("`quorate vhost list` lists the vhosts, and `quorate vhost add` creates one.".to_owned())
+        ReasonClass::Exhausted if limit.contains("the quota of") => {
+            "`quorate quota list` shows the quotas, and `quorate quota set` changes one."
         }
-        // Only a vhost deletion returns this reason without a subject.
-        Reason::QueueNotEmpty if subject.is_none() => Some(
-            "The vhost holds messages. Consume or purge them, or use --force to delete them too.".to_owned(),
-        ),
-        Reason::LoginRefused => {
-            Some("Log in with --user and QUORATE_PASSWORD, with --api-token, or with --tls-cert.".to_owned())
+        ReasonClass::Exhausted if limit.starts_with("max_ready") => {
+            "Consume from it, or raise its limit with `quorate queue update {queue} --max-ready N` or --max-ready-bytes."
         }
-        Reason::AccessRefused => Some(
-            "An administrator grants that with `quorate permission set` or `quorate user set-role`."
-                .to_owned(),
-        ),
-        Reason::AdminRequired => Some("`quorate user add NAME --role admin` adds one.".to_owned()),
-        Reason::QueueFull | Reason::LimitExceeded
-            if named("limit").is_some_and(|limit| limit.contains("the quota of")) =>
-        {
-            Some("`quorate quota list` shows the quotas, and `quorate quota set` changes one.".to_owned())
+        ReasonClass::Exhausted if refusal.retryable => {
+            refusal.reason.advice().unwrap_or("Try again in a moment.")
         }
-        Reason::UserNotFound => Some("`quorate user list` lists the users.".to_owned()),
-        Reason::UserExists => Some(format!(
-            "Change the password with `quorate user set-password {}`.",
-            quoted(named("user").unwrap_or("NAME"))
-        )),
-        Reason::QueueFull if named("limit").is_some_and(|limit| limit.starts_with("max_ready")) => {
-            Some(format!(
-                "Consume from it, or raise its limit with `quorate queue update {} --max-ready N` or --max-ready-bytes.",
-                quoted(queue.unwrap_or("NAME"))
-            ))
-        }
-        Reason::ResourcesLow => Some("`quorate queue list` shows where the messages are.".to_owned()),
-        Reason::Overloaded | Reason::LimitExceeded if refusal.retryable => {
-            Some("Try again in a moment.".to_owned())
-        }
-        reason => queue_advice(reason, &quoted(queue.unwrap_or("NAME"))),
-    }
+        _ => refusal.reason.advice()?,
+    };
+    Some(with_names(advice, |kind| {
+        named(kind).or(subject
+            .filter(|subject| subject.kind() == kind)
+            .map(Subject::name))
+    }))
 }
 
-fn queue_advice(reason: Reason, queue: &str) -> Option<String> {
-    Some(match reason {
-        Reason::QueueNotFound => {
-            format!(
-                "Create it with `quorate queue declare {queue}`, or list the queues with `quorate queue list`."
-            )
-        }
-        Reason::QueueConflict => {
-            format!(
-                "Compare with `quorate queue show {queue}`; change it with `quorate queue update {queue}`."
-            )
-        }
-        Reason::QueueNotEmpty => {
-            format!("Empty it with `quorate queue purge {queue}`, or delete it without --if-empty.")
-        }
-        Reason::QueueInUse => "Stop its consumers, or delete it without --if-unused.".to_owned(),
-        Reason::QueueFull => {
-            format!(
-                "Consume from it, or raise its limits with `quorate queue update {queue} --max-length N`."
-            )
-        }
-        Reason::StaleLease => {
-            "The lease has ended; another consumer may hold the message. Lease it again to settle it."
-                .to_owned()
-        }
-        Reason::MessageNotFound => {
-            format!(
-                "`quorate browse {queue}` lists the messages of the queue, and `quorate trace` shows the history of one."
-            )
-        }
-        Reason::WrongState => {
-            format!(
-                "`quorate browse {queue}` shows its state. Only the lease holder can settle a leased message."
-            )
-        }
-        Reason::SingleActiveConsumer => {
-            format!(
-                "Use `quorate consume {queue}`, or turn the setting off with `quorate queue update {queue} \
-                 --single-active-consumer=false`."
-            )
-        }
-        Reason::TransactionRefused => {
-            "No part of the transaction was applied. Correct or remove the refused part.".to_owned()
-        }
-        _ => return None,
-    })
-}
-
-fn exchange_advice(reason: Reason, exchange: &str) -> Option<String> {
-    Some(match reason {
-        Reason::ExchangeNotFound => {
-            format!(
-                "Create it with `quorate exchange declare {exchange} --kind direct`, or list the exchanges with \
-                 `quorate exchange list`."
-            )
-        }
-        Reason::ExchangeConflict => {
-            format!(
-                "Compare with `quorate exchange show {exchange}`; change settings with `quorate exchange update \
-                 {exchange}`. The kind cannot be changed."
-            )
-        }
-        Reason::ExchangeInUse => {
-            format!(
-                "See its bindings with `quorate exchange show {exchange}` and remove them with `quorate unbind`, or \
-                 delete it without --if-unused."
-            )
-        }
-        Reason::Unroutable => {
-            format!(
-                "See its bindings with `quorate exchange show {exchange}`, bind a queue with `quorate bind \
-                 {exchange} QUEUE`, or publish without --mandatory."
-            )
-        }
-        _ => return None,
-    })
+/// Replaces each `{kind}` with the name of that kind.
+fn with_names<'a>(advice: &str, name: impl Fn(&str) -> Option<&'a str>) -> String {
+    let parts = advice.split(['{', '}']).enumerate();
+    let parts = parts.map(|(index, part)| match index % 2 {
+        0 => part.to_owned(),
+        _ => quoted(name(part).unwrap_or("NAME")),
+    });
+    parts.collect()
 }
 
 /// Quotes a name for a shell, if necessary.
@@ -373,6 +279,8 @@ impl From<Error> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use quorate_client::Reason;
+
     use super::*;
 
     fn unreachable() -> Error {
@@ -429,7 +337,9 @@ mod tests {
             (Reason::WrongState, "`quorate browse 'my jobs'`"),
             (Reason::SingleActiveConsumer, "`quorate consume 'my jobs'`"),
         ] {
-            let told = queue_advice(reason, &quoted("my jobs")).unwrap_or_default();
+            let told = with_names(reason.advice().unwrap(), |kind| {
+                (kind == "queue").then_some("my jobs")
+            });
             assert!(told.contains(advice), "{reason}: {told}");
         }
         for (reason, advice) in [
@@ -441,7 +351,9 @@ mod tests {
             (Reason::ExchangeInUse, "`quorate unbind`"),
             (Reason::Unroutable, "`quorate bind orders QUEUE`"),
         ] {
-            let told = exchange_advice(reason, "orders").unwrap_or_default();
+            let told = with_names(reason.advice().unwrap(), |kind| {
+                (kind == "exchange").then_some("orders")
+            });
             assert!(told.contains(advice), "{reason}: {told}");
         }
     }

@@ -398,8 +398,8 @@ impl PublishArgs {
 
     fn target(&self) -> Target {
         let target = match self.subject() {
-            Subject::Queue(name) => Target::queue(name),
             Subject::Exchange(name) => Target::exchange(name),
+            queue => Target::queue(queue.name()),
         };
         if self.mandatory {
             target.mandatory()

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::exit::Failure;
+use crate::exit::{Failure, Subject};
 use crate::json;
 use crate::options::{Context, Options};
 use crate::values::messages;
@@ -68,7 +68,8 @@ async fn delete(name: &str, force: bool, context: &Context) -> Result<(), Failur
     if force {
         call = call.force();
     }
-    let deleted = call.send().await?;
+    let subject = Subject::Vhost(name.to_owned());
+    let deleted = call.send().await.map_err(Failure::of(subject))?;
     context.output.show(
         || {
             json::with_commit(

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use quorate_proto::v1;
-
-use crate::failure::reason;
+use crate::reason::Reason;
 use crate::request_id::RequestId;
 
 /// A call failed, or its outcome is unknown.
@@ -91,92 +89,6 @@ pub enum TransactionPart {
     Settlement(usize),
     /// A publish.
     Publish(usize),
-}
-
-/// Why the broker refused a call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Reason {
-    /// A field is malformed or out of bounds; `context` names it.
-    InvalidArgument,
-    /// There is no queue of that name.
-    QueueNotFound,
-    /// The queue exists with other settings; `context` lists the differing ones.
-    QueueConflict,
-    /// The queue has messages, and the call required it to be empty.
-    QueueNotEmpty,
-    /// The queue has consumers, and the call required it to be unused.
-    QueueInUse,
-    /// The queue is at a limit, and its overflow policy is to reject.
-    QueueFull,
-    /// A body is larger than 16 MiB.
-    MessageTooLarge,
-    /// Header names and values are together larger than 64 KiB.
-    HeadersTooLarge,
-    /// The token does not identify the message's current lease: the lease expired or was settled, or the
-    /// message is gone.
-    StaleLease,
-    /// The request id is too old: the broker has discarded its outcome.
-    RequestForgotten,
-    /// The session has ended, or was taken over by another stream.
-    SessionLost,
-    /// A limit of the cluster is reached.
-    LimitExceeded,
-    /// The consumer's queue was deleted.
-    ConsumerCancelled,
-    /// There is no exchange of that name.
-    ExchangeNotFound,
-    /// The exchange exists with another kind or other settings; `context` lists
-    /// the differing ones.
-    ExchangeConflict,
-    /// The exchange is the source or destination of a binding, and the call required it to be unused.
-    ExchangeInUse,
-    /// A message has no route, and the publish is mandatory.
-    Unroutable,
-    /// The queue holds no such message.
-    MessageNotFound,
-    /// The operation is not allowed in the message's current state; `context` names the state.
-    WrongState,
-    /// The queue has a single active consumer, and cannot be leased from.
-    SingleActiveConsumer,
-    /// One part of the transaction was refused, so none of it was applied; see [`Refusal::refused_part`].
-    TransactionRefused,
-    /// The node is not the leader.
-    NotLeader,
-    /// The cluster has no leader at the moment.
-    NoLeader,
-    /// The node is overloaded and rejects new work.
-    Overloaded,
-    /// The node is shutting down.
-    ShuttingDown,
-    /// The node belongs to another cluster.
-    WrongCluster,
-    /// The broker does not know whether the call was applied.
-    UnknownOutcome,
-    /// The node had an internal error; see its log.
-    Internal,
-    /// An unrecognized reason, from an older or newer broker or from an intermediary such as a proxy.
-    Other,
-    /// The call needs a newer machine version than the cluster has: some node runs an older release.
-    UpgradePending,
-    /// A node is low on disk space or memory. Publishes are refused until consumers have freed enough.
-    ResourcesLow,
-    /// There is no vhost of that name.
-    VhostNotFound,
-    /// There is no user of that name.
-    UserNotFound,
-    /// A user of that name exists.
-    UserExists,
-    /// The queue is exclusive to an AMQP connection.
-    QueueLocked,
-    /// The queue has an exclusive consumer.
-    ExclusiveConsumer,
-    /// The credentials are missing, wrong, expired or revoked.
-    LoginRefused,
-    /// The user lacks a permission or a role.
-    AccessRefused,
-    /// The change would leave authentication enabled with no administrator.
-    AdminRequired,
 }
 
 /// The result type of all calls.
@@ -294,67 +206,5 @@ impl Refusal {
             part,
             reason: Reason::from_name(reason),
         })
-    }
-}
-
-impl Reason {
-    /// Returns the protocol's name for the reason, such as `QUEUE_NOT_FOUND`.
-    #[must_use]
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Reason::InvalidArgument => "INVALID_ARGUMENT",
-            Reason::QueueNotFound => "QUEUE_NOT_FOUND",
-            Reason::QueueConflict => "QUEUE_CONFLICT",
-            Reason::QueueNotEmpty => "QUEUE_NOT_EMPTY",
-            Reason::QueueInUse => "QUEUE_IN_USE",
-            Reason::QueueFull => "QUEUE_FULL",
-            Reason::MessageTooLarge => "MESSAGE_TOO_LARGE",
-            Reason::HeadersTooLarge => "HEADERS_TOO_LARGE",
-            Reason::StaleLease => "STALE_LEASE",
-            Reason::RequestForgotten => "REQUEST_FORGOTTEN",
-            Reason::SessionLost => "SESSION_LOST",
-            Reason::LimitExceeded => "LIMIT_EXCEEDED",
-            Reason::ConsumerCancelled => "CONSUMER_CANCELLED",
-            Reason::ExchangeNotFound => "EXCHANGE_NOT_FOUND",
-            Reason::ExchangeConflict => "EXCHANGE_CONFLICT",
-            Reason::ExchangeInUse => "EXCHANGE_IN_USE",
-            Reason::Unroutable => "UNROUTABLE",
-            Reason::MessageNotFound => "MESSAGE_NOT_FOUND",
-            Reason::WrongState => "WRONG_STATE",
-            Reason::SingleActiveConsumer => "SINGLE_ACTIVE_CONSUMER",
-            Reason::VhostNotFound => "VHOST_NOT_FOUND",
-            Reason::UserNotFound => "USER_NOT_FOUND",
-            Reason::UserExists => "USER_EXISTS",
-            Reason::QueueLocked => "QUEUE_LOCKED",
-            Reason::ExclusiveConsumer => "EXCLUSIVE_CONSUMER",
-            Reason::LoginRefused => "LOGIN_REFUSED",
-            Reason::AccessRefused => "ACCESS_REFUSED",
-            Reason::AdminRequired => "ADMIN_REQUIRED",
-            Reason::TransactionRefused => "TRANSACTION_REFUSED",
-            Reason::NotLeader => "NOT_LEADER",
-            Reason::NoLeader => "NO_LEADER",
-            Reason::Overloaded => "OVERLOADED",
-            Reason::ShuttingDown => "SHUTTING_DOWN",
-            Reason::WrongCluster => "WRONG_CLUSTER",
-            Reason::UpgradePending => "UPGRADE_PENDING",
-            Reason::ResourcesLow => "RESOURCES_LOW",
-            Reason::UnknownOutcome => "UNKNOWN_OUTCOME",
-            Reason::Internal => "INTERNAL",
-            Reason::Other => "OTHER",
-        }
-    }
-}
-
-impl Reason {
-    /// Parses the protocol's name for a reason.
-    fn from_name(name: &str) -> Self {
-        let wire = v1::Reason::from_str_name(&format!("REASON_{name}"));
-        wire.map_or(Reason::Other, reason)
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }

@@ -7,7 +7,8 @@ use prost::Message as _;
 use quorate_proto::v1;
 use tonic::{Code, Status};
 
-use crate::error::{Reason, Refusal};
+use crate::error::Refusal;
+use crate::reason::Reason;
 
 /// The classification of a failed attempt.
 #[derive(Clone, Debug)]
@@ -53,7 +54,7 @@ struct RpcStatus {
 impl Failure {
     /// Classifies an error detail from a status or a stream message.
     pub(crate) fn from_detail(detail: v1::ErrorDetail) -> Self {
-        let reason = reason(detail.reason());
+        let reason = Reason::from_wire(detail.reason());
         let moved = matches!(
             reason,
             Reason::NotLeader | Reason::NoLeader | Reason::ShuttingDown
@@ -204,50 +205,6 @@ fn is_connect_error(status: &Status) -> bool {
         source = error.source();
     }
     false
-}
-
-pub(crate) fn reason(reason: v1::Reason) -> Reason {
-    match reason {
-        v1::Reason::InvalidArgument => Reason::InvalidArgument,
-        v1::Reason::QueueNotFound => Reason::QueueNotFound,
-        v1::Reason::QueueConflict => Reason::QueueConflict,
-        v1::Reason::QueueNotEmpty => Reason::QueueNotEmpty,
-        v1::Reason::QueueInUse => Reason::QueueInUse,
-        v1::Reason::QueueFull => Reason::QueueFull,
-        v1::Reason::MessageTooLarge => Reason::MessageTooLarge,
-        v1::Reason::HeadersTooLarge => Reason::HeadersTooLarge,
-        v1::Reason::StaleLease => Reason::StaleLease,
-        v1::Reason::RequestForgotten => Reason::RequestForgotten,
-        v1::Reason::SessionLost => Reason::SessionLost,
-        v1::Reason::LimitExceeded => Reason::LimitExceeded,
-        v1::Reason::ConsumerCancelled => Reason::ConsumerCancelled,
-        v1::Reason::ExchangeNotFound => Reason::ExchangeNotFound,
-        v1::Reason::ExchangeConflict => Reason::ExchangeConflict,
-        v1::Reason::ExchangeInUse => Reason::ExchangeInUse,
-        v1::Reason::Unroutable => Reason::Unroutable,
-        v1::Reason::MessageNotFound => Reason::MessageNotFound,
-        v1::Reason::WrongState => Reason::WrongState,
-        v1::Reason::SingleActiveConsumer => Reason::SingleActiveConsumer,
-        v1::Reason::TransactionRefused => Reason::TransactionRefused,
-        v1::Reason::VhostNotFound => Reason::VhostNotFound,
-        v1::Reason::UserNotFound => Reason::UserNotFound,
-        v1::Reason::UserExists => Reason::UserExists,
-        v1::Reason::QueueLocked => Reason::QueueLocked,
-        v1::Reason::ExclusiveConsumer => Reason::ExclusiveConsumer,
-        v1::Reason::LoginRefused => Reason::LoginRefused,
-        v1::Reason::AccessRefused => Reason::AccessRefused,
-        v1::Reason::AdminRequired => Reason::AdminRequired,
-        v1::Reason::NotLeader => Reason::NotLeader,
-        v1::Reason::NoLeader => Reason::NoLeader,
-        v1::Reason::Overloaded => Reason::Overloaded,
-        v1::Reason::ShuttingDown => Reason::ShuttingDown,
-        v1::Reason::WrongCluster => Reason::WrongCluster,
-        v1::Reason::UpgradePending => Reason::UpgradePending,
-        v1::Reason::ResourcesLow => Reason::ResourcesLow,
-        v1::Reason::UnknownOutcome => Reason::UnknownOutcome,
-        v1::Reason::Internal => Reason::Internal,
-        v1::Reason::Unspecified => Reason::Other,
-    }
 }
 
 #[cfg(test)]

@@ -10,8 +10,9 @@ use std::time::Duration;
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use crate::error::{Reason, Result};
+use crate::error::Result;
 use crate::message::commit;
+use crate::reason::Reason;
 use crate::settle::Settled;
 
 /// The delay before a failed extension is retried.

@@ -115,6 +115,7 @@ mod publisher;
 mod queue;
 mod queue_settings;
 mod random;
+mod reason;
 mod redrive;
 mod request_id;
 mod retry_policy;
@@ -140,7 +141,7 @@ pub use connections::{ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};
 pub use definitions::{DefinitionCounts, Definitions, ImportReport};
 pub use delivery::{DeadLetterInfo, Delivery, SettleFuture};
-pub use error::{CallTarget, Error, Reason, Refusal, RefusedPart, Result, TransactionPart};
+pub use error::{CallTarget, Error, Refusal, RefusedPart, Result, TransactionPart};
 pub use exchange::{
     DeclareExchange, DeleteExchange, ExchangeInfo, ExchangeKind, ExchangeSettings, Route, UpdateExchange,
 };
@@ -155,6 +156,7 @@ pub use queue::{
     UpdateQueue,
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
+pub use reason::{Reason, ReasonClass};
 pub use redrive::{Redrive, RedriveBatch, Redriven, Undone};
 pub use request_id::RequestId;
 pub use setting::{Setting, SettingKind, SettingValue, SettingValues};

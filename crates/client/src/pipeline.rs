@@ -290,7 +290,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::error::Reason;
+    use crate::reason::Reason;
 
     fn pipeline(items: &[u32]) -> Pipeline<u32> {
         let mut pipeline = Pipeline::new("test", 7, Random::default());

@@ -18,9 +18,10 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{Config, bare};
-use crate::error::{CallTarget, Error, Reason, Refusal};
+use crate::error::{CallTarget, Error, Refusal};
 use crate::failure::{Failure, describe};
 use crate::method::{Call as _, Method as _};
+use crate::reason::Reason;
 use crate::vhost::Vhost;
 
 /// How long to wait for a leader of a higher term after a first one was found.

@@ -21,11 +21,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use crate::client::Client;
-use crate::error::{Error, Reason, Refusal, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::failure::{Failure, RetryHint};
 use crate::message::{Message, Published};
 use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
+use crate::reason::Reason;
 use crate::request_id::UNANSWERED_MAX;
 use crate::retry_policy::{RetryPolicy, Stall};
 use crate::target::Target;
