@@ -77,7 +77,7 @@ mod worker;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use futures_util::future::BoxFuture;
+use futures_util::future::LocalBoxFuture;
 use quorate_json as json;
 
 use exit::Failure;
@@ -165,7 +165,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
 ///
 /// The future is boxed so that the commands are compiled in this crate, not in the one that awaits it.
 #[inline(never)]
-pub fn run(mut command: Command) -> BoxFuture<'static, ExitCode> {
+pub fn run(mut command: Command) -> LocalBoxFuture<'static, ExitCode> {
     Box::pin(async move {
         if let Command::User(args) = &mut command {
             args.take_lone_password();

@@ -8,7 +8,6 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::client::Client;
 use crate::delivery::{ConsumerOrigin, Delivery};
 use crate::error::{Error, Result};
 use crate::message::millis;
+use crate::prefetch::{self, BUFFER_BYTES, Reader};
 use crate::session::{Command, Session};
 
 /// The maximum credit (prefetch) of a consumer.
@@ -35,6 +35,7 @@ pub struct Consume {
     client: Client,
     open: v1::ConsumeOpen,
     hold_max: Option<Duration>,
+    buffer_bytes: usize,
 }
 
 /// A stream of deliveries from one queue.
@@ -47,23 +48,16 @@ pub struct Consume {
 /// monotonic clock from the delivery's arrival, so time spent in the network or an unread socket is not
 /// counted. An expired lease counts as a failed attempt; [`Consume::auto_extend`] prevents that.
 ///
+/// The buffer is also limited in [bytes](Consume::buffer_bytes), so a consumer that is not polled uses bounded
+/// memory.
+///
 /// Dropping the consumer [closes](Self::close) it in the background. Call `close` before the process exits,
 /// or the broker sees a broken connection.
 #[derive(Debug)]
 pub struct Consumer {
-    /// An unbounded channel, limited in practice by the credit.
-    deliveries: mpsc::UnboundedReceiver<Result<QueuedDelivery>>,
+    deliveries: Reader,
     commands: mpsc::Sender<Command>,
-    epoch: Arc<AtomicU64>,
     task: JoinHandle<()>,
-}
-
-/// A delivery in the prefetch buffer.
-#[derive(Debug)]
-pub(crate) struct QueuedDelivery {
-    /// The epoch of the session that holds the lease.
-    pub(crate) epoch: u64,
-    pub(crate) delivery: Delivery,
 }
 
 impl Client {
@@ -90,6 +84,7 @@ impl Client {
             client: self.clone(),
             open,
             hold_max: None,
+            buffer_bytes: BUFFER_BYTES,
         }
     }
 }
@@ -98,6 +93,15 @@ impl Consume {
     /// Sets the maximum number of unsettled deliveries: 1 to 65,535; default 64.
     pub fn prefetch(mut self, deliveries: u32) -> Self {
         self.open.credit = deliveries.into();
+        self
+    }
+
+    /// Sets the maximum bytes of buffered deliveries, which one delivery may exceed; default 128 MiB.
+    ///
+    /// At the limit, the consumer lowers its credit until the application has caught up, and releases the
+    /// deliveries that were already under way. They are redelivered without counting an attempt.
+    pub fn buffer_bytes(mut self, bytes: usize) -> Self {
+        self.buffer_bytes = bytes.max(1);
         self
     }
 
@@ -160,28 +164,19 @@ impl Consume {
             check_credit(self.open.credit, 1)?;
             self.open.session = self.client.random().id();
             let (notices, notices_receiver) = mpsc::unbounded_channel();
-            let (sender, deliveries) = mpsc::unbounded_channel();
+            let (sender, deliveries) = prefetch::buffer(self.buffer_bytes);
             let (commands, commands_receiver) = mpsc::channel(8);
-            let epoch = Arc::new(AtomicU64::new(0));
             let deadline = Instant::now() + self.client.timeout();
             let origin = Arc::new(ConsumerOrigin {
                 client: self.client.clone(),
                 notices,
             });
-            let mut session = Session::new(
-                self.client,
-                self.open,
-                self.hold_max,
-                origin,
-                Arc::clone(&epoch),
-                sender,
-            );
+            let mut session = Session::new(self.client, self.open, self.hold_max, origin, sender);
             let stream = session.connect(deadline).await?;
             let task = tokio::spawn(session.run(stream, notices_receiver, commands_receiver));
             Ok(Consumer {
                 deliveries,
                 commands,
-                epoch,
                 task,
             })
         })
@@ -231,20 +226,12 @@ impl Consumer {
 impl Stream for Consumer {
     type Item = Result<Delivery>;
 
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            match ready!(self.deliveries.poll_recv(context)) {
-                Some(Ok(queued)) if queued.epoch == self.epoch.load(Ordering::Acquire) => {
-                    if queued.delivery.hand_out() {
-                        return Poll::Ready(Some(Ok(queued.delivery)));
-                    }
-                    // An outage may have extended the lease. If not, the broker refuses the release.
-                    drop(queued.delivery.release());
-                }
-                // The lease was lost with its session, so the message will be redelivered.
-                Some(Ok(_)) => {}
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => return Poll::Ready(None),
+            match ready!(self.deliveries.poll_next(context)) {
+                // An outage may have extended the lease. If not, the broker refuses the release.
+                Some(Ok(delivery)) if !delivery.hand_out() => drop(delivery.release()),
+                next => return Poll::Ready(next),
             }
         }
     }

@@ -296,6 +296,10 @@ impl Delivery {
             .is_none_or(|timer| timer.hand_out(Instant::now()))
     }
 
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        self.timer.as_ref().is_some_and(|timer| timer.has_expired(now))
+    }
+
     /// Records a settlement by a transaction, which bypasses the consumer's stream.
     pub(crate) fn settled(&mut self) {
         if let Some(timer) = &self.timer {

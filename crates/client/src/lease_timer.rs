@@ -95,6 +95,10 @@ impl LeaseTimer {
         state.handed_out
     }
 
+    pub(crate) fn has_expired(&self, now: Instant) -> bool {
+        self.state().ends.is_some_and(|ends| ends <= now)
+    }
+
     /// Whether the user holds the delivery and relies on its extension.
     pub(crate) fn is_in_use(&self, now: Instant, hold_max: Duration) -> bool {
         let state = self.state();

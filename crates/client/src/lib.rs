@@ -111,6 +111,7 @@ mod operate;
 mod pages;
 mod pipeline;
 mod pool;
+mod prefetch;
 mod publisher;
 mod queue;
 mod queue_settings;

@@ -38,7 +38,7 @@ pub(crate) trait Call: Method {
 }
 
 /// A [`Call::Answer`].
-pub(crate) type AnyAnswer = Box<dyn Any + Send>;
+pub(crate) type AnyAnswer = Box<dyn Any + Send + Sync>;
 
 /// A call's effect on the cluster, which decides whether it can be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,6 @@
 //! Queue management and queue statistics.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::{Stream, TryStreamExt as _};
 use quorate_proto::v1;

@@ -155,7 +155,8 @@ reasons! {
     Internal "INTERNAL" Other;
     /// An unrecognized reason, from an older or newer broker or from an intermediary such as a proxy.
     Other "OTHER" Other;
-    /// The call needs a newer machine version than the cluster has: some node runs an older release.
+    /// The call needs a newer machine version than the cluster has, or a setting that the leader does not
+    /// know: some node runs an older release.
     UpgradePending "UPGRADE_PENDING" Unavailable;
     /// A node is low on disk space or memory. Publishes are refused until consumers have freed enough.
     ResourcesLow "RESOURCES_LOW" Exhausted

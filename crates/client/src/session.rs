@@ -2,7 +2,6 @@
 //! deliveries and settlements, and extends leases.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,13 +15,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::client::Client;
-use crate::consumer::QueuedDelivery;
 use crate::delivery::{ConsumerOrigin, Delivery, Notice};
 use crate::error::{Error, Result};
 use crate::failure::Failure;
 use crate::lease_timer::LeaseTimer;
 use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
+use crate::prefetch::Writer;
 use crate::retry_policy::{RetryPolicy, Stall};
 use crate::settle::{QueuedSettlement, Verdict, results, wire};
 
@@ -32,7 +31,7 @@ const FRAME_SETTLEMENTS: usize = 1_024;
 const SETTLES_UNDER_WAY: usize = 16;
 /// Maximum frames queued for the connection. More would only add latency.
 const FRAMES_WAITING: usize = 2;
-/// The interval between checks for expired deadlines and a stalled stream.
+/// The interval between checks for expired deadlines, a stalled stream and space in the buffer.
 const TICK: Duration = Duration::from_millis(100);
 /// How long a closing consumer waits for the broker to end the stream, which confirms that it saw an orderly
 /// close. The keepalive detects a frozen node sooner.
@@ -50,19 +49,17 @@ pub(crate) enum Command {
 
 pub(crate) struct Session {
     client: Client,
-    /// The request that opens the stream, with the session id and the current credit.
+    /// The request that opens the stream, with the session id and the application's credit.
     open: v1::ConsumeOpen,
     opened_before: bool,
     origin: Arc<ConsumerOrigin>,
-    /// Incremented when leases are lost with their session.
-    epoch: Arc<AtomicU64>,
     leases: Leases,
     /// How long after arrival a delivery's lease keeps being extended. `None` disables extension.
     hold_max: Option<Duration>,
     /// The earliest time at which an extension is due, if any.
     extend_at: Option<Instant>,
     settles: Pipeline<Vec<QueuedSettlement>>,
-    deliveries: mpsc::UnboundedSender<Result<QueuedDelivery>>,
+    deliveries: Writer,
     retry_policy: RetryPolicy,
 }
 
@@ -102,8 +99,7 @@ impl Session {
         open: v1::ConsumeOpen,
         hold_max: Option<Duration>,
         origin: Arc<ConsumerOrigin>,
-        epoch: Arc<AtomicU64>,
-        deliveries: mpsc::UnboundedSender<Result<QueuedDelivery>>,
+        deliveries: Writer,
     ) -> Self {
         Self {
             // Settle requests use the session id as their client id.
@@ -113,7 +109,6 @@ impl Session {
             open,
             opened_before: false,
             origin,
-            epoch,
             leases: Leases::default(),
             hold_max,
             extend_at: None,
@@ -183,8 +178,7 @@ impl Session {
                 Ok(next) => link = next,
                 Err(error) => {
                     let cause = error.to_string();
-                    // The receiver may have been dropped.
-                    let _ = self.deliveries.send(Err(error));
+                    self.deliveries.fail(error);
                     self.give_up(&cause);
                     break;
                 }
@@ -204,7 +198,7 @@ impl Session {
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // A session cannot be opened paused: `serve` pauses it right after.
         let open = v1::ConsumeOpen {
-            credit: self.open.credit.max(1),
+            credit: self.credit().max(1),
             ..self.open.clone()
         };
         let _ = frames.try_send(request(Request::Open(open)));
@@ -257,7 +251,7 @@ impl Session {
         closing: &mut bool,
     ) -> End {
         let mut taken = Vec::new();
-        let mut credit = (self.open.credit == 0).then_some(0);
+        let mut credit_sent = self.credit().max(1);
         let mut stall = Stall::new(&self.client.caller.config);
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -268,7 +262,8 @@ impl Session {
                 }
                 stall.heard();
             }
-            let to_send = credit.is_some() || self.settles.has_unsent();
+            let credit = self.credit();
+            let to_send = credit != credit_sent || self.settles.has_unsent();
             let extend_at = self.extend_at.filter(|_| !*closing);
             tokio::select! {
                 biased;
@@ -287,7 +282,8 @@ impl Session {
                 }
                 // An error means that the stream has ended; the response branch reports why.
                 Ok(permit) = link.frames.reserve(), if to_send => {
-                    if let Some(credit) = credit.take() {
+                    if credit != credit_sent {
+                        credit_sent = credit;
                         permit.send(request(Request::Credit(v1::ConsumeCredit { credit })));
                     } else if let Some(settle) = self.next_settle() {
                         permit.send(request(Request::Settle(settle)));
@@ -301,14 +297,16 @@ impl Session {
                 }
                 command = commands.recv(), if !*closing => {
                     match command {
-                        Some(Command::Credit(set)) => {
-                            self.open.credit = set;
-                            credit = Some(set);
-                        }
+                        Some(Command::Credit(set)) => self.open.credit = set,
                         None => *closing = true,
                     }
                 }
-                _ = ticks.tick(), if !self.settles.is_empty() => {
+                _ = ticks.tick(), if !self.settles.is_empty() || self.deliveries.credit_max().is_some() => {
+                    if self.deliveries.credit_max().is_some() {
+                        let has_settlements = !self.settles.is_empty() || !notices.is_empty();
+                        self.deliveries.remove_expired(Instant::now());
+                        self.deliveries.relax(self.leases.held.len(), has_settlements);
+                    }
                     let overdue = self.settles.expire(Instant::now(), "no answer came in time");
                     self.tell_all(overdue);
                     if stall.is_elsewhere(&self.client.caller.pool, &link.address).await {
@@ -317,6 +315,13 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// The application's credit, lowered while the buffer is short of space.
+    fn credit(&self) -> u64 {
+        self.open
+            .credit
+            .min(self.deliveries.credit_max().unwrap_or(u64::MAX))
     }
 
     /// Reconnects after a stream failure, and resumes or replaces the session.
@@ -397,8 +402,8 @@ impl Session {
     }
 
     fn pass_on(&mut self, deliveries: Vec<v1::Delivery>) {
-        let epoch = self.epoch.load(Ordering::Acquire);
         let now = Instant::now();
+        self.deliveries.remove_superseded(&deliveries);
         for wire in deliveries {
             let fence = wire.fence;
             if !self.leases.is_new(fence) {
@@ -415,10 +420,11 @@ impl Session {
             };
             self.leases.held.insert(fence, held);
             self.schedule_extension(&timer);
-            let delivery = Delivery::consumed(wire, Arc::clone(&self.origin), timer);
-            // A send error means that the consumer is closing, which releases the lease.
-            let _ = self.deliveries.send(Ok(QueuedDelivery { epoch, delivery }));
+            self.deliveries
+                .push(Delivery::consumed(wire, Arc::clone(&self.origin), timer));
         }
+        // Last, because a resent delivery may have moved the end of its lease.
+        self.deliveries.remove_expired(now);
     }
 
     fn schedule_extension(&mut self, timer: &LeaseTimer) {
@@ -550,7 +556,7 @@ impl Session {
     }
 
     fn forget_leases(&mut self) {
-        self.epoch.fetch_add(1, Ordering::AcqRel);
+        self.deliveries.clear();
         self.leases = Leases::default();
     }
 }

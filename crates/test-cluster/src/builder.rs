@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::{BoxFuture, Cluster, Directory, Node, Ports, binary, local};
+use crate::{Cluster, Directory, LocalBoxFuture, Node, Ports, binary, local};
 
 /// How a cluster is started. See [`Cluster::builder`].
 #[derive(Clone, Debug)]
@@ -91,7 +91,7 @@ impl Builder {
     /// starts, or when the cluster is not ready in time; with the end of the
     /// nodes' logs.
     #[inline(never)]
-    pub fn start(self) -> BoxFuture<'static, Result<Cluster>> {
+    pub fn start(self) -> LocalBoxFuture<'static, Result<Cluster>> {
         Box::pin(async move {
             let fixed = self.ports.is_some();
             for _ in 0..10 {

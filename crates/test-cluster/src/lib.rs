@@ -53,6 +53,8 @@ pub use wait::wait_until;
 
 /// A future that is compiled once, in this crate. An `async fn` is compiled again in every crate that awaits it.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+/// The same for a future that awaits an async closure, which the compiler cannot prove to be `Send`.
+pub type LocalBoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + 'a>>;
 
 use process::Process;
 
@@ -208,7 +210,7 @@ impl Cluster {
     ///
     /// When there is none within a minute.
     #[inline(never)]
-    pub fn leader(&self) -> BoxFuture<'_, Result<usize>> {
+    pub fn leader(&self) -> LocalBoxFuture<'_, Result<usize>> {
         Box::pin(async move {
             self.wait_until("a leader", async || self.leader_now().await)
                 .await
@@ -221,7 +223,7 @@ impl Cluster {
     ///
     /// When none does within a minute.
     #[inline(never)]
-    pub fn new_leader(&self, former: usize) -> BoxFuture<'_, Result<usize>> {
+    pub fn new_leader(&self, former: usize) -> LocalBoxFuture<'_, Result<usize>> {
         Box::pin(async move {
             self.wait_until("a new leader", async || {
                 self.leader_now().await.filter(|&leader| leader != former)
@@ -253,7 +255,7 @@ impl Cluster {
     ///
     /// When one is not within a minute, or ends.
     #[inline(never)]
-    pub fn ready(&self) -> BoxFuture<'_, Result<()>> {
+    pub fn ready(&self) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async move {
             for node in (0..self.nodes.len()).filter(|&node| self.is_running(node)) {
                 self.wait_until(&format!("node {node} to be ready"), async || {
@@ -662,7 +664,7 @@ impl Cluster {
 
     /// Waits until the node has bound its listeners.
     #[inline(never)]
-    fn listening(&self, node: usize) -> BoxFuture<'_, Result<()>> {
+    fn listening(&self, node: usize) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let process = self.nodes[node].process.as_ref().context("it was just started")?;
             let file = self.ready_file(node);

@@ -7,6 +7,7 @@ mod input;
 mod messages;
 mod mistakes;
 mod routing;
+mod settings;
 
 use std::fs;
 

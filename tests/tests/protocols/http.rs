@@ -177,3 +177,61 @@ async fn a_stream_that_breaks_uses_up_an_attempt_and_one_that_is_closed_does_not
     });
     counted.await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_queue_setting_is_read_written_and_described() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let call = async |request, body: &str| nodes.http(0, request, body).await;
+    call(
+        "PUT /api/v1/queues/a",
+        r#"{"max_ready":0,"max_priority":255,"idle_ttl_ms":3600000}"#,
+    )
+    .await?;
+    let settings = call("GET /api/v1/queues/a", "").await?.json["settings"].take();
+    assert_eq!(
+        (&settings["max_ready"], &settings["max_priority"]),
+        (&json!(0), &json!(255))
+    );
+    call("PUT /api/v1/queues/b", &settings.to_string()).await?;
+    assert_eq!(
+        call("GET /api/v1/queues", "").await?.json["queues"][1]["settings"],
+        settings
+    );
+
+    call(
+        "PATCH /api/v1/queues/a",
+        r#"{"max_ready":null,"max_priority":null}"#,
+    )
+    .await?;
+    let patched = call("GET /api/v1/queues/a", "").await?.json["settings"].take();
+    assert_eq!(
+        (&patched["max_ready"], &patched["max_priority"]),
+        (&Value::Null, &json!(255))
+    );
+    for bad in [
+        r#"{"max_priority":256}"#,
+        r#"{"max_deliveries":4294967296}"#,
+        r#"{"max_ready":-1}"#,
+        r#"{"max_redy":1}"#,
+        r#"{"max_ready":1,"max_ready":2}"#,
+    ] {
+        assert_eq!(call("PATCH /api/v1/queues/a", bad).await?.status, 400, "{bad}");
+    }
+
+    let schemas = call("GET /openapi.json", "").await?.json["components"]["schemas"].take();
+    let form = call("GET /dashboard/settings.json", "").await?.json;
+    for name in settings.as_object().unwrap().keys() {
+        assert!(
+            schemas["QueueSettingsInput"]["properties"][name].is_object(),
+            "{name}"
+        );
+        assert!(
+            form.as_array()
+                .unwrap()
+                .iter()
+                .any(|field| field["name"] == **name),
+            "{name}"
+        );
+    }
+    Ok(())
+}

@@ -11,7 +11,7 @@ use tonic::Status;
 use crate::fake::{ConsumeStream, Node, Replicated, Started, builder, client, delivery, detail, not_leader};
 
 impl ConsumeStream {
-    async fn request(&mut self) -> Request {
+    pub(crate) async fn request(&mut self) -> Request {
         self.requests
             .message()
             .await

@@ -24,7 +24,7 @@ fn commit() -> v1::Commit {
 
 impl ConsumeStream {
     /// Delivers leases, each a fence and the milliseconds that remain of it.
-    async fn lease(&self, leases: &[(u64, u64)]) {
+    pub(crate) async fn lease(&self, leases: &[(u64, u64)]) {
         let deliveries = leases.iter().map(|&(fence, remaining_ms)| v1::Delivery {
             leased_until_ms: NOW_MS + remaining_ms,
             commit: Some(commit()),

@@ -1,6 +1,7 @@
 //! Tests the client against scripted in-process brokers: redirects, lost responses, frozen nodes, forgotten
 //! request ids and broken streams.
 
+mod buffering;
 mod calls;
 mod consuming;
 mod deprecated_names;
@@ -10,5 +11,6 @@ mod idempotence;
 mod operating;
 mod publishing;
 mod routing;
+mod settings;
 mod tracing;
 mod transacting;
