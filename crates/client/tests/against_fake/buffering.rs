@@ -72,10 +72,10 @@ async fn a_redelivery_replaces_the_buffered_delivery_of_its_message() {
     let ack = consumer.next().await.unwrap().unwrap().ack();
     let settle = stream.settle().await;
     // The last is a resent delivery, which supersedes nothing.
-    for fence in [4, 5, 5] {
+    for (fence, attempt) in [(4, 2), (5, 3), (5, 3)] {
         let deliveries = vec![v1::Delivery {
             message_id: "m2".to_owned(),
-            attempt: 2,
+            attempt,
             ..delivery(fence)
         }];
         stream
