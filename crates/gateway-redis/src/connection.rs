@@ -76,6 +76,7 @@ impl Connection {
             }
             let mut availability = self.handle.as_ref().map(PubSub::availability);
             self.deliver(false)?;
+            self.socket.retained = transaction.queued_bytes();
             let can_deliver = self.socket.can_deliver();
             tokio::select! {
                 Some(()) = async { self.handle.as_ref()?.wait(can_deliver).await; Some(()) } => {}

@@ -1,14 +1,11 @@
 //! Publishing, subscribing, deliveries, and `PUBSUB`.
 
 use bytes::Bytes;
-use quorate_node::pubsub::{Delivery, Kind, Message, Names, PubSub};
+use quorate_node::pubsub::{Amount, Delivery, Kind, Message, Names, PubSub};
 
 use crate::connection::Connection;
 use crate::error::{Error, Result};
 use crate::resp::Writer;
-
-/// Deliveries that are taken under one lock.
-const TAKE_BYTES: usize = 256 * 1024;
 
 impl Connection {
     pub(crate) fn is_subscribed(&self) -> bool {
@@ -73,16 +70,16 @@ impl Connection {
         if let Some(why) = handle.closed() {
             return Err(Error::new(why));
         }
-        let bytes = match (all, self.socket.can_deliver()) {
-            (true, _) => usize::MAX,
-            (false, true) => TAKE_BYTES,
-            (false, false) => 0,
+        let amount = match (all, self.socket.can_deliver()) {
+            (true, _) => Amount::All,
+            (false, true) => Amount::Batch,
+            (false, false) => Amount::Nothing,
         };
         let mut writer = Writer {
             output: &mut self.socket.output,
             is_resp3: self.is_resp3,
         };
-        for Delivery { message, pattern } in handle.take(bytes).map_err(Error::new)? {
+        for Delivery { message, pattern } in handle.take(amount).map_err(Error::new)? {
             match pattern {
                 Some(pattern) => writer.push(4).bulk("pmessage").bulk(pattern),
                 None if message.is_sharded => writer.push(3).bulk("smessage"),

@@ -8,7 +8,7 @@ use bytes::{Buf as _, Bytes};
 use quorate_node::Broker;
 use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::pubsub::{Kind, Message, PubSub};
+use quorate_node::pubsub::{Amount, Kind, Message, PubSub};
 use quorate_node::socket::{Buffered, LOGIN_WITHIN, Socket, Step};
 
 use tokio::time::Instant;
@@ -22,8 +22,6 @@ const GREETING_BYTES: usize = 64;
 const MECHANISM: std::ops::Range<usize> = 12..32;
 const MESSAGE_BYTES_MAX: usize = BODY_BYTES_MAX + 64 * 1024;
 const PARTS_MAX: usize = 1024;
-/// Deliveries that are taken under one lock.
-const TAKE_BYTES: usize = 256 * 1024;
 
 /// Why a connection ends; None if the peer has closed it.
 struct End(Option<String>);
@@ -176,10 +174,11 @@ impl Connection {
             if let Some(why) = self.handle.closed() {
                 return Err(why.into());
             }
-            for delivery in self
-                .handle
-                .take(if self.socket.can_deliver() { TAKE_BYTES } else { 0 })?
-            {
+            for delivery in self.handle.take(if self.socket.can_deliver() {
+                Amount::Batch
+            } else {
+                Amount::Nothing
+            })? {
                 frame::put_message(&mut self.socket.output, &delivery.message.frames);
             }
             tokio::select! {

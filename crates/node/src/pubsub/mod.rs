@@ -35,7 +35,7 @@ pub use self::counts::Names;
 pub use self::exchange::EXCHANGE;
 pub(crate) use self::peers::Peers;
 pub(crate) use self::subscriptions::Subscriptions;
-pub use self::subscriptions::{Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
+pub use self::subscriptions::{Amount, Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
 
 use self::subscriptions::Mailbox;
 use crate::access::Action;
@@ -110,7 +110,7 @@ impl Message {
 }
 
 impl Broker {
-    /// Opens a pub/sub connection for this handle's user. It needs no leader.
+    /// Opens a pub/sub connection for this handle's user. It needs no leader, once this node has caught up since its start.
     pub async fn connect_pubsub(&self, vhost: VhostName) -> Result<PubSub, BrokerError> {
         let connection = self.connect(vhost, String::new()).await?;
         let exchange = connection.exchange_name(EXCHANGE)?;
@@ -119,9 +119,9 @@ impl Broker {
         self.declare_pubsub_exchange(&exchange).await;
         Ok(PubSub {
             connection,
-            broker: self.clone(),
+            broker: self.ignoring_password(),
             exchange,
-            mailbox: Arc::default(),
+            mailbox: Arc::new(Mailbox::new(self.account().clone())),
             subscribed: Default::default(),
         })
     }
@@ -198,9 +198,9 @@ impl PubSub {
         &self.subscribed[kind as usize]
     }
 
-    /// Takes the oldest pending deliveries, up to about `bytes`.
-    pub fn take(&self, bytes: usize) -> Result<Vec<Delivery>, Overflowed> {
-        self.mailbox.take(bytes)
+    /// Takes the oldest pending deliveries.
+    pub fn take(&self, amount: Amount) -> Result<Vec<Delivery>, Overflowed> {
+        self.mailbox.take(amount)
     }
 
     /// Waits until [`take`](Self::take) fails or, with `for_deliveries`, has any. Cancel-safe.

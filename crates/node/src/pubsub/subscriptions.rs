@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use super::backlog::Backlogs;
 use super::pattern::Matcher;
 use super::{Message, SUBSCRIPTIONS_MAX, pace};
+use crate::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 
 /// The [steps](pace) of looking at one subscribed name, and of one delivery.
 const STEPS_PER_NAME: usize = 32;
@@ -19,6 +20,9 @@ const STEPS_PER_DELIVERY: usize = 64;
 
 /// A subscriber is dropped when its backlog exceeds this many bytes.
 pub const MAILBOX_BYTES_MAX: usize = 32 << 20;
+
+/// Bytes of deliveries that are taken at a time.
+const TAKE_BYTES: usize = 256 * 1024;
 
 /// What a subscription names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,11 +47,22 @@ pub struct Delivery {
     pub pattern: Option<Bytes>,
 }
 
-/// The backlog exceeded [`MAILBOX_BYTES_MAX`]. The subscriber has missed messages, and its connection must be
+/// The backlog exceeded [`MAILBOX_BYTES_MAX`], or what the [memory budget](crate::memory) allows. The subscriber has missed messages, and its connection must be
 /// closed.
 #[derive(Debug, thiserror::Error)]
-#[error("the subscriber is more than {MAILBOX_BYTES_MAX} bytes behind")]
+#[error("the subscriber is more than {MAILBOX_BYTES_MAX} bytes behind, or more than the node has memory for")]
 pub struct Overflowed;
+
+/// How many pending deliveries a gateway takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Amount {
+    /// None, because its client does not read. It still learns of an overflow.
+    Nothing,
+    /// As many as its output should hold.
+    Batch,
+    /// All, before a reply that must follow them.
+    All,
+}
 
 type Subscribers = BTreeMap<Bytes, Vec<Arc<Mailbox>>>;
 
@@ -59,15 +74,17 @@ pub(crate) struct Subscriptions {
     pub(super) backlogs: Arc<Backlogs>,
 }
 
-#[derive(Default)]
 pub(super) struct Mailbox {
+    account: Arc<Account>,
     waiting: Mutex<Waiting>,
     changed: Notify,
 }
 
-#[derive(Default)]
 struct Waiting {
-    deliveries: VecDeque<Delivery>,
+    /// Each with this subscriber's share of the message's memory.
+    deliveries: VecDeque<(Delivery, usize)>,
+    /// The sum of those shares.
+    charge: Charge,
     /// Once above the limit, it stays there.
     bytes: usize,
 }
@@ -124,14 +141,14 @@ impl Subscriptions {
     /// Returns the number of deliveries. It yields while it matches, so a caller keeps its messages in order by awaiting each.
     pub(super) async fn deliver(&self, vhost: &VhostName, message: &Arc<Message>) -> usize {
         let (channel, weight, mut count) = (message.channel(), message.weight(), 0);
-        let mut put = |mailbox: &Arc<Mailbox>, pattern: Option<&Bytes>| {
+        let mut put = |mailbox: &Arc<Mailbox>, pattern: Option<&Bytes>, sharers: usize| {
             count += 1;
             mailbox.put(
                 Delivery {
                     message: message.clone(),
                     pattern: pattern.cloned(),
                 },
-                weight,
+                weight / sharers,
             );
             STEPS_PER_DELIVERY
         };
@@ -141,8 +158,11 @@ impl Subscriptions {
                 return 0;
             };
             let by_name = if message.is_sharded { shards } else { channels };
-            let mailboxes = by_name.get(channel).into_iter().flatten();
-            let steps = mailboxes.map(|mailbox| put(mailbox, None)).sum();
+            let mailboxes = by_name.get(channel).map_or(&[][..], Vec::as_slice);
+            let steps = mailboxes
+                .iter()
+                .map(|mailbox| put(mailbox, None, mailboxes.len()))
+                .sum();
             (steps, !patterns.is_empty(), !prefixes.is_empty())
         };
         pace::charge(steps).await;
@@ -152,7 +172,10 @@ impl Subscriptions {
         if has_patterns && let Some(matcher) = Matcher::new(channel) {
             self.scan(vhost, Kind::Pattern, |pattern, mailboxes| {
                 let matched = if matcher.matches(pattern) { mailboxes } else { &[] };
-                let delivering: usize = matched.iter().map(|mailbox| put(mailbox, Some(pattern))).sum();
+                let delivering: usize = matched
+                    .iter()
+                    .map(|mailbox| put(mailbox, Some(pattern), matched.len()))
+                    .sum();
                 matcher.steps(pattern) + delivering
             })
             .await;
@@ -163,7 +186,7 @@ impl Subscriptions {
                 let matched = if first.starts_with(prefix) { mailboxes } else { &[] };
                 for mailbox in matched {
                     if served.insert(Arc::as_ptr(mailbox).addr()) {
-                        put(mailbox, None);
+                        put(mailbox, None, matched.len());
                     }
                 }
                 prefix.len() / 16 + matched.len() * STEPS_PER_DELIVERY
@@ -199,14 +222,38 @@ impl Subscriptions {
 }
 
 impl Mailbox {
-    fn put(&self, delivery: Delivery, weight: usize) {
+    pub(super) fn new(account: Arc<Account>) -> Self {
+        let waiting = Waiting {
+            deliveries: VecDeque::new(),
+            charge: account.charge(Use::Output, 0),
+            bytes: 0,
+        };
+        Self {
+            account,
+            waiting: Mutex::new(waiting),
+            changed: Notify::new(),
+        }
+    }
+
+    fn put(&self, delivery: Delivery, share: usize) {
         let mut waiting = self.waiting.lock();
-        let was_empty = waiting.deliveries.is_empty();
-        waiting.bytes = waiting.bytes.saturating_add(weight);
+        let (was_empty, share) = (
+            waiting.deliveries.is_empty(),
+            share + size_of::<(Delivery, usize)>(),
+        );
+        let has_space = was_empty || self.account.has_space(Use::Output, share);
+        waiting.bytes = waiting.bytes.saturating_add(if has_space {
+            delivery.message.weight()
+        } else {
+            usize::MAX
+        });
         if waiting.bytes > MAILBOX_BYTES_MAX {
             waiting.deliveries = VecDeque::new();
+            waiting.charge.set(0);
         } else {
-            waiting.deliveries.push_back(delivery);
+            waiting.deliveries.push_back((delivery, share));
+            let charged = waiting.charge.bytes();
+            waiting.charge.set(charged + share);
         }
         if was_empty || waiting.deliveries.is_empty() {
             drop(waiting);
@@ -214,18 +261,34 @@ impl Mailbox {
         }
     }
 
-    pub(super) fn take(&self, bytes: usize) -> Result<Vec<Delivery>, Overflowed> {
-        let mut waiting = self.waiting.lock();
+    pub(super) fn take(&self, amount: Amount) -> Result<Vec<Delivery>, Overflowed> {
+        let waiting = &mut *self.waiting.lock();
         if waiting.bytes > MAILBOX_BYTES_MAX {
             return Err(Overflowed);
         }
-        let (rest, mut taken) = (waiting.bytes.saturating_sub(bytes), Vec::new());
+        let bytes = match amount {
+            Amount::Nothing => 0,
+            Amount::Batch if self.account.is_budget_tight() => ALLOWANCE_BYTES / 2,
+            Amount::Batch => TAKE_BYTES,
+            Amount::All => usize::MAX,
+        };
+        let (rest, mut taken, mut charged) = (
+            waiting.bytes.saturating_sub(bytes),
+            Vec::new(),
+            waiting.charge.bytes(),
+        );
         while waiting.bytes > rest
-            && let Some(delivery) = waiting.deliveries.pop_front()
+            && (amount == Amount::All
+                || waiting
+                    .copy_bytes()
+                    .is_none_or(|bytes| self.account.has_space(Use::Output, bytes)))
+            && let Some((delivery, share)) = waiting.deliveries.pop_front()
         {
             waiting.bytes -= delivery.message.weight();
+            charged -= share;
             taken.push(delivery);
         }
+        waiting.charge.set(charged);
         Ok(taken)
     }
 
@@ -234,5 +297,17 @@ impl Mailbox {
         while self.waiting.lock().bytes <= bytes {
             self.changed.notified().await;
         }
+        let copy_bytes = self.waiting.lock().copy_bytes();
+        if let Some(bytes) = copy_bytes {
+            self.account.wait_for_space(Use::Output, bytes).await;
+        }
+    }
+}
+
+impl Waiting {
+    /// The memory that a copy of the next message into the output adds, if that is more than the allowance covers.
+    fn copy_bytes(&self) -> Option<usize> {
+        let (next, share) = self.deliveries.front()?;
+        Some(next.message.weight().saturating_sub(*share)).filter(|bytes| *bytes > ALLOWANCE_BYTES / 2)
     }
 }
