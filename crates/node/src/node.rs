@@ -138,25 +138,28 @@ impl Node {
 
     /// Shuts down gracefully: refuses new requests, tries to transfer leadership before the deadline, and
     /// ends client streams. In-flight calls finish.
-    pub async fn drain(&self, deadline: Duration) {
-        let until = Instant::now() + deadline;
-        self.broker.start_draining();
-        let leading = self.broker.consensus().leadership().borrow().leading;
-        if leading {
-            let mut leadership = self.broker.consensus().leadership();
-            match self.broker.consensus().transfer_leader(None).await {
-                Ok(()) => {
-                    let handed_over = leadership.wait_for(|now| !now.leading);
-                    if tokio::time::timeout_at(until, handed_over).await.is_err() {
-                        warn!("leadership was not taken over in time");
-                    } else {
-                        info!("leadership handed over");
+    #[inline(never)]
+    pub fn drain(&self, deadline: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let until = Instant::now() + deadline;
+            self.broker.start_draining();
+            let leading = self.broker.consensus().leadership().borrow().leading;
+            if leading {
+                let mut leadership = self.broker.consensus().leadership();
+                match self.broker.consensus().transfer_leader(None).await {
+                    Ok(()) => {
+                        let handed_over = leadership.wait_for(|now| !now.leading);
+                        if tokio::time::timeout_at(until, handed_over).await.is_err() {
+                            warn!("leadership was not taken over in time");
+                        } else {
+                            info!("leadership handed over");
+                        }
                     }
+                    Err(error) => warn!(%error, "leadership could not be handed over"),
                 }
-                Err(error) => warn!(%error, "leadership could not be handed over"),
             }
-        }
-        self.broker.close_streams();
+            self.broker.close_streams();
+        })
     }
 
     /// Leaves consensus and closes the store. No call succeeds afterwards.

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use quorate_core::batch;
@@ -104,19 +105,26 @@ impl Reader {
         Ok(self.store.contents.get_cached(id.index, id.number))
     }
 
-    async fn fetch(self: &Arc<Self>, id: MessageId, bytes: u32) -> Result<Bytes, ContentError> {
-        let _room = self.reads.acquire().await;
-        self.rest().await;
-        // A read that finished meanwhile may have cached it.
-        if let Some(content) = self.find_cached(id)? {
-            return Ok(content);
-        }
-        if self.cache.lock().miss(id.index) {
-            self.read_ahead(first_of(id.index + 1));
-        }
-        let reader = Arc::clone(self);
-        let read = blocking::run(&self.store.log, move || reader.read(id, bytes));
-        read.await.map_err(|error| damaged(id, &error))?
+    #[inline(never)]
+    fn fetch<'a>(
+        self: &'a Arc<Self>,
+        id: MessageId,
+        bytes: u32,
+    ) -> BoxFuture<'a, Result<Bytes, ContentError>> {
+        Box::pin(async move {
+            let _room = self.reads.acquire().await;
+            self.rest().await;
+            // A read that finished meanwhile may have cached it.
+            if let Some(content) = self.find_cached(id)? {
+                return Ok(content);
+            }
+            if self.cache.lock().miss(id.index) {
+                self.read_ahead(first_of(id.index + 1));
+            }
+            let reader = Arc::clone(self);
+            let read = blocking::run(&self.store.log, move || reader.read(id, bytes));
+            read.await.map_err(|error| damaged(id, &error))?
+        })
     }
 
     /// Blocks on the disk.

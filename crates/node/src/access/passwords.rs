@@ -10,6 +10,7 @@ use std::sync::Arc;
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher as _, PasswordVerifier as _};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use quorate_core::access::Secret;
 use quorate_core::limits::USERS_MAX;
@@ -41,11 +42,17 @@ impl Default for Passwords {
 
 impl Passwords {
     /// A PHC string with a new salt.
-    pub(crate) async fn hash(&self, password: &[u8]) -> Result<Secret<String>, BrokerError> {
-        let (turn, password) = (self.hashing.clone().lock_owned().await, password.to_vec());
-        let (_turn, hash) = blocking(move || (turn, Argon2::default().hash_password(&password))).await?;
-        hash.map(|hash| Secret(hash.to_string()))
-            .map_err(|error| BrokerError::Internal(format!("hash a password: {error}")))
+    #[inline(never)]
+    pub(crate) fn hash<'a>(
+        &'a self,
+        password: &'a [u8],
+    ) -> BoxFuture<'a, Result<Secret<String>, BrokerError>> {
+        Box::pin(async move {
+            let (turn, password) = (self.hashing.clone().lock_owned().await, password.to_vec());
+            let (_turn, hash) = blocking(move || (turn, Argon2::default().hash_password(&password))).await?;
+            hash.map(|hash| Secret(hash.to_string()))
+                .map_err(|error| BrokerError::Internal(format!("hash a password: {error}")))
+        })
     }
 
     pub(super) fn guess(&self, hash: Option<&str>, password: &[u8]) -> Guess {
@@ -62,44 +69,47 @@ impl Passwords {
 
     /// Verifies a password. Without a hash it fails after the same time, so that timing does not reveal which
     /// users exist.
-    pub(crate) async fn verify(
-        &self,
-        user: &str,
-        hash: Option<&str>,
-        password: &[u8],
-    ) -> Result<bool, BrokerError> {
-        let guess = self.guess(hash, password);
-        let turn = self.hashing.clone().lock_owned().await;
-        // A client often opens many connections at once, and the first may have filled the cache.
-        if self.is_verified(user, guess) {
-            return Ok(true);
-        }
-        let (user, hash, password) = (
-            user.to_owned(),
-            hash.unwrap_or_default().to_owned(),
-            password.to_vec(),
-        );
-        let verified = self.verified.clone();
-        // The result is kept even if the caller has given up: its next attempt finds it.
-        blocking(move || {
-            let (_turn, argon2) = (turn, Argon2::default());
-            let is_right = match PasswordHash::new(&hash) {
-                Ok(own) if hash.starts_with("$argon2") => argon2.verify_password(&password, &own).is_ok(),
-                _ => {
-                    drop(std::hint::black_box(argon2.hash_password(&password)));
-                    foreign_hash::matches(&hash, &password)
-                }
-            };
-            if is_right {
-                let mut verified = verified.lock();
-                if verified.len() >= USERS_MAX {
-                    verified.clear();
-                }
-                verified.insert(user, guess);
+    #[inline(never)]
+    pub(crate) fn verify<'a>(
+        &'a self,
+        user: &'a str,
+        hash: Option<&'a str>,
+        password: &'a [u8],
+    ) -> BoxFuture<'a, Result<bool, BrokerError>> {
+        Box::pin(async move {
+            let guess = self.guess(hash, password);
+            let turn = self.hashing.clone().lock_owned().await;
+            // A client often opens many connections at once, and the first may have filled the cache.
+            if self.is_verified(user, guess) {
+                return Ok(true);
             }
-            is_right
+            let (user, hash, password) = (
+                user.to_owned(),
+                hash.unwrap_or_default().to_owned(),
+                password.to_vec(),
+            );
+            let verified = self.verified.clone();
+            // The result is kept even if the caller has given up: its next attempt finds it.
+            blocking(move || {
+                let (_turn, argon2) = (turn, Argon2::default());
+                let is_right = match PasswordHash::new(&hash) {
+                    Ok(own) if hash.starts_with("$argon2") => argon2.verify_password(&password, &own).is_ok(),
+                    _ => {
+                        drop(std::hint::black_box(argon2.hash_password(&password)));
+                        foreign_hash::matches(&hash, &password)
+                    }
+                };
+                if is_right {
+                    let mut verified = verified.lock();
+                    if verified.len() >= USERS_MAX {
+                        verified.clear();
+                    }
+                    verified.insert(user, guess);
+                }
+                is_right
+            })
+            .await
         })
-        .await
     }
 }
 

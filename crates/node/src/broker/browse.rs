@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::BoxFuture;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::Selector;
 use quorate_core::ids::{MessageId, QueueName};
@@ -102,39 +103,44 @@ impl Broker {
     }
 
     /// Reads a page from this node's state.
-    pub(super) async fn scan(&self, browse: &Browse) -> Result<Page, BrokerError> {
-        self.rights()?.read(&browse.queue)?;
-        let reads = browse.with_content || !browse.headers.is_empty();
-        let mut page = Page::default();
-        let mut budget = Budget::default();
-        let mut from = browse.from;
-        loop {
-            let missing = browse.count_max - page.messages.len();
-            // A header filter may reject most messages, so take a whole step.
-            let wanted = if browse.headers.is_empty() { missing } else { STEP };
-            let step = |state: &quorate_core::Broker| {
-                state.browse(&browse.queue, from, wanted, STEP, &browse.filter)
-            };
-            let browsed = self
-                .consensus()
-                .with_state(step)
-                .ok_or_else(|| Rejection::QueueNotFound(browse.queue.clone()))?;
-            budget.scan(browsed.messages.len(), wanted);
-            for view in browsed.messages {
-                let full = page.messages.len() >= browse.count_max;
-                if full || (reads && !budget.read(&view)) {
-                    page.next = Some(view.position);
-                    return Ok(page);
+    #[inline(never)]
+    pub(super) fn scan<'a>(&'a self, browse: &'a Browse) -> BoxFuture<'a, Result<Page, BrokerError>> {
+        Box::pin(async move {
+            self.rights()?.read(&browse.queue)?;
+            let reads = browse.with_content || !browse.headers.is_empty();
+            let mut page = Page::default();
+            let mut budget = Budget::default();
+            let mut from = browse.from;
+            loop {
+                let missing = browse.count_max - page.messages.len();
+                // A header filter may reject most messages, so take a whole step.
+                let wanted = if browse.headers.is_empty() { missing } else { STEP };
+                let step = |state: &quorate_core::Broker| {
+                    state.browse(&browse.queue, from, wanted, STEP, &browse.filter)
+                };
+                let browsed = self
+                    .consensus()
+                    .with_state(step)
+                    .ok_or_else(|| Rejection::QueueNotFound(browse.queue.clone()))?;
+                budget.scan(browsed.messages.len(), wanted);
+                for view in browsed.messages {
+                    let full = page.messages.len() >= browse.count_max;
+                    if full || (reads && !budget.read(&view)) {
+                        page.next = Some(view.position);
+                        return Ok(page);
+                    }
+                    page.messages.extend(self.see(view, browse, reads).await?);
                 }
-                page.messages.extend(self.see(view, browse, reads).await?);
+                page.next = browsed.next;
+                match browsed.next {
+                    Some(next) if page.messages.len() < browse.count_max && budget.scans_left > 0 => {
+                        from = next
+                    }
+                    _ => return Ok(page),
+                }
+                tokio::task::yield_now().await;
             }
-            page.next = browsed.next;
-            match browsed.next {
-                Some(next) if page.messages.len() < browse.count_max && budget.scans_left > 0 => from = next,
-                _ => return Ok(page),
-            }
-            tokio::task::yield_now().await;
-        }
+        })
     }
 
     /// Returns the message if its headers match and it still exists.

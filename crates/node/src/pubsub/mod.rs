@@ -27,6 +27,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use quorate_core::ids::{ExchangeName, VhostName};
 use quorate_core::outcome::Rejection;
 use tokio::sync::watch;
@@ -111,18 +112,21 @@ impl Message {
 
 impl Broker {
     /// Opens a pub/sub connection for this handle's user. It needs no leader, once this node has caught up since its start.
-    pub async fn connect_pubsub(&self, vhost: VhostName) -> Result<PubSub, BrokerError> {
-        let connection = self.connect(vhost, String::new()).await?;
-        let exchange = connection.exchange_name(EXCHANGE)?;
-        // Its publishes then see every binding that was made before it connected.
-        self.catch_up_if_possible().await;
-        self.declare_pubsub_exchange(&exchange).await;
-        Ok(PubSub {
-            connection,
-            broker: self.ignoring_password(),
-            exchange,
-            mailbox: Arc::new(Mailbox::new(self.account().clone())),
-            subscribed: Default::default(),
+    #[inline(never)]
+    pub fn connect_pubsub(&self, vhost: VhostName) -> BoxFuture<'_, Result<PubSub, BrokerError>> {
+        Box::pin(async move {
+            let connection = self.connect(vhost, String::new()).await?;
+            let exchange = connection.exchange_name(EXCHANGE)?;
+            // Its publishes then see every binding that was made before it connected.
+            self.catch_up_if_possible().await;
+            self.declare_pubsub_exchange(&exchange).await;
+            Ok(PubSub {
+                connection,
+                broker: self.ignoring_password(),
+                exchange,
+                mailbox: Arc::new(Mailbox::new(self.account().clone())),
+                subscribed: Default::default(),
+            })
         })
     }
 }

@@ -1,5 +1,6 @@
 //! Writes the topology as a definitions file.
 
+use futures_util::future::BoxFuture;
 use quorate_node::access::exported_password_hash;
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, HeaderMatch, QueueName, Role,
@@ -36,7 +37,12 @@ pub struct Exported {
 /// # Errors
 ///
 /// If the caller is not an administrator, or this node does not lead.
-pub async fn export(broker: &Broker) -> Result<Exported, BrokerError> {
+#[inline(never)]
+pub fn export(broker: &Broker) -> BoxFuture<'_, Result<Exported, BrokerError>> {
+    Box::pin(read(broker))
+}
+
+async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
     let topology = broker
         .audited("export definitions", Topology::read(broker))
         .await?;

@@ -1,5 +1,6 @@
 //! Applies a definitions file, and reports what it did and what it could not do.
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use quorate_node::types::{Role, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
@@ -57,7 +58,17 @@ struct Import<'a> {
 ///
 /// If the file is malformed or the caller is not an administrator, nothing is changed. After any other error, a part of
 /// the file may have been imported.
-pub async fn import(
+#[inline(never)]
+pub fn import(
+    broker: &Broker,
+    vhost: VhostName,
+    json: String,
+    is_dry_run: bool,
+) -> BoxFuture<'_, Result<Report, BrokerError>> {
+    Box::pin(run(broker, vhost, json, is_dry_run))
+}
+
+async fn run(
     broker: &Broker,
     vhost: VhostName,
     json: String,

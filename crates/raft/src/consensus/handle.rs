@@ -1,4 +1,6 @@
 //! The operations on a running node: proposals, reads, membership changes, snapshots and shutdown.
+//!
+//! An `async fn` is compiled again in each crate that awaits it, so the large ones return boxed futures.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -7,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::ClientWriteError;
@@ -164,17 +167,21 @@ impl Consensus {
 
     /// Waits until this node's state includes everything that was committed before this call, and returns
     /// that index. Leader only; costs a round trip to a quorum.
-    pub async fn read_barrier(&self) -> Result<u64, ReadError> {
-        if mutant!("stale-reads") || (mutant!("lease-reads") && mutants::holds_lease(&self.inner.raft)) {
-            return Ok(self.with_state(Broker::index));
-        }
-        reads::barrier(&self.inner.raft, self.inner.identity.node_id).await
+    #[inline(never)]
+    pub fn read_barrier(&self) -> BoxFuture<'_, Result<u64, ReadError>> {
+        Box::pin(async move {
+            if mutant!("stale-reads") || (mutant!("lease-reads") && mutants::holds_lease(&self.inner.raft)) {
+                return Ok(self.with_state(Broker::index));
+            }
+            reads::barrier(&self.inner.raft, self.inner.identity.node_id).await
+        })
     }
 
     /// Succeeds if every member, this one included, supports a machine version. From then on this node adds
     /// no member that does not. Call it before proposing the upgrade.
-    pub async fn allow_upgrade(&self, to: MachineVersion) -> Result<(), UpgradeBlocked> {
-        self.inner.membership.allow_upgrade(to).await
+    #[inline(never)]
+    pub fn allow_upgrade(&self, to: MachineVersion) -> BoxFuture<'_, Result<(), UpgradeBlocked>> {
+        Box::pin(self.inner.membership.allow_upgrade(to))
     }
 
     /// Watches whether this node's state has diverged from the cluster's.
@@ -205,55 +212,59 @@ impl Consensus {
     }
 
     /// The requests and contents of an applied entry, while it is in the log.
-    pub async fn batch(&self, index: u64) -> Option<quorate_core::batch::Batch> {
-        self.inner.contents.batch(index).await
+    #[inline(never)]
+    pub fn batch(&self, index: u64) -> BoxFuture<'_, Option<quorate_core::batch::Batch>> {
+        Box::pin(self.inner.contents.batch(index))
     }
 
     /// The lower median of the wall clocks of a quorum of voters, so that one fast clock cannot advance the
     /// time. Includes this node if it is a voter. None if no quorum responds in time.
-    pub async fn quorum_clock(&self) -> Option<Timestamp> {
-        let inner = &self.inner;
-        let membership = {
-            let metrics = inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.clone()
-        };
-        let voters: Vec<u64> = membership.voter_ids().collect();
-        let quorum = voters.len() / 2 + 1;
-        let known = members(&membership);
-        let own = inner.identity.node_id;
-        let within = inner.config.election_timeout_max;
-        let mut asked: FuturesUnordered<_> = voters
-            .iter()
-            .filter(|id| **id != own)
-            .filter_map(|id| Some((*id, known.get(id)?)))
-            .filter_map(|(id, node)| {
-                Some((
-                    id,
-                    inner
-                        .pool
-                        .client(Some(id), &node.peer_address, ChannelKind::Heartbeat)?,
-                ))
-            })
-            .map(|(id, mut client)| async move {
-                let request = wire::ClockRequest {
-                    envelope: Some(inner.identity.envelope(id)),
-                };
-                match tokio::time::timeout(within, client.clock(request)).await {
-                    Ok(Ok(response)) => Some(response.into_inner().wall_ms),
-                    _ => None,
-                }
-            })
-            .collect();
-        let mut samples = Vec::with_capacity(quorum);
-        if voters.contains(&own) {
-            samples.push(inner.config.clock.wall_ms());
-        }
-        while samples.len() < quorum {
-            samples.extend(asked.next().await?);
-        }
-        samples.sort_unstable();
-        Some(Timestamp(samples[(samples.len() - 1) / 2]))
+    #[inline(never)]
+    pub fn quorum_clock(&self) -> BoxFuture<'_, Option<Timestamp>> {
+        Box::pin(async move {
+            let inner = &self.inner;
+            let membership = {
+                let metrics = inner.raft.server_metrics();
+                let metrics = metrics.borrow_watched();
+                metrics.membership_config.clone()
+            };
+            let voters: Vec<u64> = membership.voter_ids().collect();
+            let quorum = voters.len() / 2 + 1;
+            let known = members(&membership);
+            let own = inner.identity.node_id;
+            let within = inner.config.election_timeout_max;
+            let mut asked: FuturesUnordered<_> = voters
+                .iter()
+                .filter(|id| **id != own)
+                .filter_map(|id| Some((*id, known.get(id)?)))
+                .filter_map(|(id, node)| {
+                    Some((
+                        id,
+                        inner
+                            .pool
+                            .client(Some(id), &node.peer_address, ChannelKind::Heartbeat)?,
+                    ))
+                })
+                .map(|(id, mut client)| async move {
+                    let request = wire::ClockRequest {
+                        envelope: Some(inner.identity.envelope(id)),
+                    };
+                    match tokio::time::timeout(within, client.clock(request)).await {
+                        Ok(Ok(response)) => Some(response.into_inner().wall_ms),
+                        _ => None,
+                    }
+                })
+                .collect();
+            let mut samples = Vec::with_capacity(quorum);
+            if voters.contains(&own) {
+                samples.push(inner.config.clock.wall_ms());
+            }
+            while samples.len() < quorum {
+                samples.extend(asked.next().await?);
+            }
+            samples.sort_unstable();
+            Some(Timestamp(samples[(samples.len() - 1) / 2]))
+        })
     }
 
     /// A connection to another member's peer port, for the services that were
@@ -305,34 +316,43 @@ impl Consensus {
     /// Adds the node at `peer_address` as a learner, and promotes it to voter once it has caught up. An
     /// existing member with that address has lost its data and is replaced in the same change. Leader only. A
     /// retry after a failure resumes the change.
-    pub async fn add_node(&self, peer_address: &str) -> Result<NodeId, MembershipError> {
-        Box::pin(self.inner.membership.add(peer_address)).await
+    #[inline(never)]
+    pub fn add_node<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
+        Box::pin(self.inner.membership.add(peer_address))
     }
 
     /// Removes a member permanently. Leader only.
-    pub async fn remove_node(&self, node: NodeId) -> Result<(), MembershipError> {
-        Box::pin(self.inner.membership.remove(node)).await
+    #[inline(never)]
+    pub fn remove_node(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.inner.membership.remove(node))
     }
 
     /// Hands leadership to a voter, the most advanced if none is named, and
     /// waits until it has taken over. Leader only.
-    pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<(), MembershipError> {
-        self.inner.membership.transfer(to).await
+    #[inline(never)]
+    pub fn transfer_leader(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(self.inner.membership.transfer(to))
     }
 
     /// Writes a snapshot that includes at least the current state, and returns its index.
-    pub async fn snapshot(&self) -> Result<u64, SnapshotError> {
-        let index = compaction::write(&self.inner.raft, &self.inner.shared)
-            .await
-            .map_err(SnapshotError)?;
-        self.inner.shared.grown.notify_one();
-        Ok(index)
+    #[inline(never)]
+    pub fn snapshot(&self) -> BoxFuture<'_, Result<u64, SnapshotError>> {
+        Box::pin(async move {
+            let index = compaction::write(&self.inner.raft, &self.inner.shared)
+                .await
+                .map_err(SnapshotError)?;
+            self.inner.shared.grown.notify_one();
+            Ok(index)
+        })
     }
 
     /// Writes a snapshot that includes at least the current state, and streams it as a backup file.
-    pub async fn backup(&self) -> Result<Backup, SnapshotError> {
-        self.snapshot().await?;
-        backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
+    #[inline(never)]
+    pub fn backup(&self) -> BoxFuture<'_, Result<Backup, SnapshotError>> {
+        Box::pin(async move {
+            self.snapshot().await?;
+            backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
+        })
     }
 
     /// Space on the data directory's file system, counting the next snapshot as used. None for an in-memory
@@ -378,14 +398,17 @@ impl Consensus {
 
     /// Stops the node and closes the store. A leader should [transfer](Self::transfer_leader) its leadership
     /// first; otherwise the others have to detect that it is gone.
-    pub async fn shutdown(&self) {
-        self.inner.stop(Duration::from_millis(500)).await;
-        let store = Store::clone(&self.inner.store);
-        match blocking::run(&self.inner.store.log, move || store.close()).await {
-            Ok(Ok(())) => tracing::info!(node = self.inner.identity.node_id, "consensus has stopped"),
-            Ok(Err(error)) => tracing::error!(%error, "close the store"),
-            Err(error) => tracing::error!(%error, "close the store"),
-        }
+    #[inline(never)]
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.inner.stop(Duration::from_millis(500)).await;
+            let store = Store::clone(&self.inner.store);
+            match blocking::run(&self.inner.store.log, move || store.close()).await {
+                Ok(Ok(())) => tracing::info!(node = self.inner.identity.node_id, "consensus has stopped"),
+                Ok(Err(error)) => tracing::error!(%error, "close the store"),
+                Err(error) => tracing::error!(%error, "close the store"),
+            }
+        })
     }
 
     /// Stops like a killed process, without transferring leadership or closing the store. For tests.
