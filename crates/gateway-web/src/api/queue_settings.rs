@@ -112,8 +112,8 @@ fn schema(kind: SettingKind) -> RefOr<Schema> {
             .into(),
         SettingKind::Text(_) => nullable(Type::String).into(),
         SettingKind::Overflow => OneOfBuilder::new()
-            .item(ObjectBuilder::new().schema_type(Type::Null))
             .item(Ref::from_schema_name(OverflowInput::name()))
+            .item(ObjectBuilder::new().schema_type(Type::Null))
             .into(),
         SettingKind::Weights => nullable(Type::Object)
             .additional_properties(Some(u32::schema()))
