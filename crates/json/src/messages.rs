@@ -1,6 +1,7 @@
 //! Deliveries, and the results of publishes and settlements.
 //!
-//! The command line fills these types from the client's, and the HTTP API from the node's.
+//! The command line fills these types from the client's, and the HTTP API from the node's. Fields are in alphabetical
+//! order, as in all other JSON.
 #![allow(missing_docs)] // the fields are named as in the JSON
 
 use std::collections::BTreeMap;
@@ -14,24 +15,24 @@ use serde_json::{Value, json};
 /// A leased message, with the token that settles it.
 #[derive(Serialize)]
 pub struct Delivery<'a> {
-    pub message_id: &'a str,
-    pub queue: &'a str,
-    pub token: &'a str,
-    pub fence: u64,
     pub attempt: u32,
-    pub redelivered: bool,
-    pub leased_until_ms: u64,
-    pub published_at_ms: u64,
-    pub headers: &'a BTreeMap<String, String>,
-    pub exchange: Option<&'a str>,
-    pub routing_key: Option<&'a str>,
-    pub priority: u32,
-    pub group: Option<&'a str>,
-    pub dedup_id: Option<&'a str>,
-    pub last_error: Option<&'a str>,
-    pub dead_letter: Option<DeadLetter<'a>>,
     #[serde(flatten)]
     pub body: Body<'a>,
+    pub dead_letter: Option<DeadLetter<'a>>,
+    pub dedup_id: Option<&'a str>,
+    pub exchange: Option<&'a str>,
+    pub fence: u64,
+    pub group: Option<&'a str>,
+    pub headers: &'a BTreeMap<String, String>,
+    pub last_error: Option<&'a str>,
+    pub leased_until_ms: u64,
+    pub message_id: &'a str,
+    pub priority: u32,
+    pub published_at_ms: u64,
+    pub queue: &'a str,
+    pub redelivered: bool,
+    pub routing_key: Option<&'a str>,
+    pub token: &'a str,
 }
 
 /// A body as text if it is UTF-8, and in base64 if not.
@@ -46,12 +47,12 @@ pub enum Body<'a> {
 /// Where a dead letter came from, and why.
 #[derive(Serialize)]
 pub struct DeadLetter<'a> {
-    pub origin_queue: &'a str,
-    pub reason: &'a str,
+    pub at_ms: u64,
     pub attempts: u32,
     pub first_error: Option<&'a str>,
     pub last_error: Option<&'a str>,
-    pub at_ms: u64,
+    pub origin_queue: &'a str,
+    pub reason: &'a str,
 }
 
 /// The result of a publish, with the messages that were not taken as such.
