@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use jepsen_lite_core::run::SCHEDULE;
 use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_workload::generate::Layer;
-use jepsen_lite_workload::scenarios;
+use jepsen_lite_workload::{gateway, scenarios};
 
 /// The schedule of a file, or of the folder of a run.
 ///
@@ -47,7 +47,7 @@ pub(crate) fn several(names: &[String], layer: Layer) -> Result<Vec<Schedule>> {
     for name in names {
         if name == "all" {
             let all: Result<Vec<Schedule>> = scenarios::names().map(scenarios::by_name).collect();
-            schedules.extend(all?.into_iter().filter(|one| unknown(one, layer).is_empty()));
+            schedules.extend(all?.into_iter().filter(|one| fits(one, layer).is_ok()));
         } else {
             let schedule = one(name)?;
             fits(&schedule, layer)?;
@@ -77,6 +77,11 @@ pub(crate) fn fits(schedule: &Schedule, layer: Layer) -> Result<()> {
     ensure!(
         workload.name != jepsen_lite_workload::QUEUE_THROUGH_AMQP || layer == Layer::Processes,
         "{name}: AMQP runs on the layer processes only"
+    );
+    ensure!(
+        !gateway::is_used(workload) || layer == Layer::Simulation,
+        "{name}: only the simulator has the gateway that `{}` asks for",
+        gateway::PERCENT
     );
     jepsen_lite_workload::by_name(&workload.name, &workload.parameters).with_context(|| name.clone())?;
     Ok(())
@@ -131,8 +136,12 @@ mod tests {
     #[test]
     fn all_are_those_that_the_layer_can_do() {
         let count = |layer| several(&["all".to_owned()], layer).expect("they are there").len();
-        assert_eq!(count(Layer::Processes), scenarios::names().count());
+        assert_eq!(
+            count(Layer::Processes),
+            scenarios::names_without_gateway().count()
+        );
         assert!((5..count(Layer::Processes)).contains(&count(Layer::Containers)));
+        assert!(several(&["forwarding-failover".to_owned()], Layer::Processes).is_err());
         assert!(several(&["peace".to_owned()], Layer::Processes).is_err());
     }
 

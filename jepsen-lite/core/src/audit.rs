@@ -80,6 +80,8 @@ pub struct Request {
     pub operated: Vec<PublishOptions>,
     /// Session of a consumer.
     pub session: Option<u64>,
+    /// The session that it attaches already existed.
+    pub resumed: bool,
     /// Number of a consumer in its session.
     pub consumer: Option<u32>,
     /// Most messages that the consumer may hold.
@@ -230,6 +232,7 @@ struct Line {
     operation: String,
     #[serde(deserialize_with = "decimal")]
     session: Option<u64>,
+    resumed: bool,
     consumer: Option<u32>,
     credit: u32,
     lease_ms: Option<u64>,
@@ -267,6 +270,7 @@ impl From<Line> for Request {
             operation: line.operation,
             operated,
             session: line.session,
+            resumed: line.resumed,
             consumer: line.consumer,
             credit: line.credit,
             lease_ms: line.lease_ms,

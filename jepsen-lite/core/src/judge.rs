@@ -429,6 +429,9 @@ fn seen(run: &Run) -> BTreeMap<String, u64> {
     let leader_changes = (terms.len() as u64)
         .saturating_sub(1)
         .max(run.facts.leader_changes);
+    // A native client's resume has no request id.
+    let requests = audit.entries().flat_map(|entry| &entry.requests);
+    let reattached = requests.filter(|request| request.resumed && request.id.is_some() && request.is_done());
     let done = run.effects.iter().filter(|effect| effect.state == Done::Yes);
     let counts = [
         ("confirmed", progress.confirmed as u64),
@@ -444,6 +447,7 @@ fn seen(run: &Run) -> BTreeMap<String, u64> {
         ("dead_lettered", dead.count() as u64),
         ("leader_changes", leader_changes),
         ("snapshots_installed", run.facts.snapshots_installed),
+        ("reattached", reattached.count() as u64),
         ("entries", audit.entries().count() as u64),
         ("faults", done.count() as u64),
     ];
@@ -461,6 +465,7 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         ("dead_lettered", evidence.dead_lettered),
         ("leader_changes", evidence.leader_changes),
         ("snapshots_installed", evidence.snapshots_installed),
+        ("reattached", evidence.reattached),
     ];
     let mut notes = Vec::new();
     for (name, least) in wanted {

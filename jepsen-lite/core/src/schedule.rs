@@ -265,6 +265,8 @@ pub struct Evidence {
     pub dead_lettered: u64,
     /// Settlements that were refused for a stale token.
     pub stale_tokens: u64,
+    /// Sessions that a node reattached for a connection that stayed open.
+    pub reattached: u64,
     /// The maximum percentage of operations with an unknown outcome; 0 means 30.
     pub unknown_percent_max: u64,
 }

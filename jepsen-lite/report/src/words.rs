@@ -211,7 +211,7 @@ pub(crate) fn seen(name: &str) -> String {
 }
 
 /// The thresholds of a schedule: name in `Results::seen`, in words, and the least that is needed.
-pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 7] {
+pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 8] {
     [
         ("confirmed", "publishes confirmed", evidence.confirmed),
         (
@@ -232,6 +232,7 @@ pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u
             "settlements refused: stale token",
             evidence.stale_tokens,
         ),
+        ("reattached", "sessions reattached", evidence.reattached),
     ]
 }
 

@@ -238,7 +238,7 @@ impl SimCluster {
                 let both = nodes
                     .iter()
                     .flat_map(|&node| [(PEOPLE, hosts[node]), (hosts[node], PEOPLE)]);
-                self.impose(both.collect(), Some(Plane::Clients), What::Cut)
+                self.impose(both.collect(), None, What::Cut)
             }
             Fault::Delay { ms } => {
                 let what = What::Delay { us: ms * 1_000 };

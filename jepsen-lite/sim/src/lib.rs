@@ -1,8 +1,9 @@
 //! A deterministic simulator: a whole cluster in one thread, on virtual time.
 //!
 //! It runs the broker's real code: consensus, state machine, node, native gateway and client library, with real
-//! HTTP/2 and protobuf between them. The [network](net), the disks, and the [clocks and CPUs](machine) are
-//! simulated. A schedule and its seed determine a run byte for byte. A simulated minute takes about a second.
+//! HTTP/2 and protobuf between them. A minimal gateway adds the path of the other protocols: connection, pipeline,
+//! forwarding and reattaching. The [network](net), the disks, and the [clocks and CPUs](machine) are simulated.
+//! A schedule and its seed determine a run byte for byte. A simulated minute takes about a second.
 //!
 //! # Determinism
 //!
@@ -18,6 +19,7 @@
 
 pub mod cluster;
 pub mod fleet;
+mod gateway;
 pub mod machine;
 pub mod net;
 pub mod program;

@@ -14,6 +14,7 @@ use quorate_node::{Broker, Failure, Node};
 use quorate_raft::transport::{Connection, Listener, Transport};
 use tokio::sync::Notify;
 
+use crate::gateway;
 use crate::net::{Host, Network, Plane};
 
 /// How long a node may take to leave in order.
@@ -101,6 +102,10 @@ impl Program {
                 refused.notified().await;
             });
         let mut clients = tokio::spawn(clients);
+        tokio::spawn(gateway::serve(
+            network.listen(host, Plane::Gateway)?,
+            node.broker(),
+        ));
         *self.state.lock() = State::Running(node.broker());
         tokio::select! {
             biased;

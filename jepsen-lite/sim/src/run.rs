@@ -14,7 +14,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Finding, Results};
 use jepsen_lite_workload::access::Access;
 use jepsen_lite_workload::generate::Layer;
-use jepsen_lite_workload::{repeat, trial};
+use jepsen_lite_workload::{gateway, repeat, trial};
 use parking_lot::Mutex;
 use quorate_disk_shim::simulation;
 use serde::{Deserialize, Serialize};
@@ -202,12 +202,14 @@ fn complete(run: &mut Run, world: &mut World, order: &RunSpec) -> Result<()> {
 /// The way of clients to the nodes of a simulated network.
 fn access(network: &Network, schedule: &Schedule) -> Access {
     let nodes = u32::try_from(schedule.nodes).expect("few nodes");
-    let endpoints = (1..=nodes).map(|node| Host(node).address(Plane::Clients).to_string());
+    let endpoints = |plane| (1..=nodes).map(move |node| Host(node).address(plane).to_string());
+    let gateways = endpoints(Plane::Gateway).filter(|_| gateway::is_used(&schedule.workload));
     let network = network.clone();
-    Access::by(endpoints, move |address| {
+    Access::by(endpoints(Plane::Clients), move |address| {
         let network = network.clone();
         async move { network.dial(PEOPLE, &address).await }
     })
+    .with_gateways(gateways.collect())
     .seeded(schedule.seed)
 }
 

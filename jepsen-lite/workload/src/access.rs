@@ -32,6 +32,7 @@ type Dial = Arc<dyn Fn(String) -> BoxFuture<'static, io::Result<Connection>> + S
 pub struct Access {
     endpoints: Vec<String>,
     amqp_endpoints: Vec<String>,
+    gateway_endpoints: Vec<String>,
     dial: Dial,
     /// Where the random numbers of clients begin; `None` = with the operating system.
     seed: Option<u64>,
@@ -47,7 +48,7 @@ pub struct Access {
 pub(crate) struct KillSwitch(Arc<Switch>);
 
 /// A connection that breaks when its lifeline is cut.
-struct KillableStream {
+pub(crate) struct KillableStream {
     /// `None` = it is broken.
     connection: Option<Connection>,
     cut: BoxFuture<'static, ()>,
@@ -80,6 +81,7 @@ impl Access {
         Self {
             endpoints: endpoints.into_iter().map(Into::into).collect(),
             amqp_endpoints: Vec::new(),
+            gateway_endpoints: Vec::new(),
             dial: Arc::new(move |node| {
                 let connecting = connect(node);
                 Box::pin(async move { Ok(Box::new(connecting.await?) as Connection) })
@@ -109,6 +111,22 @@ impl Access {
 
     pub(crate) fn amqp_endpoints(&self) -> &[String] {
         &self.amqp_endpoints
+    }
+
+    /// With the addresses of the nodes' [gateways](crate::gateway). They are dialled like the endpoints.
+    #[must_use]
+    pub fn with_gateways(mut self, endpoints: Vec<String>) -> Self {
+        self.gateway_endpoints = endpoints;
+        self
+    }
+
+    pub(crate) fn gateway_endpoints(&self) -> &[String] {
+        &self.gateway_endpoints
+    }
+
+    /// A connection that breaks when this process is killed.
+    pub(crate) async fn dial(&self, address: &str) -> io::Result<KillableStream> {
+        hang((self.dial)(address.to_owned()), Arc::clone(&self.kill_switch)).await
     }
 
     /// Whose clients wait so long for an answer before they ask again.
@@ -266,13 +284,7 @@ mod tests {
         });
         let (one, kill_switch) = access.of_one_process();
         let (other, _kept) = access.of_one_process();
-        let dial = |access: &Access| {
-            hang(
-                (access.dial)("node:1".to_owned()),
-                Arc::clone(&access.kill_switch),
-            )
-        };
-        let mut held = dial(&one).await.expect("it connects");
+        let mut held = one.dial("node:1").await.expect("it connects");
         let reading = tokio::spawn(async move { held.read_u8().await.map_err(|error| error.kind()) });
         tokio::task::yield_now().await;
         kill_switch.cut();
@@ -286,7 +298,7 @@ mod tests {
             0,
             "the other end sees it"
         );
-        assert!(dial(&one).await.is_err(), "it connects again");
-        assert!(dial(&other).await.is_ok(), "another process is cut too");
+        assert!(one.dial("node:1").await.is_err(), "it connects again");
+        assert!(other.dial("node:1").await.is_ok(), "another process is cut too");
     }
 }

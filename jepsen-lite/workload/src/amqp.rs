@@ -166,7 +166,7 @@ impl Protocol for Amqp {
             }
             link.transacting.tx_commit().await
         });
-        answer(committed.await.map(|()| vec![PLACED; letters.len()]))
+        Answer::without_place(committed.await.map(|()| vec![PLACED; letters.len()]))
     }
 
     fn publisher(&self, queue: &str, window: usize) -> AmqpPublisher {
@@ -208,7 +208,7 @@ impl Protocol for Amqp {
     async fn pull(&self, queue: &str, _: u32, _: Duration, _: Duration) -> Answer<Vec<AmqpLease>> {
         let got = self
             .call(|link| async move { link.confirming.basic_get(queue.into(), Default::default()).await });
-        answer(got.await.map(|got| {
+        Answer::without_place(got.await.map(|got| {
             got.map(|got| self.lease(queue, 0, got.delivery))
                 .into_iter()
                 .collect()
@@ -219,7 +219,7 @@ impl Protocol for Amqp {
     async fn settle(&self, token: &str, settlement: Settlement) -> Answer<Option<u64>> {
         let acker = settlement.wish.is_final().then(|| self.unsettled().remove(token));
         let Some(acker) = acker.flatten().filter(Acker::usable) else {
-            return answer(Outcome::Refused(None));
+            return Answer::without_place(Outcome::Refused(None));
         };
         let settled = async {
             match settlement.wish {
@@ -257,7 +257,7 @@ impl Publishing for AmqpPublisher {
                 failed => failed.map(|_| PLACED),
             };
             drop(permit);
-            answer(outcome)
+            Answer::without_place(outcome)
         }
     }
 
@@ -296,14 +296,6 @@ async fn publish(channel: &Channel, queue: &str, letter: &Letter) -> lapin::Resu
     channel
         .basic_publish("".into(), queue.into(), Default::default(), &body, properties)
         .await
-}
-
-fn answer<T>(outcome: Outcome<T>) -> Answer<T> {
-    Answer {
-        outcome,
-        place: None,
-        request: None,
-    }
 }
 
 fn number() -> u32 {

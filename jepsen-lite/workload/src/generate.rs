@@ -15,6 +15,8 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
+use crate::gateway;
+
 /// Nothing is wrong before, so that there is something to lose.
 const QUIET_MS: u64 = 1_000;
 /// Length of a window.
@@ -27,6 +29,8 @@ const HEAL_MS: u64 = 30_000;
 const CONFIRMED_MIN: u64 = 50;
 /// Faults may cut off many calls, but not nearly all.
 const UNKNOWN_PERCENT_MAX: u64 = 60;
+/// The share of simulated participants that use the gateway.
+const GATEWAY_PERCENT: u64 = 40;
 const YEAR_MS: i64 = 365 * 24 * 3_600 * 1_000;
 
 /// Where a schedule is to be carried out.
@@ -115,7 +119,7 @@ impl Layer {
 pub fn schedule(seed: u64, layer: Layer, load_ms: u64) -> Schedule {
     let mut rng = StdRng::seed_from_u64(seed);
     let nodes = nodes(&mut rng, layer);
-    let workload = workload(&mut rng);
+    let workload = workload(&mut rng, layer);
     Schedule {
         name: format!("seed-{seed}"),
         about: String::new(),
@@ -151,7 +155,7 @@ fn nodes(rng: &mut StdRng, layer: Layer) -> usize {
     }
 }
 
-fn workload(rng: &mut StdRng) -> Workload {
+fn workload(rng: &mut StdRng, layer: Layer) -> Workload {
     let name = match rng.random_range(0..20) {
         0..7 => "queue",
         7 | 8 => "fifo",
@@ -166,7 +170,10 @@ fn workload(rng: &mut StdRng) -> Workload {
     };
     // Half of the leases are short against a failover, the others long.
     let lease_ms = rng.random_range(200..5_000);
-    let parameters = BTreeMap::from([("lease_ms".to_owned(), lease_ms)]);
+    let mut parameters = BTreeMap::from([("lease_ms".to_owned(), lease_ms)]);
+    if layer == Layer::Simulation && !["chain", "mutex"].contains(&name) {
+        parameters.insert(gateway::PERCENT.to_owned(), GATEWAY_PERCENT);
+    }
     Workload {
         name: name.to_owned(),
         parameters,

@@ -17,6 +17,7 @@
 //! | [`protocol`] | the queue workload's interface to the broker |
 //! | [`native`] | the native API, and conversion of its types to history records |
 //! | [`amqp`] | AMQP 0-9-1, through lapin |
+//! | [`gateway`] | the simulator's gateway, which stands for the protocols that every node serves |
 //! | [`recorder`] | records the history |
 //! | [`operator`] | performs and records operator actions on queues |
 //! | [`nemesis`] | executes a schedule of faults |
@@ -43,6 +44,7 @@ pub mod dedup_retry;
 pub mod delay;
 pub mod fan_out;
 pub mod fifo;
+pub mod gateway;
 pub mod generate;
 pub mod groups;
 pub mod letter;

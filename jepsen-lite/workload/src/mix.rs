@@ -9,6 +9,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::crew::{Post, Side};
+use crate::gateway;
 use crate::parameters::Parameters;
 
 /// Who takes part, and how hard they work. As parameters of a schedule the fields have these names, times with
@@ -47,6 +48,9 @@ pub struct Mix {
     pub timeout_impatient: Duration,
     /// An attempt may take this long before the request is sent again; 0 = as long as the client library waits.
     pub attempt: Duration,
+    /// The probability, in per cent, that a participant uses the [gateway](crate::gateway) and not the native API.
+    /// Only the simulator has a gateway.
+    pub gateway_percent: u32,
     /// What workers do with what they get. No parameters of a schedule.
     pub action_weights: ActionWeights,
 }
@@ -101,6 +105,7 @@ impl Default for Mix {
             timeout: Duration::from_secs(20),
             timeout_impatient: Duration::from_millis(500),
             attempt: Duration::ZERO,
+            gateway_percent: 0,
             action_weights: ActionWeights::default(),
         }
     }
@@ -154,6 +159,7 @@ impl Mix {
             timeout: parameters.time("timeout_ms", self.timeout),
             timeout_impatient: parameters.time("timeout_impatient_ms", self.timeout_impatient),
             attempt: parameters.time("attempt_ms", self.attempt),
+            gateway_percent: parameters.number(gateway::PERCENT, self.gateway_percent),
             action_weights: self.action_weights,
         }
     }

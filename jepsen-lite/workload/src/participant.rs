@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use jepsen_lite_core::history::{MessageId, Outcome, Place, Publish, Receive, Record, Settle, SettleKind};
-use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep_until};
 
 use crate::access::Access;
@@ -129,6 +129,11 @@ impl Participant {
     /// Its random numbers, the same in each run.
     pub(crate) fn rng(&self) -> StdRng {
         StdRng::seed_from_u64(self.seed)
+    }
+
+    /// Whether it belongs to a random share of the participants. This does not change its other random numbers.
+    pub(crate) fn is_among(&self, percent: u32) -> bool {
+        StdRng::seed_from_u64(!self.seed).random_range(0..100) < percent
     }
 
     pub(crate) fn is_running(&self) -> bool {

@@ -1,8 +1,9 @@
 //! A workload's protocol-independent interface to the broker.
 //!
 //! The [queue workload](crate::queue) uses only this trait. [`Native`](crate::native::Native) implements it for the
-//! `quorate.v1` API through the Rust client, and [`Amqp`](crate::amqp::Amqp) for AMQP 0-9-1. A protocol without
-//! message ids returns [`MessageId::UNTOLD`].
+//! `quorate.v1` API through the Rust client, [`Amqp`](crate::amqp::Amqp) for AMQP 0-9-1, and
+//! [`Gateway`](crate::gateway::Gateway) for the simulator's gateway. A protocol without message ids returns
+//! [`MessageId::UNTOLD`].
 //!
 //! An adapter must classify errors carefully: either the request had no effect ([`Outcome::Refused`]) or it may
 //! have had one ([`Outcome::Unknown`]). Timeouts, broken connections and unrecognized errors are unknown.
@@ -11,6 +12,7 @@ use std::fmt;
 use std::time::Duration;
 
 use jepsen_lite_core::history::{Delivery, MessageId, Outcome, Place, RequestId, SettleKind};
+use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::letter::Letter;
@@ -27,7 +29,7 @@ pub struct Answer<T> {
 }
 
 /// One message of a publish that was done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placed {
     /// Its id; of a duplicate, that of the first.
     pub message: MessageId,
@@ -36,7 +38,7 @@ pub struct Placed {
 }
 
 /// What to do with a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settlement {
     /// What.
     pub wish: SettleKind,
@@ -121,8 +123,14 @@ impl<T> Answer<T> {
     /// Nobody knows.
     #[must_use]
     pub fn unknown() -> Self {
+        Self::without_place(Outcome::Unknown)
+    }
+
+    /// An answer that has neither a log position nor a request id.
+    #[must_use]
+    pub fn without_place(outcome: Outcome<T>) -> Self {
         Self {
-            outcome: Outcome::Unknown,
+            outcome,
             place: None,
             request: None,
         }

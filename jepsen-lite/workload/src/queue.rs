@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::crew::{Post, Side};
+use crate::gateway::Gateway;
 use crate::letter::Letter;
 use crate::mix::{Act, Mix};
 use crate::native::Native;
@@ -65,10 +66,11 @@ pub struct Queue<P = Native> {
 
 /// One of the people.
 #[derive(Clone, Debug)]
-struct Actor<P> {
+struct Actor<P, Q> {
     me: Participant,
+    /// The workload's own protocol, `Q`, or the gateway.
     protocol: P,
-    load: Arc<Queue<P>>,
+    load: Arc<Queue<Q>>,
 }
 
 /// A message that leaves the backlog: when this is dropped, unless it stays after all.
@@ -151,11 +153,21 @@ impl<P: Protocol> Workload for Queue<P> {
     }
 
     fn work(&self, me: Participant) -> BoxFuture<'static, ()> {
+        if me.is_among(self.mix.gateway_percent) {
+            Actor::<Gateway, P>::work(me, self)
+        } else {
+            Actor::<P, P>::work(me, self)
+        }
+    }
+}
+
+impl<P: Protocol, Q: Protocol> Actor<P, Q> {
+    fn work(me: Participant, load: &Queue<Q>) -> BoxFuture<'static, ()> {
         let role = me.post().role;
-        let one = Actor {
-            protocol: me.connect::<P>(),
+        let one = Self {
+            protocol: me.connect(),
             me,
-            load: Arc::new(self.clone()),
+            load: Arc::new(load.clone()),
         };
         match role {
             STREAMING => Box::pin(one.publish_streaming()),
@@ -164,9 +176,7 @@ impl<P: Protocol> Workload for Queue<P> {
             _ => Box::pin(one.pull()),
         }
     }
-}
 
-impl<P: Protocol> Actor<P> {
     fn mix(&self) -> &Mix {
         &self.load.mix
     }

@@ -5,6 +5,8 @@
 use anyhow::{Context as _, Result};
 use jepsen_lite_core::schedule::Schedule;
 
+use crate::gateway;
+
 macro_rules! scenarios {
     ($($name:literal),* $(,)?) => {
         /// The name and the text of each, in the order in which one would run them.
@@ -52,6 +54,7 @@ scenarios! {
     "grow-shrink-partition",
     "dlq-storm-failover",
     "retry-storm-dedup",
+    "forwarding-failover",
     "chain-failover",
     "groups-failover",
     "fan-out-failover",
@@ -63,6 +66,11 @@ scenarios! {
 /// All names, in the order in which one would run them.
 pub fn names() -> impl Iterator<Item = &'static str> {
     FILES.iter().map(|(name, _)| *name)
+}
+
+/// The names of those that do not need the simulator's [gateway].
+pub fn names_without_gateway() -> impl Iterator<Item = &'static str> {
+    names().filter(|name| !by_name(name).is_ok_and(|schedule| gateway::is_used(&schedule.workload)))
 }
 
 /// The schedule of this name.

@@ -4,7 +4,8 @@
 //! 2. All faults are undone. The load continues, to show whether the cluster serves again.
 //! 3. The cluster must recover (become *whole*) within the time that the schedule allows: it has a leader, serves a
 //!    write and a read, and every member has applied the log as of the end of the faults.
-//! 4. The load stops. Each outstanding request completes or times out.
+//! 4. The load stops. Each outstanding request completes or times out. Every node must commit the commands that its
+//!    [gateway](crate::gateway) has accepted, if the load used it.
 //! 5. The queues are drained.
 //! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
 //!
@@ -24,6 +25,7 @@ use quorate_client::{Client, NodeStatus};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::Access;
+use crate::gateway;
 use crate::load::Load;
 use crate::nemesis::Nemesis;
 use crate::recorder::Recorder;
@@ -88,6 +90,7 @@ pub async fn conduct_before<C: Cluster>(
 
     let end = Ending {
         client: access.client(ASK_LIMIT),
+        access,
         recorder,
         limit: Duration::from_millis(schedule.heal_ms),
     };
@@ -110,6 +113,7 @@ pub async fn conduct_before<C: Cluster>(
 /// What comes after the faults.
 struct Ending<'a> {
     client: Client,
+    access: &'a Access,
     recorder: &'a Recorder,
     limit: Duration,
 }
@@ -127,6 +131,15 @@ impl Ending<'_> {
         }
         if let Err(error) = load.stop().await {
             facts.overdue.push(format!("stop the load: {error:#}"));
+        }
+        // A node retries a publish after its client has given up, and must not apply it after the drain.
+        for address in self.access.gateway_endpoints() {
+            if !gateway::flush(self.access, address, self.limit).await {
+                facts.overdue.push(format!(
+                    "the gateway at {address} does not serve after {:?}",
+                    self.limit
+                ));
+            }
         }
         match load.drain(self.limit.max(DRAIN_LIMIT)).await {
             Ok(()) => self.recorder.mark(Mark::DRAINED, "", None),

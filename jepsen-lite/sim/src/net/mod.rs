@@ -42,6 +42,7 @@ impl Host {
         let port = match plane {
             Plane::Clients => 7400,
             Plane::Peers => 7401,
+            Plane::Gateway => 7402,
         };
         SocketAddr::from(([10, 0, high, low], port))
     }
@@ -55,7 +56,7 @@ impl Host {
             return None;
         };
         let host = Self(u32::from_be_bytes([0, 0, high, low]));
-        let plane = [Plane::Clients, Plane::Peers].into_iter();
+        let plane = [Plane::Clients, Plane::Peers, Plane::Gateway].into_iter();
         plane
             .map(|plane| (host, plane))
             .find(|(host, plane)| host.address(*plane) == address)
@@ -67,8 +68,10 @@ impl Host {
 pub enum Plane {
     /// Between nodes.
     Peers,
-    /// From clients to nodes.
+    /// From clients to the native API.
     Clients,
+    /// From clients to the simulator's gateway.
+    Gateway,
 }
 
 /// Most bytes of one direction that were written and not read. A writer waits beyond.

@@ -1,0 +1,253 @@
+//! A minimal gateway on every simulated node, for the path that AMQP, Redis, ZeroMQ, the line protocol and the
+//! WebSocket share: [`Connection`], the pipeline, forwarding and reattaching.
+//!
+//! Its tasks run on the node's machine and its sockets are on the simulated network, so they pause and die with the
+//! node. The client and the wire format are in [`jepsen_lite_workload::gateway`].
+
+use anyhow::{Context as _, Result, bail};
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
+use jepsen_lite_core::body;
+use jepsen_lite_core::history::{self, Outcome, SettleKind};
+use jepsen_lite_workload::gateway::wire::{self, Call, Frame, Reply, Request};
+use jepsen_lite_workload::protocol::{self, Placed};
+use quorate_node::access::{Credentials, Origin};
+use quorate_node::broker::{Publication, Publish, Published};
+use quorate_node::connection::{Availability, Connection, Pending, Subscription};
+use quorate_node::content::Content;
+use quorate_node::session::Event;
+use quorate_node::types::{
+    self, ConsumerId, Leased, Millis, QueueName, SPAN_MAX, Settlement, Target, Verdict, VhostName,
+};
+use quorate_node::{Broker, BrokerError};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::net::Plane;
+use crate::net::connection::{Connection as Socket, Listener};
+use crate::world::PEOPLE;
+
+/// The result of a call that is in flight.
+type Response = BoxFuture<'static, Result<Reply, BrokerError>>;
+
+/// Serves each connection in a task of its own.
+pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
+    loop {
+        let (socket, broker) = (listener.accept().await, broker.clone());
+        tokio::spawn(async move {
+            if let Err(error) = serve_connection(socket, broker).await {
+                tracing::debug!(%error, "a gateway connection ends");
+            }
+        });
+    }
+}
+
+/// An error drops the connection, which the node treats as broken.
+async fn serve_connection(socket: Socket, broker: Broker) -> Result<()> {
+    let origin = Origin {
+        protocol: "simulated",
+        address: PEOPLE.address(Plane::Gateway),
+    };
+    let broker = Box::pin(broker.login(&Credentials::None, origin)).await?;
+    let mut connection = Box::pin(broker.connect(VhostName::default(), String::new())).await?;
+    let mut availability = connection.availability();
+    let mut lines = BufReader::new(socket).lines();
+    let mut responses = FuturesUnordered::new();
+    let mut consumer_lease = SPAN_MAX;
+    loop {
+        tokio::select! {
+            biased;
+            () = availability.wait_for(|now| matches!(now, Availability::Closed(_))).map(drop) => break,
+            Some(response) = responses.next() => wire::write(lines.get_mut(), &response).await?,
+            line = lines.next_line() => {
+                let line = line?.context("the client is gone")?;
+                let Request { id, call } = serde_json::from_str(&line).expect("the client sends requests");
+                match call {
+                    Call::Close => break,
+                    Call::Subscribe { lease_ms, .. } => consumer_lease = Millis(lease_ms),
+                    _ => {}
+                }
+                let started = Box::pin(start(&mut connection, call)).await;
+                responses.push(async move { Frame::Response(id, outcome(async { started?.await }.await)) });
+            }
+            () = connection.wait_for_event() => {
+                if connection.is_detached() {
+                    Box::pin(connection.reattach()).await?;
+                }
+                while let Some(event) = connection.next_event() {
+                    let Event::Deliver { leased, .. } = event else {
+                        bail!("the consumer was cancelled");
+                    };
+                    if let Some(content) = connection.content(&leased).await {
+                        let delivery = Box::new(delivery(&leased, &content, consumer_lease));
+                        wire::write(lines.get_mut(), &Frame::Delivery(delivery)).await?;
+                    }
+                }
+            }
+        }
+    }
+    Box::pin(connection.close()).await;
+    Ok(())
+}
+
+/// Submits a call. Publishes and settlements are still in flight on return, and the other calls are complete.
+async fn start(connection: &mut Connection, call: Call) -> Result<Response, BrokerError> {
+    let mut reply = Reply::default();
+    match call {
+        Call::Hello | Call::Close => {}
+        Call::Publish(messages) => {
+            check_open(connection)?;
+            return Ok(response(connection.publish(publish(&messages)).await?));
+        }
+        Call::Transact(messages) => {
+            check_open(connection)?;
+            let publishes = messages.chunks(1).map(publish).collect();
+            reply = reply_of(connection.transact(Vec::new(), publishes).await?)?;
+        }
+        Call::Subscribe {
+            queue,
+            credit,
+            lease_ms,
+        } => {
+            let subscription = Subscription {
+                consumer: ConsumerId(1),
+                queue: queue_name(&queue),
+                credit,
+                lease: Some(Millis(lease_ms)),
+                name: String::new(),
+                priority: 0,
+                exclusive: false,
+            };
+            connection.subscribe(subscription).await?;
+        }
+        Call::Get { queue } => {
+            if let Some(leased) = connection.get(queue_name(&queue)).await?
+                && let Some(content) = connection.content(&leased).await
+            {
+                reply.leased.push(delivery(&leased, &content, SPAN_MAX));
+            }
+        }
+        Call::SettleOne { token, settlement } => {
+            return Ok(response(connection.settle_one(settle(&token, settlement))));
+        }
+        Call::Settle { token, settlement } => {
+            connection.settle(&[settle(&token, settlement)]);
+            return Err(BrokerError::Unknown("its result is not awaited".to_owned()));
+        }
+        Call::CatchUp => connection.catch_up().await?,
+    }
+    Ok(ready(Ok(reply)).boxed())
+}
+
+/// Refuses a publish while the connection is blocked.
+fn check_open(connection: &Connection) -> Result<(), BrokerError> {
+    match &*connection.availability().borrow() {
+        Availability::Blocked(why) => Err(connection.blocked_error(why)),
+        _ => Ok(()),
+    }
+}
+
+fn response(pending: Pending) -> Response {
+    pending.map(|reply| reply_of(reply?)).boxed()
+}
+
+fn outcome(result: Result<Reply, BrokerError>) -> Outcome<Reply> {
+    match result {
+        Ok(reply) => Outcome::Done(reply),
+        Err(error) if error.may_have_applied() => Outcome::Unknown,
+        Err(error) => Outcome::Refused(Some(error.reason().name().to_owned())),
+    }
+}
+
+fn reply_of(of_node: types::Reply) -> Result<Reply, BrokerError> {
+    let mut reply = Reply::default();
+    match of_node {
+        types::Reply::Published(published) => reply.placed = placed(published.into()),
+        types::Reply::Transacted { published, .. } => {
+            reply.placed = published.into_iter().flat_map(|one| placed(one.into())).collect();
+        }
+        types::Reply::Settled(results) => {
+            reply.leased_until_ms = results[0].clone()?.leased_until.map(|until| until.0);
+        }
+        other => panic!("a publish or settlement has the reply {other:?}"),
+    }
+    Ok(reply)
+}
+
+fn placed(published: Published) -> Vec<Placed> {
+    let Published { ids, duplicates, .. } = published;
+    let placed = |(place, id)| Placed {
+        message: message_id(id),
+        duplicate: duplicates.iter().any(|duplicate| duplicate.place == place),
+    };
+    (0..).zip(ids).map(placed).collect()
+}
+
+/// All messages go to the queue of the first.
+fn publish(messages: &[history::Publish]) -> Publish {
+    let publication = |message: &history::Publish| Publication {
+        content: Content {
+            body: body::of(message.key).into(),
+            priority: message.priority.try_into().expect("a priority is below 10"),
+            group: message.group.clone().unwrap_or_default(),
+            dedup_id: message.dedup_id.clone().unwrap_or_default(),
+            ..Content::default()
+        },
+        delay: Millis(message.delay_ms.unwrap_or(0)),
+        ttl: Millis(message.ttl_ms.unwrap_or(0)),
+        ..Publication::default()
+    };
+    Publish {
+        id: None,
+        target: Target::Queue(queue_name(&messages[0].queue)),
+        messages: messages.iter().map(publication).collect(),
+    }
+}
+
+fn settle(token: &str, settlement: protocol::Settlement) -> Settlement {
+    let span = settlement.span.map(|span| span.as_millis().try_into());
+    let span = span.map(|ms| Millis(ms.expect("a span is short")));
+    let reason = String::new();
+    Settlement {
+        token: token.parse().expect("the token is from a delivery"),
+        verdict: match settlement.wish {
+            SettleKind::Ack => Verdict::Ack,
+            SettleKind::Nack => Verdict::Nack { delay: span, reason },
+            SettleKind::Release => Verdict::Release,
+            SettleKind::DeadLetter => Verdict::DeadLetter { reason },
+            SettleKind::Extend => Verdict::Extend { lease: span },
+        },
+    }
+}
+
+fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Delivery {
+    let unless_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let dead = leased.dead_letter.as_ref();
+    history::Delivery {
+        queue: leased.queue.to_string(),
+        message: message_id(leased.message),
+        key: body::key(&content.body),
+        group: unless_empty(&content.group),
+        priority: content.priority.into(),
+        dedup_id: unless_empty(&content.dedup_id),
+        token: leased.token.to_string(),
+        fence: leased.token.grant,
+        attempt: leased.token.attempt,
+        redelivered: leased.redelivered,
+        lease_ms: lease.0,
+        leased_until_ms: leased.leased_until.0,
+        published_at_ms: leased.published_at.0,
+        died_of: dead.map(|dead| dead.reason.name().to_owned()),
+        died_in: dead.map(|dead| dead.origin.to_string()),
+        died_after: dead.map(|dead| dead.attempts),
+        ..history::Delivery::default()
+    }
+}
+
+fn message_id(types::MessageId { index, number }: types::MessageId) -> history::MessageId {
+    history::MessageId { index, number }
+}
+
+fn queue_name(name: &str) -> QueueName {
+    QueueName::new(name).expect("workloads use valid names")
+}

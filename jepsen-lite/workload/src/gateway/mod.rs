@@ -1,0 +1,281 @@
+//! The client of the simulator's gateway, which stands for the protocols that every node serves.
+//!
+//! AMQP, Redis, ZeroMQ, the line protocol and the WebSocket share one path through a node: a connection, the
+//! pipeline, and forwarding to the leader. The gateway exposes that path with a minimal protocol. Unlike AMQP it
+//! returns message ids and tokens, so the usual checkers apply. It returns no request ids, so unknown outcomes stay
+//! unknown.
+//!
+//! A participant stays connected to one node, leader or not, and moves to the next when its connection ends. It
+//! never retries a request: every retry in the log is the node's.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`wire`] | the requests and responses |
+//! | `link` | one connection |
+
+mod link;
+pub mod wire;
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use jepsen_lite_core::history::{self, Delivery, Outcome, SettleKind};
+use jepsen_lite_core::schedule;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use self::link::Link;
+use self::wire::{Call, Reply};
+use crate::access::Access;
+use crate::letter::{Letter, millis};
+use crate::protocol::{Answer, Consuming, Leased, Placed, Protocol, Publishing, Settlement};
+
+/// The workload parameter for the share of participants that use the gateway.
+pub const PERCENT: &str = "gateway_percent";
+
+/// A node that takes longer to accept a connection is skipped.
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+/// After a failed connection attempt.
+const CONNECT_PAUSE: Duration = Duration::from_millis(20);
+/// A consumer that receives nothing for this long moves on, because its node may have lost power.
+const SILENCE_LIMIT: Duration = Duration::from_secs(10);
+/// One in this many acks does not wait for its result, as in AMQP.
+const UNCONFIRMED_ACK_EVERY: u32 = 4;
+
+/// Numbers the clients and consumers of the whole run.
+static NUMBERS: AtomicU32 = AtomicU32::new(1);
+
+/// One participant's client.
+#[derive(Clone, Debug)]
+pub struct Gateway(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    access: Access,
+    timeout: Duration,
+    link: Mutex<Option<Arc<Link>>>,
+    next_node: AtomicU32,
+    /// Counts the calls that can be made in several ways, which take turns.
+    turns: AtomicU32,
+}
+
+/// Publishes on one connection, without waiting for each confirm.
+#[derive(Debug)]
+pub struct GatewayPublisher {
+    gateway: Gateway,
+    queue: String,
+    window: Arc<Semaphore>,
+}
+
+/// A consumer. It ends with its connection.
+#[derive(Debug)]
+pub struct GatewayConsumer {
+    gateway: Gateway,
+    link: Arc<Link>,
+    stream: u32,
+}
+
+/// A delivery, until it is settled.
+#[derive(Debug)]
+pub struct GatewayLease {
+    gateway: Gateway,
+    delivery: Delivery,
+}
+
+/// Whether some participants of this workload use the gateway.
+#[must_use]
+pub fn is_used(workload: &schedule::Workload) -> bool {
+    workload
+        .parameters
+        .get(PERCENT)
+        .is_some_and(|percent| *percent > 0)
+}
+
+/// Waits until the node at this address has applied every command that its connections submitted. False if it
+/// has not within the limit. A node that does not run has none.
+pub(crate) async fn flush(access: &Access, address: &str, limit: Duration) -> bool {
+    let flushed = async {
+        loop {
+            match Link::open(access, address, CONNECT_LIMIT).await {
+                Ok(link) if link.call(Call::CatchUp, limit).await.is_done() => return,
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => return,
+                _ => sleep(CONNECT_PAUSE).await,
+            }
+        }
+    };
+    timeout(limit, flushed).await.is_ok()
+}
+
+impl Gateway {
+    /// The current connection, or a new one to the next node.
+    async fn link(&self) -> Option<Arc<Link>> {
+        let mut link = self.0.link.lock().await;
+        link.take_if(|link| link.is_retired());
+        if link.is_none() {
+            let endpoints = self.0.access.gateway_endpoints();
+            let node = self.0.next_node.fetch_add(1, Ordering::Relaxed) as usize % endpoints.len();
+            *link = Link::open(&self.0.access, &endpoints[node], CONNECT_LIMIT)
+                .await
+                .ok();
+            if link.is_none() {
+                sleep(CONNECT_PAUSE).await;
+            }
+        }
+        link.clone()
+    }
+
+    /// Sends a call, and returns its future outcome. Without a connection, nothing is sent and the call is refused.
+    async fn send(&self, call: Call) -> impl Future<Output = Answer<Reply>> + Send + use<> {
+        let sent = self.link().await.map(|link| link.call(call, self.0.timeout));
+        async move {
+            Answer::without_place(match sent {
+                Some(response) => response.await,
+                None => Outcome::Refused(None),
+            })
+        }
+    }
+
+    async fn call(&self, call: Call) -> Answer<Reply> {
+        self.send(call).await.await
+    }
+
+    /// The number of the way, below `ways`, whose turn it is.
+    fn turn(&self, ways: u32) -> u32 {
+        self.0.turns.fetch_add(1, Ordering::Relaxed) % ways
+    }
+
+    fn lease(&self, delivery: Delivery) -> GatewayLease {
+        GatewayLease {
+            gateway: self.clone(),
+            delivery,
+        }
+    }
+}
+
+impl Protocol for Gateway {
+    type Lease = GatewayLease;
+    type Publisher = GatewayPublisher;
+    type Consumer = GatewayConsumer;
+
+    fn connect(access: &Access, timeout: Duration) -> Self {
+        Self(Arc::new(Shared {
+            access: access.clone(),
+            timeout,
+            link: Mutex::default(),
+            next_node: number().into(),
+            turns: AtomicU32::default(),
+        }))
+    }
+
+    async fn publish(&self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
+        let messages = records(queue, letters);
+        let call = match self.turn(2) {
+            0 => Call::Publish(messages),
+            _ => Call::Transact(messages),
+        };
+        self.call(call).await.map(|reply| reply.placed)
+    }
+
+    fn publisher(&self, queue: &str, window: usize) -> GatewayPublisher {
+        GatewayPublisher {
+            gateway: self.clone(),
+            queue: queue.to_owned(),
+            window: Arc::new(Semaphore::new(window)),
+        }
+    }
+
+    async fn consume(&self, queue: &str, prefetch: u32, lease: Duration) -> Option<GatewayConsumer> {
+        let link = self.link().await?;
+        let subscribe = Call::Subscribe {
+            queue: queue.to_owned(),
+            credit: prefetch,
+            lease_ms: millis(lease),
+        };
+        if !link.call(subscribe, self.0.timeout).await.is_done() {
+            link.retire_after(Duration::ZERO);
+            return None;
+        }
+        Some(GatewayConsumer {
+            gateway: self.clone(),
+            link,
+            stream: number(),
+        })
+    }
+
+    async fn pull(&self, queue: &str, _: u32, lease: Duration, wait: Duration) -> Answer<Vec<GatewayLease>> {
+        let Some(link) = self.link().await else {
+            return Answer::without_place(Outcome::Refused(None));
+        };
+        let queue = queue.to_owned();
+        let leased = link
+            .call(Call::Get { queue }, self.0.timeout)
+            .await
+            .map(|reply| reply.leased);
+        match leased.done().map(Vec::len) {
+            // A get does not wait, and polling would fill the log.
+            Some(0) => sleep(wait).await,
+            // Its lease lasts as long as the connection, and the worker may abandon it.
+            Some(_) => link.retire_after(lease),
+            None => {}
+        }
+        Answer::without_place(leased.map(|leased| leased.into_iter().map(|one| self.lease(one)).collect()))
+    }
+
+    async fn settle(&self, token: &str, settlement: Settlement) -> Answer<Option<u64>> {
+        let token = token.to_owned();
+        let call = match (self.turn(UNCONFIRMED_ACK_EVERY), settlement.wish) {
+            (0, SettleKind::Ack) => Call::Settle { token, settlement },
+            _ => Call::SettleOne { token, settlement },
+        };
+        self.call(call).await.map(|reply| reply.leased_until_ms)
+    }
+}
+
+impl Publishing for GatewayPublisher {
+    async fn send(&self, letter: &Letter) -> impl Future<Output = Answer<Placed>> + Send + 'static {
+        let permit = Arc::clone(&self.window).acquire_owned().await;
+        let messages = records(&self.queue, std::slice::from_ref(letter));
+        let confirm = self.gateway.send(Call::Publish(messages)).await;
+        async move {
+            let answer = confirm.await;
+            drop(permit);
+            answer.map(|reply| reply.placed[0])
+        }
+    }
+
+    async fn close(self) {}
+}
+
+impl Consuming for GatewayConsumer {
+    type Lease = GatewayLease;
+
+    async fn next(&mut self) -> Option<GatewayLease> {
+        let delivery = timeout(SILENCE_LIMIT, self.link.next_delivery()).await.ok()??;
+        let stream = self.stream;
+        Some(self.gateway.lease(Delivery { stream, ..delivery }))
+    }
+
+    async fn close(self) {
+        self.link.retire_after(Duration::ZERO);
+    }
+}
+
+impl Leased for GatewayLease {
+    fn delivery(&self) -> Delivery {
+        self.delivery.clone()
+    }
+
+    async fn settle(&mut self, settlement: Settlement) -> Answer<Option<u64>> {
+        self.gateway.settle(&self.delivery.token, settlement).await
+    }
+}
+
+fn records(queue: &str, letters: &[Letter]) -> Vec<history::Publish> {
+    letters.iter().map(|letter| letter.record(0, queue)).collect()
+}
+
+fn number() -> u32 {
+    NUMBERS.fetch_add(1, Ordering::Relaxed)
+}

@@ -1,0 +1,80 @@
+//! The messages between a client and the simulator's gateway: one JSON value per line.
+//!
+//! Messages travel as their history records. The gateway builds a body from its key, and verifies it on delivery.
+
+use std::io;
+
+use jepsen_lite_core::history::{Delivery, Outcome, Publish};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+
+use crate::protocol::{Placed, Settlement};
+
+/// A line from the client.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Request {
+    /// Names its response. Unique on the connection.
+    pub id: u64,
+    /// What the gateway is to do.
+    pub call: Call,
+}
+
+/// An operation. Each is the method of the node's connection that has the same name.
+#[derive(Debug, Serialize, Deserialize)]
+#[allow(missing_docs)] // the fields are the arguments of those methods
+pub enum Call {
+    /// Does nothing. Its response shows that the node has accepted the connection.
+    Hello,
+    /// Publishes messages to one queue.
+    Publish(Vec<Publish>),
+    /// Publishes messages in one transaction.
+    Transact(Vec<Publish>),
+    /// Starts the connection's only consumer.
+    Subscribe {
+        queue: String,
+        credit: u32,
+        lease_ms: u64,
+    },
+    /// Leases one message until the connection ends.
+    Get { queue: String },
+    /// Settles a lease.
+    SettleOne { token: String, settlement: Settlement },
+    /// Settles a lease without waiting for the result, so the outcome is unknown.
+    Settle { token: String, settlement: Settlement },
+    /// Waits until the node has applied every command that it has accepted.
+    CatchUp,
+    /// Closes the connection gracefully. It has no response.
+    Close,
+}
+
+/// A line from the gateway.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Frame {
+    /// The outcome of the request with this id.
+    Response(u64, Outcome<Reply>),
+    /// A delivery for the connection's consumer.
+    Delivery(Box<Delivery>),
+}
+
+/// The result of a call. Fields that do not apply to it are empty.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Reply {
+    /// The published messages, in request order.
+    pub placed: Vec<Placed>,
+    /// The leased messages.
+    pub leased: Vec<Delivery>,
+    /// The new end of an extended lease, in cluster time.
+    pub leased_until_ms: Option<u64>,
+}
+
+/// Writes one line.
+///
+/// # Errors
+///
+/// When the connection is broken.
+pub async fn write(to: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    to.write_all(&line).await?;
+    to.flush().await
+}
