@@ -6,6 +6,9 @@ use quorate_core::ids::MessageId;
 use quorate_core::outcome::{Outcome, Published, Reply, Settled};
 use quorate_raft::{Consensus, Proposed};
 
+use crate::batcher::Committed;
+use crate::forward::{Decided, Submission};
+
 /// Fabricates the result of an entry that has not been proposed yet.
 pub(crate) fn before_commit(consensus: &Consensus, term: u64, requests: &[Request]) -> Option<Proposed> {
     let index = consensus.status().last_log_index + 1;
@@ -15,6 +18,17 @@ pub(crate) fn before_commit(consensus: &Consensus, term: u64, requests: &[Reques
         outcomes: outcomes(requests, index)?,
         repeated: Vec::new(),
     })
+}
+
+/// Fabricates the leader's response to a forward that got none.
+pub(crate) fn decided(consensus: &Consensus, submission: &Submission) -> Option<Decided> {
+    let Proposed { index, outcomes, .. } = before_commit(consensus, 0, &submission.proposal.requests)?;
+    let committed = Committed {
+        outcomes,
+        ..Committed::empty(index)
+    };
+    let refused = Vec::new();
+    Some(Decided { committed, refused })
 }
 
 /// Fabricates outcomes for the entry at `index`. None if a request is neither a publish nor a settlement.

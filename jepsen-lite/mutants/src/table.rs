@@ -219,6 +219,19 @@ pub const MUTANTS: &[Mutant] = &[
         breaks: &["I24"],
         hunts: &[simulation("kill-leader-loop", 30, 120)],
     },
+    // ------------------------------------------------------------ forwarding
+    Mutant {
+        name: "forward-lost",
+        does: "confirms a forward that got no response, and does not send it again",
+        breaks: &["I1"],
+        hunts: &[simulation("forwarding-failover", 30, 120)],
+    },
+    Mutant {
+        name: "forward-doubled",
+        does: "sends a forward that got no response again under new request ids",
+        breaks: &["I7"],
+        hunts: &[simulation("forwarding-failover", 30, 120)],
+    },
     // ------------------------------------------------------------------ time
     Mutant {
         name: "local-clock",

@@ -19,6 +19,7 @@ use futures_util::future::BoxFuture;
 use quorate_core::command::Request;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_mutants::mutant;
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::{Envelope, HoldsSessionRequest, ReadIndexRequest};
 use quorate_raft::{Consensus, Leadership};
@@ -32,6 +33,7 @@ use crate::access::Caller;
 use crate::batcher::{Committed, Proposal};
 use crate::broker::{Answered, Broker};
 use crate::error::BrokerError;
+use crate::mutant_replies;
 
 /// Maximum bytes of a forwarded call. Batches are bounded well below this.
 const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -90,6 +92,15 @@ pub(crate) fn until_applied<'a>(
         let mut leadership = broker.consensus().leadership();
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
         while Instant::now() < give_up_at {
+            if mutant!("forward-lost")
+                && may_have_applied
+                && let Some(decided) = mutant_replies::decided(broker.consensus(), submission)
+            {
+                return Ok(decided);
+            }
+            if mutant!("forward-doubled") && may_have_applied {
+                renew(&mut submission.proposal.requests);
+            }
             leadership.mark_unchanged();
             let result = tokio::select! {
                 biased;
