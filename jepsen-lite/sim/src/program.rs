@@ -80,8 +80,14 @@ impl Program {
     }
 
     /// From the opening of the disk to the end.
-    pub(crate) async fn run(self, config: quorate_node::Config, network: Network, host: Host) {
-        let end = match self.live(config, &network, host).await {
+    pub(crate) async fn run(
+        self,
+        config: quorate_node::Config,
+        network: Network,
+        host: Host,
+        has_gateway: bool,
+    ) {
+        let end = match self.live(config, &network, host, has_gateway).await {
             Ok(end) => end,
             Err(error) => End {
                 why: format!("{error:#}"),
@@ -92,7 +98,13 @@ impl Program {
         *self.state.lock() = State::Ended(end);
     }
 
-    async fn live(&self, config: quorate_node::Config, network: &Network, host: Host) -> Result<End> {
+    async fn live(
+        &self,
+        config: quorate_node::Config,
+        network: &Network,
+        host: Host,
+        has_gateway: bool,
+    ) -> Result<End> {
         let node = Node::start(config).await?;
         let listener = network.listen(host, Plane::Clients)?;
         let refuse = Arc::new(Notify::new());
@@ -102,10 +114,10 @@ impl Program {
                 refused.notified().await;
             });
         let mut clients = tokio::spawn(clients);
-        tokio::spawn(gateway::serve(
-            network.listen(host, Plane::Gateway)?,
-            node.broker(),
-        ));
+        if has_gateway {
+            let listener = network.listen(host, Plane::Gateway)?;
+            tokio::spawn(gateway::serve(listener, node.broker()));
+        }
         *self.state.lock() = State::Running(node.broker());
         tokio::select! {
             biased;

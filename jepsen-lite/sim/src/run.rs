@@ -105,6 +105,7 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
         nodes: schedule.nodes,
         node: settings::node(&schedule.settings)?,
         restore_leader: order.restore_leader,
+        has_gateway: gateway::is_used(&schedule.workload),
         clock_spread_ms: CLOCK_SPREAD_MS,
     };
     let mut world = World::new(settings, trace.clone());

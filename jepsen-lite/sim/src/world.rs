@@ -43,6 +43,8 @@ pub struct Settings {
     /// Lets a leader that restarts lead on without an election: a known way to lose acknowledged entries, which
     /// the simulator must find.
     pub restore_leader: bool,
+    /// Whether nodes run the simulator's gateway. Its task changes the trace, even if it has no clients.
+    pub has_gateway: bool,
     /// How far wall clocks are apart at the start, at most, in milliseconds.
     pub clock_spread_ms: u64,
 }
@@ -258,7 +260,12 @@ impl World {
             Arc::clone(&place.slow_syncs),
         );
         runtime.spawn(run_disk(place.disk.clone(), latency));
-        runtime.spawn(program.clone().run(config, self.network.clone(), place.host));
+        let has_gateway = self.settings.has_gateway;
+        runtime.spawn(
+            program
+                .clone()
+                .run(config, self.network.clone(), place.host, has_gateway),
+        );
         place.life = Some((machine, program));
         self.note("start", number, self.places[number].lives);
     }
