@@ -1,5 +1,5 @@
 //! A minimal gateway on every simulated node, for the path that AMQP, Redis, ZeroMQ, the line protocol and the
-//! WebSocket share: [`Connection`], the pipeline, forwarding and reattaching.
+//! WebSocket share: [`Connection`], the pipeline, forwarding and reattaching. It also makes HTTP's calls.
 //!
 //! Its tasks run on the node's machine and its sockets are on the simulated network, so they pause and die with the
 //! node. The client and the wire format are in [`jepsen_lite_workload::gateway`].
@@ -10,10 +10,10 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use jepsen_lite_core::body;
 use jepsen_lite_core::history::{self, Outcome, SettleKind};
-use jepsen_lite_workload::gateway::wire::{self, Call, Frame, Reply, Request};
+use jepsen_lite_workload::gateway::wire::{self, Call, Frame, NodeCall, Reply, Request};
 use jepsen_lite_workload::protocol::{self, Placed};
 use quorate_node::access::{Credentials, Origin};
-use quorate_node::broker::{Publication, Publish, Published};
+use quorate_node::broker::{LeaseOptions, Position, Publication, Publish, Published};
 use quorate_node::connection::{Availability, Connection, Pending, Subscription};
 use quorate_node::content::Content;
 use quorate_node::session::Event;
@@ -67,7 +67,7 @@ async fn serve_connection(socket: Socket, broker: Broker) -> Result<()> {
                     Call::Subscribe { lease_ms, .. } => consumer_lease = Millis(lease_ms),
                     _ => {}
                 }
-                let started = Box::pin(start(&mut connection, call)).await;
+                let started = Box::pin(start(&mut connection, &broker, call)).await;
                 responses.push(async move { Frame::Response(id, outcome(async { started?.await }.await)) });
             }
             () = connection.wait_for_event() => {
@@ -86,12 +86,13 @@ async fn serve_connection(socket: Socket, broker: Broker) -> Result<()> {
             }
         }
     }
+    drop(responses);
     Box::pin(connection.close()).await;
     Ok(())
 }
 
-/// Submits a call. Publishes and settlements are still in flight on return, and the other calls are complete.
-async fn start(connection: &mut Connection, call: Call) -> Result<Response, BrokerError> {
+/// Submits a call. Publishes, settlements and node calls are still in flight on return, and the others are complete.
+async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Result<Response, BrokerError> {
     let mut reply = Reply::default();
     match call {
         Call::Hello | Call::Close => {}
@@ -134,9 +135,59 @@ async fn start(connection: &mut Connection, call: Call) -> Result<Response, Brok
             connection.settle(&[settle(&token, settlement)]);
             return Err(BrokerError::Unknown("its result is not awaited".to_owned()));
         }
+        Call::OnAnyNode(call) => return Ok(call_node(broker.clone(), call).boxed()),
         Call::CatchUp => connection.catch_up().await?,
     }
     Ok(ready(Ok(reply)).boxed())
+}
+
+/// Runs a call as the HTTP gateway does. It is cancelled when the connection ends.
+async fn call_node(broker: Broker, call: NodeCall) -> Result<Reply, BrokerError> {
+    let mut reply = Reply::default();
+    let position = match call {
+        NodeCall::Publish(messages) => {
+            let (position, published) = broker.publish(publish(&messages)).await?;
+            reply.placed = placed(published);
+            position
+        }
+        NodeCall::Lease {
+            queue,
+            max,
+            lease_ms,
+            wait_ms,
+        } => {
+            let options = LeaseOptions {
+                queue: queue_name(&queue),
+                count_max: max,
+                lease: Some(Millis(lease_ms)),
+                wait: Millis(wait_ms),
+            };
+            let (position, leases) = broker.lease(None, options).await?;
+            for leased in &leases.leased {
+                reply
+                    .leased
+                    .extend(broker.content(leased).await.map(|content| history::Delivery {
+                        ends_by_time: true,
+                        place: Some(place(leases.granted)),
+                        ..delivery(leased, &content, Millis(lease_ms))
+                    }));
+            }
+            position
+        }
+        NodeCall::Settle { token, settlement } => {
+            let (position, results) = broker.settle(None, vec![settle(&token, settlement)]).await?;
+            reply = reply_of(types::Reply::Settled(results))?;
+            position
+        }
+        NodeCall::Transact { token, messages } => {
+            let ack = settle(&token, protocol::Settlement::of(SettleKind::Ack));
+            let (position, done) = broker.transact(None, vec![ack], vec![publish(&messages)]).await?;
+            reply.placed = done.published.into_iter().flat_map(placed).collect();
+            position
+        }
+    };
+    reply.place = Some(place(position));
+    Ok(reply)
 }
 
 /// Refuses a publish while the connection is blocked.
@@ -241,6 +292,15 @@ fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Deliv
         died_in: dead.map(|dead| dead.origin.to_string()),
         died_after: dead.map(|dead| dead.attempts),
         ..history::Delivery::default()
+    }
+}
+
+fn place(position: Position) -> history::Place {
+    history::Place {
+        index: position.index,
+        term: position.term,
+        time_ms: position.at.0,
+        node: None,
     }
 }
 

@@ -17,11 +17,12 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use crate::crew::{Post, Side};
+use crate::gateway::Gateway;
 use crate::letter::Letter;
 use crate::mix::Mix;
-use crate::native::{Native, NativeLease};
+use crate::native::Native;
 use crate::participant::{Held, Pace, Participant};
-use crate::protocol::{Consuming as _, Protocol as _, Settlement};
+use crate::protocol::{Consuming as _, Protocol, Settlement, Transacting};
 use crate::workload::Workload;
 
 /// The queues, in the order of an item's way.
@@ -42,14 +43,14 @@ pub struct Chain {
 }
 
 /// One of the people.
-struct Actor {
+struct Actor<P: Protocol> {
     me: Participant,
-    native: Native,
+    protocol: P,
     mix: Mix,
     rng: StdRng,
     /// Items that it has sent on.
     sent: u32,
-    forgotten: Vec<Held<NativeLease>>,
+    forgotten: Vec<Held<P::Lease>>,
 }
 
 impl Chain {
@@ -102,12 +103,22 @@ impl Workload for Chain {
     }
 
     fn work(&self, me: Participant) -> BoxFuture<'static, ()> {
+        if me.is_among(self.mix.gateway_percent) {
+            Actor::<Gateway>::work(me, self.mix.clone())
+        } else {
+            Actor::<Native>::work(me, self.mix.clone())
+        }
+    }
+}
+
+impl<P: Protocol<Lease: Transacting>> Actor<P> {
+    fn work(me: Participant, mix: Mix) -> BoxFuture<'static, ()> {
         let role = me.post().role;
-        let one = Actor {
-            native: me.connect(),
+        let one = Self {
+            protocol: me.connect(),
             rng: me.rng(),
             me,
-            mix: self.mix.clone(),
+            mix,
             sent: 0,
             forgotten: Vec::new(),
         };
@@ -117,9 +128,7 @@ impl Workload for Chain {
             _ => Box::pin(one.pull()),
         }
     }
-}
 
-impl Actor {
     /// A new item, or one on its way: each attempt to send one on has a key of its own.
     fn letter(&mut self) -> Letter {
         self.sent += 1;
@@ -131,7 +140,7 @@ impl Actor {
         while self.me.is_running() {
             pace.wait(1).await;
             let letter = self.letter();
-            let answer = self.me.publish(&self.native, QUEUES[0], &[letter]).await;
+            let answer = self.me.publish(&self.protocol, QUEUES[0], &[letter]).await;
             if answer.outcome.is_refused() {
                 self.me.rest(PAUSE).await;
             }
@@ -141,7 +150,10 @@ impl Actor {
     async fn consume(mut self) {
         let from = QUEUES[self.me.post().part];
         while self.me.is_running() {
-            let opened = self.native.consume(from, self.mix.prefetch, self.mix.lease).await;
+            let opened = self
+                .protocol
+                .consume(from, self.mix.prefetch, self.mix.lease)
+                .await;
             let Some(mut consumer) = opened else {
                 self.me.rest(PAUSE).await;
                 continue;
@@ -164,7 +176,7 @@ impl Actor {
         let from = QUEUES[self.me.post().part];
         while self.me.is_running() {
             let Mix { pull_max, lease, .. } = self.mix;
-            let pulled = self.me.pull(&self.native, from, pull_max, lease, WAIT).await;
+            let pulled = self.me.pull(&self.protocol, from, pull_max, lease, WAIT).await;
             if pulled.is_empty() {
                 self.me.rest(PAUSE).await;
             }
@@ -175,7 +187,7 @@ impl Actor {
     }
 
     /// Sends an item on its way, most of the time.
-    async fn pass_on(&mut self, mut held: Held<NativeLease>) {
+    async fn pass_on(&mut self, mut held: Held<P::Lease>) {
         self.me.go_on().await;
         let drawn = self.rng.random_range(0..100);
         if self.me.nacks() || drawn < 4 {

@@ -171,7 +171,7 @@ fn workload(rng: &mut StdRng, layer: Layer) -> Workload {
     // Half of the leases are short against a failover, the others long.
     let lease_ms = rng.random_range(200..5_000);
     let mut parameters = BTreeMap::from([("lease_ms".to_owned(), lease_ms)]);
-    if layer == Layer::Simulation && !["chain", "mutex"].contains(&name) {
+    if layer == Layer::Simulation && name != "mutex" {
         parameters.insert(gateway::PERCENT.to_owned(), GATEWAY_PERCENT);
     }
     Workload {

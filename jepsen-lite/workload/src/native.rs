@@ -12,7 +12,7 @@ use quorate_client::{
 
 use crate::access::Access;
 use crate::letter::{Letter, millis};
-use crate::protocol::{Answer, Consuming, Leased, Placed, Protocol, Publishing, Settlement};
+use crate::protocol::{Answer, Consuming, Leased, Placed, Protocol, Publishing, Settlement, Transacting};
 
 /// The API `quorate.v1`, through the Rust client.
 #[derive(Clone, Debug)]
@@ -125,9 +125,10 @@ impl NativeLease {
             told,
         }
     }
+}
 
-    /// Acks it and publishes letters to a queue, or does neither.
-    pub async fn ack_and_publish(&mut self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
+impl Transacting for NativeLease {
+    async fn ack_and_publish(&mut self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
         let Some(delivery) = &mut self.delivery else {
             return Answer::of(Err(no_result()), |()| Vec::new());
         };

@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep_until};
 use crate::access::Access;
 use crate::crew::{Post, Side, Signals};
 use crate::letter::{Letter, millis};
-use crate::native::{Native, NativeLease};
+use crate::native::Native;
 use crate::operator::Operator;
-use crate::protocol::{Answer, Leased, Placed, Protocol, Settlement};
+use crate::protocol::{Answer, Leased, Placed, Protocol, Settlement, Transacting};
 use crate::recorder::{Pending, Recorder};
 
 /// How long a call of one in no crew may take.
@@ -293,7 +293,7 @@ impl Participant {
     /// Acks a message in hand and publishes letters as one transaction, and writes that down.
     pub(crate) async fn ack_and_publish(
         &self,
-        held: &mut Held<NativeLease>,
+        held: &mut Held<impl Transacting>,
         queue: &str,
         letters: &[Letter],
     ) -> Outcome<Vec<Placed>> {

@@ -119,6 +119,16 @@ pub trait Leased: Send + 'static {
     fn settle(&mut self, settlement: Settlement) -> impl Future<Output = Answer<Option<u64>>> + Send;
 }
 
+/// A message in hand that can be acked in a transaction.
+pub trait Transacting: Leased {
+    /// Acks it and publishes letters to a queue, or does neither.
+    fn ack_and_publish(
+        &mut self,
+        queue: &str,
+        letters: &[Letter],
+    ) -> impl Future<Output = Answer<Vec<Placed>>> + Send;
+}
+
 impl<T> Answer<T> {
     /// Nobody knows.
     #[must_use]

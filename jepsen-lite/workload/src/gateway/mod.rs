@@ -1,9 +1,9 @@
 //! The client of the simulator's gateway, which stands for the protocols that every node serves.
 //!
 //! AMQP, Redis, ZeroMQ, the line protocol and the WebSocket share one path through a node: a connection, the
-//! pipeline, and forwarding to the leader. The gateway exposes that path with a minimal protocol. Unlike AMQP it
-//! returns message ids and tokens, so the usual checkers apply. It returns no request ids, so unknown outcomes stay
-//! unknown.
+//! pipeline, and forwarding to the leader. HTTP's calls are forwarded one by one. The gateway exposes both paths
+//! with a minimal protocol, and a client alternates between them. Unlike AMQP the gateway returns message ids and
+//! tokens, so the usual checkers apply. It returns no request ids, so unknown outcomes stay unknown.
 //!
 //! A participant stays connected to one node, leader or not, and moves to the next when its connection ends. It
 //! never retries a request: every retry in the log is the node's.
@@ -23,14 +23,16 @@ use std::time::Duration;
 
 use jepsen_lite_core::history::{self, Delivery, Outcome, SettleKind};
 use jepsen_lite_core::schedule;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use self::link::Link;
-use self::wire::{Call, Reply};
+use self::wire::{Call, NodeCall, Reply};
 use crate::access::Access;
 use crate::letter::{Letter, millis};
-use crate::protocol::{Answer, Consuming, Leased, Placed, Protocol, Publishing, Settlement};
+use crate::protocol::{Answer, Consuming, Leased, Placed, Protocol, Publishing, Settlement, Transacting};
 
 /// The workload parameter for the share of participants that use the gateway.
 pub const PERCENT: &str = "gateway_percent";
@@ -41,8 +43,6 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const CONNECT_PAUSE: Duration = Duration::from_millis(20);
 /// A consumer that receives nothing for this long moves on, because its node may have lost power.
 const SILENCE_LIMIT: Duration = Duration::from_secs(10);
-/// One in this many acks does not wait for its result, as in AMQP.
-const UNCONFIRMED_ACK_EVERY: u32 = 4;
 
 /// Numbers the clients and consumers of the whole run.
 static NUMBERS: AtomicU32 = AtomicU32::new(1);
@@ -57,8 +57,7 @@ struct Shared {
     timeout: Duration,
     link: Mutex<Option<Arc<Link>>>,
     next_node: AtomicU32,
-    /// Counts the calls that can be made in several ways, which take turns.
-    turns: AtomicU32,
+    rng: std::sync::Mutex<StdRng>,
 }
 
 /// Publishes on one connection, without waiting for each confirm.
@@ -130,10 +129,15 @@ impl Gateway {
     async fn send(&self, call: Call) -> impl Future<Output = Answer<Reply>> + Send + use<> {
         let sent = self.link().await.map(|link| link.call(call, self.0.timeout));
         async move {
-            Answer::without_place(match sent {
+            let outcome = match sent {
                 Some(response) => response.await,
                 None => Outcome::Refused(None),
-            })
+            };
+            Answer {
+                place: outcome.done().and_then(|reply| reply.place),
+                outcome,
+                request: None,
+            }
         }
     }
 
@@ -141,9 +145,10 @@ impl Gateway {
         self.send(call).await.await
     }
 
-    /// The number of the way, below `ways`, whose turn it is.
-    fn turn(&self, ways: u32) -> u32 {
-        self.0.turns.fetch_add(1, Ordering::Relaxed) % ways
+    /// Chooses one of several ways to make a call.
+    fn choose(&self, ways: u32) -> u32 {
+        let mut rng = self.0.rng.lock().expect("nothing panics under this lock");
+        rng.random_range(0..ways)
     }
 
     fn lease(&self, delivery: Delivery) -> GatewayLease {
@@ -160,20 +165,22 @@ impl Protocol for Gateway {
     type Consumer = GatewayConsumer;
 
     fn connect(access: &Access, timeout: Duration) -> Self {
+        let number = number();
         Self(Arc::new(Shared {
             access: access.clone(),
             timeout,
             link: Mutex::default(),
-            next_node: number().into(),
-            turns: AtomicU32::default(),
+            next_node: number.into(),
+            rng: StdRng::seed_from_u64(number.into()).into(),
         }))
     }
 
     async fn publish(&self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
         let messages = records(queue, letters);
-        let call = match self.turn(2) {
+        let call = match self.choose(3) {
             0 => Call::Publish(messages),
-            _ => Call::Transact(messages),
+            1 => Call::Transact(messages),
+            _ => Call::OnAnyNode(NodeCall::Publish(messages)),
         };
         self.call(call).await.map(|reply| reply.placed)
     }
@@ -204,30 +211,46 @@ impl Protocol for Gateway {
         })
     }
 
-    async fn pull(&self, queue: &str, _: u32, lease: Duration, wait: Duration) -> Answer<Vec<GatewayLease>> {
+    async fn pull(
+        &self,
+        queue: &str,
+        max: u32,
+        lease: Duration,
+        wait: Duration,
+    ) -> Answer<Vec<GatewayLease>> {
         let Some(link) = self.link().await else {
             return Answer::without_place(Outcome::Refused(None));
         };
-        let queue = queue.to_owned();
+        let (queue, is_get) = (queue.to_owned(), self.choose(2) == 0);
+        let call = if is_get {
+            Call::Get { queue }
+        } else {
+            let (lease_ms, wait_ms) = (millis(lease), millis(wait));
+            Call::OnAnyNode(NodeCall::Lease {
+                queue,
+                max,
+                lease_ms,
+                wait_ms,
+            })
+        };
         let leased = link
-            .call(Call::Get { queue }, self.0.timeout)
+            .call(call, self.0.timeout + wait)
             .await
             .map(|reply| reply.leased);
-        match leased.done().map(Vec::len) {
-            // A get does not wait, and polling would fill the log.
-            Some(0) => sleep(wait).await,
+        if is_get && leased.done().is_some_and(|leased| !leased.is_empty()) {
             // Its lease lasts as long as the connection, and the worker may abandon it.
-            Some(_) => link.retire_after(lease),
-            None => {}
+            link.retire_after(lease);
         }
         Answer::without_place(leased.map(|leased| leased.into_iter().map(|one| self.lease(one)).collect()))
     }
 
     async fn settle(&self, token: &str, settlement: Settlement) -> Answer<Option<u64>> {
         let token = token.to_owned();
-        let call = match (self.turn(UNCONFIRMED_ACK_EVERY), settlement.wish) {
+        let call = match (self.choose(5), settlement.wish) {
+            // Rarely, because an unknown outcome weakens the checks.
             (0, SettleKind::Ack) => Call::Settle { token, settlement },
-            _ => Call::SettleOne { token, settlement },
+            (0..3, _) => Call::SettleOne { token, settlement },
+            _ => Call::OnAnyNode(NodeCall::Settle { token, settlement }),
         };
         self.call(call).await.map(|reply| reply.leased_until_ms)
     }
@@ -269,6 +292,15 @@ impl Leased for GatewayLease {
 
     async fn settle(&mut self, settlement: Settlement) -> Answer<Option<u64>> {
         self.gateway.settle(&self.delivery.token, settlement).await
+    }
+}
+
+impl Transacting for GatewayLease {
+    /// Not through the connection, whose transactions publish even if the lease has ended.
+    async fn ack_and_publish(&mut self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
+        let (token, messages) = (self.delivery.token.clone(), records(queue, letters));
+        let call = Call::OnAnyNode(NodeCall::Transact { token, messages });
+        self.gateway.call(call).await.map(|reply| reply.placed)
     }
 }
 

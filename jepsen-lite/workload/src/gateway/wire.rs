@@ -4,7 +4,7 @@
 
 use std::io;
 
-use jepsen_lite_core::history::{Delivery, Outcome, Publish};
+use jepsen_lite_core::history::{Delivery, Outcome, Place, Publish};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
@@ -19,7 +19,7 @@ pub struct Request {
     pub call: Call,
 }
 
-/// An operation. Each is the method of the node's connection that has the same name.
+/// An operation. Most are the method of the node's connection that has the same name.
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // the fields are the arguments of those methods
 pub enum Call {
@@ -43,8 +43,29 @@ pub enum Call {
     Settle { token: String, settlement: Settlement },
     /// Waits until the node has applied every command that it has accepted.
     CatchUp,
+    /// A call that does not use the connection.
+    OnAnyNode(NodeCall),
     /// Closes the connection gracefully. It has no response.
     Close,
+}
+
+/// A call as HTTP makes it: the node forwards and retries it by itself, in no order with other calls.
+#[derive(Debug, Serialize, Deserialize)]
+#[allow(missing_docs)] // as in `Call`
+pub enum NodeCall {
+    /// Publishes messages to one queue.
+    Publish(Vec<Publish>),
+    /// Leases messages, and waits for a first one.
+    Lease {
+        queue: String,
+        max: u32,
+        lease_ms: u64,
+        wait_ms: u64,
+    },
+    /// Settles a lease.
+    Settle { token: String, settlement: Settlement },
+    /// Acks a lease and publishes messages to one queue, or does neither.
+    Transact { token: String, messages: Vec<Publish> },
 }
 
 /// A line from the gateway.
@@ -59,6 +80,8 @@ pub enum Frame {
 /// The result of a call. Fields that do not apply to it are empty.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Reply {
+    /// The log position of a [`NodeCall`].
+    pub place: Option<Place>,
     /// The published messages, in request order.
     pub placed: Vec<Placed>,
     /// The leased messages.
