@@ -4,27 +4,27 @@
 //! Its tasks run on the node's machine and its sockets are on the simulated network, so they pause and die with the
 //! node. The client and the wire format are in [`jepsen_lite_workload::gateway`].
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Result, bail, ensure};
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, ready};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
 use jepsen_lite_core::body;
 use jepsen_lite_core::history::{self, Outcome, SettleKind};
 use jepsen_lite_workload::gateway::wire::{self, Call, Frame, NodeCall, Reply, Request};
 use jepsen_lite_workload::protocol::{self, Placed};
-use quorate_node::access::{Credentials, Origin};
+use quorate_node::access::Credentials;
 use quorate_node::broker::{LeaseOptions, Position, Publication, Publish, Published};
-use quorate_node::connection::{Availability, Connection, Pending, Subscription};
+use quorate_node::connection::{Availability, Connection, Pending};
 use quorate_node::content::Content;
-use quorate_node::session::Event;
+use quorate_node::session::{Event, Leases, Subscription};
+use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::{
     self, ConsumerId, Leased, Millis, QueueName, SPAN_MAX, Settlement, Target, Verdict, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::task::JoinSet;
 
 use crate::net::Plane;
-use crate::net::connection::{Connection as Socket, Listener};
+use crate::net::connection::Listener;
 use crate::world::PEOPLE;
 
 /// The result of a call that is in flight.
@@ -33,9 +33,13 @@ type Response = BoxFuture<'static, Result<Reply, BrokerError>>;
 /// Serves each connection in a task of its own.
 pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
     loop {
-        let (socket, broker) = (listener.accept().await, broker.clone());
+        let socket = broker.admit(
+            listener.accept().await,
+            "simulated",
+            PEOPLE.address(Plane::Gateway),
+        );
         tokio::spawn(async move {
-            if let Err(error) = serve_connection(socket, broker).await {
+            if let Err(error) = serve_connection(socket).await {
                 tracing::debug!(%error, "a gateway connection ends");
             }
         });
@@ -43,51 +47,45 @@ pub(crate) async fn serve(mut listener: Listener, broker: Broker) {
 }
 
 /// An error drops the connection, which the node treats as broken.
-async fn serve_connection(socket: Socket, broker: Broker) -> Result<()> {
-    let origin = Origin {
-        protocol: "simulated",
-        address: PEOPLE.address(Plane::Gateway),
-    };
-    let broker = Box::pin(broker.login(&Credentials::None, origin)).await?;
-    let mut connection = Box::pin(broker.connect(VhostName::default(), String::new())).await?;
-    let mut availability = connection.availability();
-    let mut lines = BufReader::new(socket).lines();
-    let mut responses = FuturesUnordered::new();
-    let mut consumer_lease = SPAN_MAX;
-    loop {
+async fn serve_connection(socket: Socket) -> Result<()> {
+    let broker = socket.broker().login(&Credentials::None).await?;
+    let mut connection = broker.connect(VhostName::default(), String::new()).await?;
+    let (mut socket, mut availability) = (Buffered::new(socket), connection.availability());
+    let (mut responses, mut consumer_lease) = (JoinSet::new(), SPAN_MAX);
+    'open: loop {
         tokio::select! {
             biased;
-            () = availability.wait_for(|now| matches!(now, Availability::Closed(_))).map(drop) => break,
-            Some(response) = responses.next() => wire::write(lines.get_mut(), &response).await?,
-            line = lines.next_line() => {
-                let line = line?.context("the client is gone")?;
-                let Request { id, call } = serde_json::from_str(&line).expect("the client sends requests");
-                match call {
-                    Call::Close => break,
-                    Call::Subscribe { lease_ms, .. } => consumer_lease = Millis(lease_ms),
-                    _ => {}
-                }
-                let started = Box::pin(start(&mut connection, &broker, call)).await;
-                responses.push(async move { Frame::Response(id, outcome(async { started?.await }.await)) });
+            () = availability.wait_for(|now| matches!(now, Availability::Closed(..))).map(drop) => break,
+            Some(response) = responses.join_next() => socket.output.extend(wire::line(&response?)),
+            () = connection.wait_for_event(socket.can_deliver()) => {}
+            step = socket.step(true) => ensure!(step != Step::Closed, "the client is gone"),
+        }
+        while let Some(end) = socket.input.iter().position(|byte| *byte == b'\n') {
+            let line = socket.input.split_to(end + 1);
+            let Request { id, call } = serde_json::from_slice(&line).expect("the client sends requests");
+            match call {
+                Call::Close => break 'open,
+                Call::Subscribe { lease_ms, .. } => consumer_lease = Millis(lease_ms),
+                _ => {}
             }
-            () = connection.wait_for_event() => {
-                if connection.is_detached() {
-                    Box::pin(connection.reattach()).await?;
-                }
-                while let Some(event) = connection.next_event() {
-                    let Event::Deliver { leased, .. } = event else {
-                        bail!("the consumer was cancelled");
-                    };
-                    if let Some(content) = connection.content(&leased).await {
-                        let delivery = Box::new(delivery(&leased, &content, consumer_lease));
-                        wire::write(lines.get_mut(), &Frame::Delivery(delivery)).await?;
-                    }
-                }
-            }
+            let started = socket
+                .during(Box::pin(start(&mut connection, &broker, call)))
+                .await;
+            responses.spawn(async move { Frame::Response(id, outcome(async { started?.await }.await)) });
+        }
+        while socket.can_deliver()
+            && let Some(event) = connection.next_event()
+        {
+            let Event::Deliver { leased, content, .. } = event else {
+                bail!("the consumer was cancelled");
+            };
+            let delivery = Box::new(delivery(&leased, &content, consumer_lease));
+            socket.output.extend(wire::line(&Frame::Delivery(delivery)));
         }
     }
     drop(responses);
-    Box::pin(connection.close()).await;
+    socket.during(Box::pin(connection.close())).await;
+    socket.close().await;
     Ok(())
 }
 
@@ -114,10 +112,12 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
                 consumer: ConsumerId(1),
                 queue: queue_name(&queue),
                 credit,
-                lease: Some(Millis(lease_ms)),
+                leases: Leases::Held {
+                    timeout: Some(Millis(lease_ms)),
+                    is_exclusive: false,
+                },
                 name: String::new(),
                 priority: 0,
-                exclusive: false,
             };
             connection.subscribe(subscription).await?;
         }
@@ -135,7 +135,7 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
             connection.settle(&[settle(&token, settlement)]);
             return Err(BrokerError::Unknown("its result is not awaited".to_owned()));
         }
-        Call::OnAnyNode(call) => return Ok(call_node(broker.clone(), call).boxed()),
+        Call::OnAnyNode(call) => return Ok(call_node(broker.on_any_node(), call).boxed()),
         Call::CatchUp => connection.catch_up().await?,
     }
     Ok(ready(Ok(reply)).boxed())

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jepsen_lite_core::history::{Delivery, Outcome};
-use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout_at};
@@ -104,12 +104,15 @@ async fn run(
                 id += 1;
                 let Some((call, respond)) = next else { break };
                 waiting.insert(id, respond);
-                wire::write(lines.get_mut(), &Request { id, call }).await?;
+                lines.get_mut().write_all(&wire::line(&Request { id, call })).await?;
             }
         }
     }
     let call = Call::Close;
-    wire::write(lines.get_mut(), &Request { id, call }).await?;
+    lines
+        .get_mut()
+        .write_all(&wire::line(&Request { id, call }))
+        .await?;
     // Unread input would reset the connection.
     while lines.next_line().await?.is_some() {}
     Ok(())

@@ -2,11 +2,8 @@
 //!
 //! Messages travel as their history records. The gateway builds a body from its key, and verifies it on delivery.
 
-use std::io;
-
 use jepsen_lite_core::history::{Delivery, Outcome, Place, Publish};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use crate::protocol::{Placed, Settlement};
 
@@ -90,14 +87,14 @@ pub struct Reply {
     pub leased_until_ms: Option<u64>,
 }
 
-/// Writes one line.
+/// Encodes a [`Request`] or a [`Frame`].
 ///
-/// # Errors
+/// # Panics
 ///
-/// When the connection is broken.
-pub async fn write(to: &mut (impl AsyncWrite + Unpin), value: &impl Serialize) -> io::Result<()> {
-    let mut line = serde_json::to_vec(value)?;
+/// If the value has no JSON form.
+#[must_use]
+pub fn line(value: &impl Serialize) -> Vec<u8> {
+    let mut line = serde_json::to_vec(value).expect("requests and frames have a JSON form");
     line.push(b'\n');
-    to.write_all(&line).await?;
-    to.flush().await
+    line
 }
