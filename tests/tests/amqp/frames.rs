@@ -233,7 +233,7 @@ fn random_value(rng: &mut StdRng) -> Vec<u8> {
     [vec![tag], value].concat()
 }
 
-fn method(channel: u16, (class, id): (u16, u16), fields: &[u8]) -> Vec<u8> {
+pub(crate) fn method(channel: u16, (class, id): (u16, u16), fields: &[u8]) -> Vec<u8> {
     frame(
         1,
         channel,
@@ -241,14 +241,14 @@ fn method(channel: u16, (class, id): (u16, u16), fields: &[u8]) -> Vec<u8> {
     )
 }
 
-fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
+pub(crate) fn frame(kind: u8, channel: u16, payload: &[u8]) -> Vec<u8> {
     [&[kind][..], &channel.to_be_bytes(), &sized(payload), &[0xce]].concat()
 }
 
-fn sized(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn sized(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
 }
 
-fn short(text: &str) -> Vec<u8> {
+pub(crate) fn short(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }

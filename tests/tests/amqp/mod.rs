@@ -3,7 +3,7 @@
 mod access;
 mod extensions;
 mod failover;
-mod frames;
+pub(crate) mod frames;
 
 use std::time::Duration;
 

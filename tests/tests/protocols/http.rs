@@ -1,10 +1,20 @@
 //! The HTTP API.
 
-use anyhow::Result;
+use std::future::poll_fn;
+
+use anyhow::{Result, bail};
+use futures_util::StreamExt as _;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_test_cluster::Cluster;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+use tokio_tungstenite::tungstenite::Message;
+use tonic::codegen::{Service as _, http};
+use tonic::transport::Endpoint;
 
 use super::Nodes;
+use crate::amqp::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_goes_through_its_life_on_any_node() -> Result<()> {
@@ -233,5 +243,98 @@ async fn every_queue_setting_is_read_written_and_described() -> Result<()> {
             "{name}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_polls_do_not_starve_a_lease() -> Result<()> {
+    const POLLS: usize = 1_010;
+    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard.min(1 << 16), hard)?;
+    let nodes = Nodes::start(1).await?;
+    nodes.http(0, "PUT /api/v1/queues/idle", "{}").await?;
+    let mut polls = Vec::new();
+    for _ in 0..POLLS {
+        let mut poll = nodes.connect(0, "web").await?;
+        poll.send("POST /api/v1/queues/idle/lease HTTP/1.1\r\nContent-Length: 17\r\n\r\n{\"wait_ms\":60000}")
+            .await?;
+        polls.push(poll);
+    }
+    // The first rounds may overtake some of the polls.
+    for _ in 0..10 {
+        let published = nodes.http(0, "POST /topics/busy", "a").await?;
+        assert_eq!(published.status, 201, "{}", published.json);
+        let leased = nodes.http(0, "POST /api/v1/queues/busy/lease", "{}").await?.json;
+        assert_eq!(leased["deliveries"][0]["body"], "a", "{leased}");
+    }
+    let client = nodes.cluster().client().await?;
+    client.publish_all("idle", vec!["a".into(); POLLS]).await?;
+    for mut poll in polls {
+        assert_eq!(poll.line().await?, "HTTP/1.1 200 OK");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn head_on_an_event_stream_leases_nothing() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    nodes.http(0, "POST /topics/jobs", "a").await?;
+    nodes.http(0, "HEAD /api/v1/queues/jobs/events", "").await?;
+    let leased = nodes
+        .http(0, "POST /api/v1/queues/jobs/lease", r#"{"wait_ms":50000}"#)
+        .await?;
+    let delivery = &leased.json["deliveries"][0];
+    assert_eq!(
+        (&delivery["attempt"], &delivery["redelivered"]),
+        (&json!(1), &json!(false))
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_stream_tells_proxies_not_to_buffer() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    nodes.http(0, "PUT /api/v1/queues/jobs", "{}").await?;
+    let mut events = nodes.connect(0, "web").await?;
+    events
+        .ask("GET /api/v1/queues/jobs/events HTTP/1.1\r\n", "HTTP/1.1 200")
+        .await?;
+    let head = events.headers().await?;
+    assert!(head.contains("x-accel-buffering: no\n"), "{head}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_that_is_failed_gets_a_close_code() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for (text, code) in [(vec![b'x'; (24 << 20) + 1], 1009), (vec![0xff, 0xfe], 1007)] {
+        let mut websocket = nodes.websocket(0).await?.0;
+        let frame = [super::text_frame_head(text.len()), text].concat();
+        // The node may close before it has read everything.
+        let _ = timeout(PATIENCE, websocket.get_mut().write_all(&frame)).await?;
+        loop {
+            match timeout(PATIENCE, websocket.next()).await? {
+                Some(Ok(Message::Ping(_))) => {}
+                Some(Ok(Message::Close(Some(close)))) if u16::from(close.code) == code => break,
+                other => bail!("expected the close code {code}, got {other:?}"),
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cleartext_http2_does_not_bypass_the_host_check() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let mut channel = Endpoint::from_shared(format!("http://127.0.0.1:{}", nodes.port(0, "web")))?
+        .origin("http://other.example".parse()?)
+        .connect_lazy();
+    poll_fn(|context| channel.poll_ready(context)).await?;
+    let request = http::Request::get("/api/v1/queues").body(Default::default())?;
+    // An error means that the port does not speak HTTP/2.
+    if let Ok(response) = timeout(PATIENCE, channel.call(request)).await? {
+        assert_eq!(response.status(), 403);
+    }
+    assert_eq!(nodes.http(0, "GET /api/v1/queues", "").await?.status, 200);
     Ok(())
 }

@@ -8,6 +8,7 @@ mod line;
 mod management;
 mod misuse;
 mod redis;
+mod rules;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{SinkExt as _, StreamExt as _};
@@ -58,18 +59,41 @@ impl Nodes {
         })
     }
 
+    /// Starts a node that waits for `cluster add`, and returns its number.
+    async fn start_spare(&mut self) -> Result<usize> {
+        let (node, mut ports) = (self.ports.len(), [0; PORTS.len()]);
+        let cluster = &mut self.amqp.nodes;
+        for (name, port) in PORTS.iter().zip(&mut ports) {
+            *port = free_port()?;
+            cluster.set_setting(node, &format!("{name}-port"), port.to_string());
+        }
+        self.ports.push(ports);
+        self.amqp.ports.push(free_port()?);
+        cluster.set_setting(node, "amqp-port", self.amqp.ports[node].to_string());
+        cluster.start_spare().await
+    }
+
     fn cluster(&self) -> &Cluster {
         &self.amqp.nodes
     }
 
+    /// The port of the flag `--NAME-port`.
+    fn port(&self, node: usize, name: &str) -> u16 {
+        match name {
+            "client" => self.cluster().ports(node).client,
+            "http" => self.cluster().ports(node).http,
+            "amqp" => self.amqp.ports[node],
+            _ => {
+                self.ports[node][PORTS
+                    .iter()
+                    .position(|port| *port == name)
+                    .expect("a port's name")]
+            }
+        }
+    }
+
     async fn connect(&self, node: usize, port: &str) -> Result<Socket> {
-        let port = self.ports[node][PORTS
-            .iter()
-            .position(|name| *name == port)
-            .context("no such port")?];
-        Ok(Socket(BufReader::new(
-            TcpStream::connect(("127.0.0.1", port)).await?,
-        )))
+        Socket::connect(self.port(node, port)).await
     }
 
     /// `request` is a method and a path, and may go on with lines of headers.
@@ -129,6 +153,12 @@ impl Nodes {
 }
 
 impl Socket {
+    async fn connect(port: u16) -> Result<Self> {
+        Ok(Self(BufReader::new(
+            TcpStream::connect(("127.0.0.1", port)).await?,
+        )))
+    }
+
     async fn send(&mut self, bytes: impl AsRef<[u8]>) -> Result<()> {
         Ok(self.0.write_all(bytes.as_ref()).await?)
     }
@@ -146,6 +176,15 @@ impl Socket {
             "the connection was closed"
         );
         Ok(line.trim_end().to_owned())
+    }
+
+    /// The header lines of an HTTP response, in lower case.
+    async fn headers(&mut self) -> Result<String> {
+        let mut lines = String::new();
+        while !lines.ends_with("\n\n") {
+            lines += &(self.line().await?.to_lowercase() + "\n");
+        }
+        Ok(lines)
     }
 
     /// The next server-sent event.
@@ -204,6 +243,16 @@ impl WebSocket {
             }
         }
     }
+}
+
+/// The start of a client's WebSocket text frame. Its mask is zero, so the text follows unchanged.
+fn text_frame_head(bytes: usize) -> Vec<u8> {
+    let length = match u16::try_from(bytes) {
+        Ok(short @ ..126) => vec![0x80 | short as u8],
+        Ok(medium) => [&[0xfe][..], &medium.to_be_bytes()].concat(),
+        Err(_) => [&[0xff][..], &(bytes as u64).to_be_bytes()].concat(),
+    };
+    [&[0x81][..], &length, &[0; 4]].concat()
 }
 
 /// A command, or a push in RESP2.

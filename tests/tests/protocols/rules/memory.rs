@@ -1,0 +1,136 @@
+//! Connections draw on one memory budget. Each cell has its own node, because memory cannot be attributed otherwise.
+
+use std::future::pending;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use futures_util::future::{join_all, try_join_all};
+use quorate_test_cluster::Cluster;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use super::drivers::{Body, Caller, Driver};
+use super::{Secured, all};
+
+/// The budget is then 64 MiB, and 80 MiB more for the largest holder.
+const MEMORY_MAX: &str = "256MiB";
+/// Without a budget, so many connections hold more than `MEMORY_MAX`.
+const GREEDY: usize = 40;
+const DELIVERY_BYTES: usize = 8 << 20;
+/// For connections without a login: 128 KiB each, and ample slack for the allocator and for code that is paged in.
+const GROWTH_BYTES_MAX: u64 = 24 << 20;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn greedy_connections() -> Result<()> {
+    // Limits the nodes that run at a time.
+    let nodes = &Semaphore::new(4);
+    let outcomes = [
+        check!(input_without_login_costs_little(nodes)).await,
+        check!(unfinished_requests_stop_nobody_else(nodes)).await,
+        check!(unread_deliveries_stop_nobody_else(nodes)).await,
+    ];
+    all("\n", outcomes)
+}
+
+async fn input_without_login_costs_little<D: Driver>(nodes: &Semaphore) -> Result<()> {
+    let (_turn, cluster) = (nodes.acquire().await?, start().await?);
+    let mut caller = cluster.user().await?;
+    D::publisher(&caller, Body::Bytes(1)).await?;
+    caller.secret = None;
+    let before = resident_bytes(&cluster).await?;
+    let [opening, repeated] = D::NOISE;
+    let noise = repeated.repeat((4 << 20) / repeated.len());
+    let flood = async |port| {
+        let mut socket = caller.connect(port).await?;
+        socket.send(opening).await?;
+        sleep(Duration::from_millis(100)).await;
+        socket.send(&noise).await?;
+        pending::<Result<()>>().await
+    };
+    let greedy = async {
+        let publishes = (0..8).map(|_| D::publisher(&caller, Body::Unfinished));
+        tokio::join!(join_all(publishes), join_all(D::PORTS.map(&flood)))
+    };
+    let grown = beside(greedy, settled_bytes(&cluster))
+        .await?
+        .saturating_sub(before);
+    ensure!(grown < GROWTH_BYTES_MAX, "the node grew by {} MiB", grown >> 20);
+    Ok(())
+}
+
+async fn unfinished_requests_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Result<()> {
+    let (_turn, cluster) = (nodes.acquire().await?, start().await?);
+    let (caller, other) = (cluster.user().await?, cluster.user().await?);
+    let mut greedy = try_join_all((0..GREEDY).map(|_| D::open(&caller, D::PORTS[0]))).await?;
+    let publishes = greedy
+        .iter_mut()
+        .map(|connection| connection.publish(&caller, Body::Unfinished));
+    beside(join_all(publishes), is_served::<D>(&cluster, &other)).await
+}
+
+async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Result<()> {
+    let (_turn, cluster) = (nodes.acquire().await?, start().await?);
+    let (caller, other) = (cluster.user().await?, cluster.user().await?);
+    // One message reaches all these queues, and is stored once.
+    let consumers = (0..GREEDY).map(async |number| {
+        let queue = format!("{}.{number}", caller.queue);
+        let caller = Caller {
+            queue,
+            ..caller.clone()
+        };
+        cluster.declare(&caller).await?;
+        D::consumer(&caller).await
+    });
+    let _greedy = try_join_all(consumers).await?;
+    cluster.send(&caller, DELIVERY_BYTES).await?;
+    is_served::<D>(&cluster, &other).await
+}
+
+async fn start() -> Result<Secured> {
+    Secured::of(Cluster::builder(1).setting("memory-max", MEMORY_MAX), 1).await
+}
+
+/// Keeps the greedy clients running during a check. The node may pause them or close them.
+async fn beside<T>(greedy: impl Future, check: impl Future<Output = T>) -> T {
+    let greedy = async {
+        let _held = greedy.await;
+        pending().await
+    };
+    tokio::select! {
+        outcome = check => outcome,
+        never = greedy => never,
+    }
+}
+
+async fn is_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Result<()> {
+    let resident = settled_bytes(cluster).await? >> 20;
+    for bytes in [1, 1 << 20] {
+        let published = D::publisher(caller, Body::Bytes(bytes)).await;
+        published.with_context(|| format!("a publish of {bytes} bytes, at {resident} MiB"))?;
+    }
+    let log = std::fs::read_to_string(cluster.nodes.cluster().log_file(0))?;
+    ensure!(
+        !log.contains("publishes are refused"),
+        "the alarm was raised, at {resident} MiB"
+    );
+    Ok(())
+}
+
+/// The node's resident memory, once it has stopped growing.
+async fn settled_bytes(cluster: &Secured) -> Result<u64> {
+    let mut earlier = 0;
+    loop {
+        let bytes = resident_bytes(cluster).await?;
+        if bytes < earlier + (1 << 20) {
+            return Ok(bytes.max(earlier));
+        }
+        earlier = bytes;
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+async fn resident_bytes(cluster: &Secured) -> Result<u64> {
+    let (nodes, client) = (cluster.nodes.cluster(), cluster.root.cluster());
+    let usage = async || client.usage_of(&nodes.endpoint(0)).await.ok();
+    Ok(nodes.wait_until("the node's usage", usage).await?.resident_bytes)
+}
