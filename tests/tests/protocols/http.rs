@@ -260,13 +260,18 @@ async fn long_polls_do_not_starve_a_lease() -> Result<()> {
             .await?;
         polls.push(poll);
     }
-    // The first rounds may overtake some of the polls.
-    for _ in 0..10 {
-        let published = nodes.http(0, "POST /topics/busy", "a").await?;
-        assert_eq!(published.status, 201, "{}", published.json);
-        let leased = nodes.http(0, "POST /api/v1/queues/busy/lease", "{}").await?.json;
-        assert_eq!(leased["deliveries"][0]["body"], "a", "{leased}");
-    }
+    let waiting = async || {
+        let (_, metrics) = nodes.cluster().http(0, "/metrics").await.ok()?;
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("quorate_waiting_leases "))?;
+        (count.parse::<usize>().ok()? >= 1_000).then_some(())
+    };
+    nodes.cluster().wait_until("the polls to wait", waiting).await?;
+    let published = nodes.http(0, "POST /topics/busy", "a").await?;
+    assert_eq!(published.status, 201, "{}", published.json);
+    let leased = nodes.http(0, "POST /api/v1/queues/busy/lease", "{}").await?.json;
+    assert_eq!(leased["deliveries"][0]["body"], "a", "{leased}");
     let client = nodes.cluster().client().await?;
     client.publish_all("idle", vec!["a".into(); POLLS]).await?;
     for mut poll in polls {

@@ -93,7 +93,9 @@ impl Nodes {
     }
 
     async fn connect(&self, node: usize, port: &str) -> Result<Socket> {
-        Socket::connect(self.port(node, port)).await
+        Ok(Socket(BufReader::new(
+            TcpStream::connect(("127.0.0.1", self.port(node, port))).await?,
+        )))
     }
 
     /// `request` is a method and a path, and may go on with lines of headers.
@@ -153,12 +155,6 @@ impl Nodes {
 }
 
 impl Socket {
-    async fn connect(port: u16) -> Result<Self> {
-        Ok(Self(BufReader::new(
-            TcpStream::connect(("127.0.0.1", port)).await?,
-        )))
-    }
-
     async fn send(&mut self, bytes: impl AsRef<[u8]>) -> Result<()> {
         Ok(self.0.write_all(bytes.as_ref()).await?)
     }

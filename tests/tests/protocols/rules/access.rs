@@ -285,9 +285,15 @@ async fn right_password_gets_unavailable<D: Driver>(caller: &Caller) -> Result<(
 
 /// Publishes and consumes until the node knows that the login is not valid. The caller's queue has one message.
 async fn is_never_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Result<()> {
+    // Some protocols create a queue on first use.
+    let creator = Caller {
+        queue: format!("{}.new", caller.queue),
+        ..caller.clone()
+    };
     let insist = async |attempt: &str| loop {
         let outcome = match attempt {
             "publish" => D::publisher(caller, SMALL).await.map(drop),
+            "create" => D::publisher(&creator, SMALL).await.map(drop),
             _ => async { D::consumer(caller).await?.receive(caller).await }.await,
         };
         if outcome.is_ok() {
@@ -298,10 +304,12 @@ async fn is_never_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Resul
         }
         sleep(Duration::from_millis(50)).await;
     };
-    let outcome = timeout(PATIENCE, each(["publish", "receive"], insist)).await;
+    let outcome = timeout(PATIENCE, each(["publish", "create", "receive"], insist)).await;
     outcome.context("the login was never refused")??;
     let counts = cluster.root.describe_queue(&caller.queue).await?.counts;
     ensure!(counts.published == 1, "a publish was stored");
+    let created = cluster.root.describe_queue(&creator.queue).await;
+    ensure!(created.is_err(), "a queue was created");
     Ok(())
 }
 

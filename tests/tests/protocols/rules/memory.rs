@@ -23,7 +23,7 @@ const GROWTH_BYTES_MAX: u64 = 24 << 20;
 #[tokio::test(flavor = "multi_thread")]
 async fn greedy_connections() -> Result<()> {
     // Limits the nodes that run at a time.
-    let nodes = &Semaphore::new(4);
+    let nodes = &Semaphore::new(3);
     let outcomes = [
         check!(input_without_login_costs_little(nodes)).await,
         check!(unfinished_requests_stop_nobody_else(nodes)).await,

@@ -72,10 +72,16 @@ impl Secured {
     async fn of(builder: Builder, count: usize) -> Result<Self> {
         let mut nodes = Nodes::of(builder, count).await?;
         let cluster = &mut nodes.amqp.nodes;
+        // The creation of a token cannot be retried.
+        let patient = Client::builder()
+            .timeout(PATIENCE)
+            .attempt_timeout(PATIENCE)
+            .keepalive(PATIENCE, PATIENCE);
+        cluster.set_client(patient.clone());
         let anonymous = cluster.client().await?;
         anonymous.add_user("root", Some(PASSWORD), Role::Admin).await?;
         let token = anonymous.create_token("root", "token", None).await?;
-        cluster.set_client(Client::builder().api_token(&token).timeout(PATIENCE));
+        cluster.set_client(patient.api_token(&token));
         let root = cluster.client().await?;
         root.set_auth_enabled(true).await?;
         Ok(Self { nodes, root })

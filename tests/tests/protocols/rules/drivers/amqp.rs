@@ -99,13 +99,13 @@ impl Driver for Amqp {
         self.until((60, 60)).await
     }
 
-    /// `basic.get` stands for browsing, and a declaration for a change.
+    /// `basic.get` stands for browsing, `queue.unbind` for the change of a queue, and a declaration for that of an exchange.
     async fn manage(caller: &Caller, operation: Operation) -> Result<String> {
         let queue = caller.queue.as_str();
         let request = match operation {
             Operation::Browse => request((60, 70), &[queue], &[0]),
             Operation::Purge => request((50, 30), &[queue], &[0]),
-            Operation::Change => request((50, 10), &[queue], &[0; 5]),
+            Operation::Change => request((50, 50), &[queue, "amq.fanout", ""], &[0; 4]),
             Operation::Delete => request((50, 40), &[queue], &[0]),
             Operation::BindTo(source) => request((50, 20), &[queue, source, ""], &[0; 5]),
             Operation::BindExchanges(source, to) => request((40, 30), &[to, source, ""], &[0; 5]),

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
 use quorate_client::{Binding, Client, Destination};
@@ -13,6 +13,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::broker_client::BrokerClient;
 use quorate_proto::v1::consume_response::Response;
 use quorate_tests::raw;
+use tokio::sync::mpsc::{self, Sender};
 use tonic::codegen::{Service as _, http};
 use tonic::transport::Channel;
 use tonic::transport::channel::ResponseFuture;
@@ -149,11 +150,15 @@ impl Driver for GrpcCalls {
     }
 }
 
-pub(crate) struct GrpcStream(GrpcCalls, Option<Streaming<v1::ConsumeResponse>>);
+/// Dropping the sender ends the stream of requests, which would keep the connection open.
+pub(crate) struct GrpcStream(
+    GrpcCalls,
+    Option<(Streaming<v1::ConsumeResponse>, Sender<v1::ConsumeRequest>)>,
+);
 
 impl GrpcStream {
     async fn next(&mut self) -> Result<()> {
-        let next = self.1.as_mut().context("no stream is open")?.message().await;
+        let next = self.1.as_mut().context("no stream is open")?.0.message().await;
         match next.map_err(refusal)?.and_then(|message| message.response) {
             Some(Response::Ended(detail)) => bail!(described(&detail)),
             Some(_) => Ok(()),
@@ -175,7 +180,12 @@ impl Driver for GrpcStream {
         let Body::Bytes(bytes) = body else {
             return self.0.send_unfinished(caller, "PublishStream").await;
         };
-        let publishes = vec![raw::publish(&caller.queue, vec![b'x'; bytes])];
+        let mut publishes = vec![raw::publish(&caller.queue, vec![b'x'; bytes])];
+        publishes[0].request_id = Some(v1::RequestId {
+            client: rand::random::<u64>() | 1,
+            sequence: 1,
+            oldest_unanswered: 1,
+        });
         let frames = request(caller, stream::iter([v1::PublishStreamRequest { publishes }]))?;
         let opened = BrokerClient::new(self.0.channel.clone())
             .publish_stream(frames)
@@ -204,9 +214,14 @@ impl Driver for GrpcStream {
                 ..Default::default()
             })),
         };
-        let requests = request(caller, stream::iter([open]).chain(stream::pending()))?;
+        let (sender, mut receiver) = mpsc::channel(1);
+        sender.send(open).await?;
+        let requests = request(
+            caller,
+            stream::poll_fn(move |context| receiver.poll_recv(context)),
+        )?;
         let opened = BrokerClient::new(self.0.channel.clone()).consume(requests).await;
-        self.1 = Some(opened.map_err(refusal)?.into_inner());
+        self.1 = Some((opened.map_err(refusal)?.into_inner(), sender));
         self.next().await
     }
 

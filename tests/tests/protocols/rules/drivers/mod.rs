@@ -11,6 +11,8 @@ use std::fmt;
 use anyhow::{Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use tokio::io::BufReader;
+use tokio::net::TcpSocket;
 
 pub(super) use self::amqp::Amqp;
 pub(super) use self::grpc::{GrpcCalls, GrpcStream};
@@ -113,8 +115,14 @@ pub(super) fn refused<T>(outcome: Result<T>, reason: &str) -> Result<()> {
 }
 
 impl Caller {
+    /// Small buffers keep hundreds of stalled sockets from using up the kernel's memory for TCP.
     pub(super) async fn connect(&self, port: &str) -> Result<Socket> {
-        Socket::connect(self.ports[port]).await
+        let socket = TcpSocket::new_v4()?;
+        socket.set_send_buffer_size(200_000)?;
+        socket.set_recv_buffer_size(200_000)?;
+        let stream = socket.connect(([127, 0, 0, 1], self.ports[port]).into()).await?;
+        stream.set_nodelay(true)?;
+        Ok(Socket(BufReader::new(stream)))
     }
 
     fn authorization(&self) -> Option<String> {
