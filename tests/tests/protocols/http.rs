@@ -270,7 +270,10 @@ async fn long_polls_do_not_starve_a_lease() -> Result<()> {
     nodes.cluster().wait_until("the polls to wait", waiting).await?;
     let published = nodes.http(0, "POST /topics/busy", "a").await?;
     assert_eq!(published.status, 201, "{}", published.json);
-    let leased = nodes.http(0, "POST /api/v1/queues/busy/lease", "{}").await?.json;
+    let leased = nodes
+        .http(0, "POST /api/v1/queues/busy/lease", r#"{"wait_ms":1000}"#)
+        .await?
+        .json;
     assert_eq!(leased["deliveries"][0]["body"], "a", "{leased}");
     let client = nodes.cluster().client().await?;
     client.publish_all("idle", vec!["a".into(); POLLS]).await?;
