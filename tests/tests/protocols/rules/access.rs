@@ -64,7 +64,7 @@ async fn on_a_node_that_was_down() -> Result<()> {
         .await?;
         anyhow::Ok((revocation, caller))
     };
-    let callers = try_join_all((0..PROTOCOLS).map(|_| try_join_all(revocations.map(&prepare)))).await?;
+    let callers = try_join_all((0..PROTOCOLS).map(|_| try_join_all(revocations.map(prepare)))).await?;
     cluster.nodes.amqp.nodes.terminate(node).await?;
     for (revocation, caller) in callers.iter().flatten() {
         revoke(&cluster, caller, *revocation).await?;

@@ -49,7 +49,7 @@ async fn input_without_login_costs_little<D: Driver>(nodes: &Semaphore) -> Resul
     };
     let greedy = async {
         let publishes = (0..8).map(|_| D::publisher(&caller, Body::Unfinished));
-        tokio::join!(join_all(publishes), join_all(D::PORTS.map(&flood)))
+        tokio::join!(join_all(publishes), join_all(D::PORTS.map(flood)))
     };
     let grown = beside(greedy, settled_bytes(&cluster))
         .await?

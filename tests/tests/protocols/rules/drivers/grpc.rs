@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
 use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
-use quorate_client::{Binding, Client, Destination};
+use quorate_client::{Binding, Client, Destination, Reason};
 use quorate_proto::v1;
 use quorate_proto::v1::broker_client::BrokerClient;
 use quorate_proto::v1::consume_response::Response;
@@ -259,10 +259,7 @@ fn described(detail: &v1::ErrorDetail) -> Refused {
 
 fn text(outcome: quorate_client::Result<impl std::fmt::Debug>) -> Result<String, Refused> {
     let refused = |error: quorate_client::Error| {
-        Refused(format!(
-            "{} {error}",
-            error.reason().map_or("", |reason| reason.as_str())
-        ))
+        Refused(format!("{} {error}", error.reason().map_or("", Reason::as_str)))
     };
     outcome.map(|response| format!("{response:?}")).map_err(refused)
 }

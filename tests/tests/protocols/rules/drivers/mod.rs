@@ -177,5 +177,5 @@ async fn number(socket: &mut Socket, bytes: usize) -> Result<usize> {
     let bytes = socket.bytes(bytes).await?;
     Ok(bytes
         .iter()
-        .fold(0, |number, byte| number << 8 | usize::from(*byte)))
+        .fold(0, |number, byte| (number << 8) | usize::from(*byte)))
 }
