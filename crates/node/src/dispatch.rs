@@ -56,22 +56,15 @@ impl Dispatch {
     }
 
     /// Registers a session's connection. An earlier connection on this node loses the session.
-    pub(crate) fn register(&self, session: SessionId) -> Arc<Outbox> {
+    pub(crate) fn register(self: &Arc<Self>, session: SessionId) -> Registered {
         let outbox = Arc::new(Outbox::default());
         if let Some(earlier) = self.sessions.lock().insert(session, outbox.clone()) {
             earlier.lose();
         }
-        outbox
-    }
-
-    /// Forgets a connection, unless another has taken its place.
-    pub(crate) fn unregister(&self, session: SessionId, outbox: &Arc<Outbox>) {
-        let mut sessions = self.sessions.lock();
-        if sessions
-            .get(&session)
-            .is_some_and(|current| Arc::ptr_eq(current, outbox))
-        {
-            sessions.remove(&session);
+        Registered {
+            dispatch: self.clone(),
+            session,
+            outbox,
         }
     }
 
@@ -198,6 +191,40 @@ impl Dispatch {
     pub(crate) async fn wait_applied(&self, index: u64) {
         // The sender is in `self`, so this cannot fail.
         let _ = self.index.subscribe().wait_for(|applied| *applied >= index).await;
+    }
+}
+
+/// The outbox of a session. It receives the session's events until it is dropped.
+pub(crate) struct Registered {
+    dispatch: Arc<Dispatch>,
+    session: SessionId,
+    outbox: Arc<Outbox>,
+}
+
+impl Registered {
+    /// Does nothing if another connection has taken over the session.
+    pub(crate) fn unregister(&self) {
+        let mut sessions = self.dispatch.sessions.lock();
+        if sessions
+            .get(&self.session)
+            .is_some_and(|current| Arc::ptr_eq(current, &self.outbox))
+        {
+            sessions.remove(&self.session);
+        }
+    }
+}
+
+impl std::ops::Deref for Registered {
+    type Target = Outbox;
+
+    fn deref(&self) -> &Outbox {
+        &self.outbox
+    }
+}
+
+impl Drop for Registered {
+    fn drop(&mut self) {
+        self.unregister();
     }
 }
 

@@ -124,6 +124,14 @@ impl Session {
         }
     }
 
+    /// Stops the step in progress. If it has already reattached the session, that attachment is the one to end.
+    pub(super) fn abandon_step(&mut self) {
+        let done = self.step.take().and_then(|mut step| (&mut step.0).now_or_never());
+        if let Some(Ok(Done::Reattached(attachment))) = done {
+            self.attachment = attachment;
+        }
+    }
+
     /// Most reads come from a cache and need no task.
     fn start(&mut self, mut step: BoxFuture<'static, Done>) -> Result<(), BrokerError> {
         match (&mut step).now_or_never() {

@@ -13,7 +13,7 @@ mod deliver;
 mod outbox;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -28,13 +28,14 @@ use self::deliver::Step;
 pub(crate) use self::outbox::{Notice, Outbox};
 use crate::broker::{Answered, Broker, Route, unexpected};
 use crate::content::Content;
+use crate::dispatch::Registered;
 use crate::error::BrokerError;
 use crate::memory::Charge;
 use crate::pipeline::Pending;
 use crate::position::Position;
 
 /// How long the node tries to commit the end of a session. After that,
-/// [`end_abandoned`](crate::liveness::end_abandoned) ends it.
+/// `liveness::end_abandoned` ends it.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
 /// An event for a session's connection.
@@ -113,7 +114,7 @@ pub struct Session {
 /// One attach of a session to this node.
 struct Attachment {
     epoch: u64,
-    outbox: Arc<Outbox>,
+    outbox: Registered,
     /// The session existed before.
     is_resumed: bool,
 }
@@ -124,9 +125,6 @@ enum Ending {
     Detach,
     Abort,
 }
-
-/// Unregisters an outbox whose attach fails or is abandoned.
-struct Unattached<'a>(&'a Broker, SessionId, Option<Arc<Outbox>>);
 
 impl Broker {
     /// Attaches a session to this node: a new one, or one that is resumed.
@@ -163,7 +161,7 @@ impl Broker {
     #[inline(never)]
     fn attach_outbox(&self, session: SessionId) -> BoxFuture<'_, Answered<Attachment>> {
         Box::pin(async move {
-            let mut unattached = Unattached(self, session, Some(self.dispatch().register(session)));
+            let outbox = self.dispatch().register(session);
             let command = Command::AttachSession {
                 session,
                 node: self.consensus().node_id(),
@@ -173,7 +171,7 @@ impl Broker {
                 (position, Reply::Attached { epoch, resumed }) => {
                     let attachment = Attachment {
                         epoch,
-                        outbox: unattached.2.take().expect("it is taken only here"),
+                        outbox,
                         is_resumed: resumed,
                     };
                     Ok((position, attachment))
@@ -181,14 +179,6 @@ impl Broker {
                 (_, other) => Err(unexpected(&other)),
             }
         })
-    }
-}
-
-impl Drop for Unattached<'_> {
-    fn drop(&mut self) {
-        if let Some(outbox) = &self.2 {
-            self.0.dispatch().unregister(self.1, outbox);
-        }
     }
 }
 
@@ -271,10 +261,10 @@ impl Session {
 
     /// Ends the session. That of a connection ends after the connection's other commands, and returns the response.
     pub(crate) fn end(&mut self) -> Option<Pending> {
-        let (ending, broker) = (self.ending.take()?, &self.broker);
-        let (session, epoch) = (self.id, self.attachment.epoch);
-        self.step = None;
-        broker.dispatch().unregister(session, &self.attachment.outbox);
+        let ending = self.ending.take()?;
+        self.abandon_step();
+        self.attachment.outbox.unregister();
+        let (broker, session, epoch) = (&self.broker, self.id, self.attachment.epoch);
         let abort = Command::AbortSession { session, epoch };
         let can_abort = || abort.machine_version() <= broker.consensus().with_state(State::machine_version);
         let is_resumable = !self.reattaches();
