@@ -44,14 +44,6 @@ impl Broker {
         Box::pin(async move {
             let (position, leases) = self.grant(id, &options).await?;
             if !leases.leased.is_empty() {
-                // The contents are read from this node's log, and a revocation before the grant is then applied too.
-                let applied = self.dispatch().wait_applied(leases.granted.index);
-                if self.route() == Route::Forward
-                    && tokio::time::timeout_at(self.deadline(), applied).await.is_err()
-                {
-                    self.dispatch().release(&leases.leased);
-                    return Err(BrokerError::NotCurrent);
-                }
                 let allowed = self.rights().and_then(|rights| rights.read(&options.queue));
                 allowed.inspect_err(|_| self.dispatch().release(&leases.leased))?;
             }

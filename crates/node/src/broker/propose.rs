@@ -124,11 +124,18 @@ impl Broker {
             requests[0].id = Some(*id);
         };
         let decided = forward::until_applied(self, &mut submission, &mut renew, Instant::now() + CALL_WITHIN);
-        decided
-            .await?
-            .into_answers()
-            .next()
-            .expect("one answer for one request")
+        let decided = decided.await?;
+        let applied = self.dispatch().wait_applied(decided.committed.index);
+        let answered = decided.into_answers().next().expect("one answer for one request");
+        // The contents are read from this node's log, and a revocation before the grant is then applied too.
+        if let Ok((_, Reply::Leased(leased))) = &answered
+            && !leased.is_empty()
+            && tokio::time::timeout_at(self.deadline(), applied).await.is_err()
+        {
+            self.dispatch().release(leased);
+            return Err(BrokerError::NotCurrent);
+        }
+        answered
     }
 
     /// Submits a command to the pipeline. One with contents waits for buffer space.
