@@ -5,8 +5,8 @@
 //!
 //! 1. An account may draw as many bytes as then remain free (a dynamic threshold, as in the shared buffers of
 //!    a switch). A large account therefore always leaves space for smaller ones.
-//! 2. The largest account may grow to [`ACCOUNT_BYTES_MAX`] while the others fit into the budget. So one
-//!    request can always be completed, and partly received requests cannot deadlock.
+//! 2. The largest account is outside the budget, and may grow to 80 MiB. So one request can always be
+//!    completed, and partly received requests cannot deadlock.
 //! 3. Any other account waits. [`socket`](crate::socket) then closes the sockets that hold memory and are slow.
 //! 4. A socket that still needs a login draws nothing.
 
@@ -86,6 +86,15 @@ pub struct Charge {
     bytes: usize,
 }
 
+/// Memory that a socket holds for its client.
+#[derive(Clone, Copy)]
+pub(crate) struct Holding {
+    pub(crate) bytes: usize,
+    pub(crate) is_largest: bool,
+    /// It waits for more memory, so its client cannot make progress.
+    pub(crate) is_paused: bool,
+}
+
 struct ChargedBytes {
     bytes: Bytes,
     _charge: Charge,
@@ -135,8 +144,10 @@ impl Budget {
     /// Rules 1 and 2 for an account that has drawn `own` bytes. `largest` is the most that any account has drawn.
     fn admits(&self, largest: usize, own: usize, more: usize) -> bool {
         let (others, after) = (self.drawn.load(Relaxed) - own, own + more);
-        others + 2 * after <= self.bytes
-            || (after >= largest && after <= ACCOUNT_BYTES_MAX && others <= self.bytes)
+        match after >= largest {
+            true => others + 2 * after <= self.bytes || (after <= ACCOUNT_BYTES_MAX && others <= self.bytes),
+            false => others - largest + 2 * after <= self.bytes,
+        }
     }
 
     fn record(&self, shared: &mut Shared, id: u64, before: usize, after: usize) {
@@ -254,18 +265,19 @@ impl Account {
             .for_each(Waker::wake);
     }
 
-    /// The bytes drawn from the budget, if only the client can free some of them. An account that itself waits for
-    /// memory is not the client's to free, unless it is the largest.
-    pub(crate) fn drawn_for_client(&self) -> usize {
+    /// What the account draws from the budget, if part of it is unfinished input or unread output.
+    pub(crate) fn holding(&self) -> Option<Holding> {
         let held = *self.held.lock();
         if drawn(&held[..Use::Work as usize]) == 0 {
-            return 0;
+            return None;
         }
-        let (shared, own) = (self.budget.shared.lock(), drawn(&held));
-        match shared.waiters.contains_key(&self.id) && own < shared.largest() {
-            true => 0,
-            false => own,
-        }
+        let (shared, bytes) = (self.budget.shared.lock(), drawn(&held));
+        let is_largest = bytes >= shared.largest();
+        Some(Holding {
+            bytes,
+            is_largest,
+            is_paused: !is_largest && shared.waiters.contains_key(&self.id),
+        })
     }
 
     fn check_space(&self, purpose: Use, bytes: usize, waker: Option<&Waker>) -> bool {
@@ -377,9 +389,9 @@ mod tests {
         }
         assert!(!budget.take_shortage());
         let _largest = greedy[0].try_reserve(Use::Input, 16 * MIB).unwrap();
-        assert!(!greedy[1].has_space(Use::Input, 4 * MIB));
+        assert!(!greedy[1].has_space(Use::Input, 13 * MIB));
         assert!(budget.take_shortage());
-        assert!(budget.open_account().has_space(Use::Input, 4 * MIB));
+        assert!(budget.open_account().has_space(Use::Input, 13 * MIB));
     }
 
     #[test]
@@ -404,12 +416,12 @@ mod tests {
         let held = first
             .charge(Use::Input, 16 * MIB)
             .attached_to(Bytes::from_static(b"x"));
-        let waiting = tokio::spawn(async move { second.reserve(Use::Input, 2 * MIB).await.bytes() });
+        let waiting = tokio::spawn(async move { second.reserve(Use::Input, 6 * MIB).await.bytes() });
         tokio::task::yield_now().await;
         assert!(!waiting.is_finished());
-        assert_eq!(first.drawn_for_client(), 16 * MIB - ALLOWANCE_BYTES);
+        assert_eq!(first.holding().unwrap().bytes, 16 * MIB - ALLOWANCE_BYTES);
         drop(held);
-        assert_eq!(waiting.await.unwrap(), 2 * MIB);
+        assert_eq!(waiting.await.unwrap(), 6 * MIB);
         assert_eq!(budget.drawn.load(Relaxed), 0);
     }
 

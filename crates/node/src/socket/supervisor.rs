@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::{Control, LOGIN_WITHIN, tcp};
 use crate::broker::Broker;
 use crate::error::BrokerError;
+use crate::memory::Holding;
 
 const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// A socket is slow if it holds memory for this long, and moves less than that divided by [`SLOW_DIVISOR`].
@@ -19,6 +20,10 @@ const SLOW_WINDOW: Duration = Duration::from_secs(1);
 const SLOW_DIVISOR: usize = 16;
 /// One check closes slow sockets until the budget divided by this is freed.
 const FREE_DIVISOR: usize = 4;
+/// Slow sockets stay open while they together hold less than the budget divided by this: they do not cause the shortage.
+const TOLERATED_DIVISOR: usize = 8;
+/// Slow sockets that are found within this time of each other suggest that the paused sockets will be slow too.
+const REPEATED_WITHIN: Duration = Duration::from_secs(5);
 /// How often retransmissions are read, while a socket has unanswered output.
 const RETRANSMISSIONS_EVERY: Duration = Duration::from_secs(2);
 /// Output is unanswered once the client has sent nothing for this long. The client has vanished no sooner.
@@ -36,9 +41,18 @@ struct Watched {
     logged_in_at: Instant,
     read: Counter,
     written: Counter,
-    /// Since when it draws on the budget for its client, and the bytes that it had moved by then.
-    holding: Option<(Instant, usize)>,
+    /// Since when it draws on the budget for its client.
+    holds_since: Option<Instant>,
+    /// The start of the current [`SLOW_WINDOW`], and the bytes that it had moved by then.
+    window: Option<(Instant, usize)>,
     is_slow: bool,
+}
+
+/// A socket that holds memory, and is slow or paused.
+struct Holder {
+    control: Arc<Control>,
+    holding: Holding,
+    since: Instant,
 }
 
 /// A count of bytes, and when it last changed.
@@ -52,29 +66,26 @@ impl Sockets {
             logged_in_at: now,
             read: Counter(0, now),
             written: Counter(0, now),
-            holding: None,
+            holds_since: None,
+            window: None,
             is_slow: false,
         });
     }
 }
 
 pub(crate) async fn supervise(broker: Broker) {
-    let (mut watched, mut scanned_at) = (Vec::new(), Instant::now());
+    let (mut watched, mut scanned_at, mut closed_at) = (Vec::new(), Instant::now(), None);
     loop {
         let budget = broker.memory();
         budget.set_requires_login(broker.consensus().with_state(State::is_auth_enabled));
         watched.append(&mut broker.sockets().0.lock());
-        let (now, mut slow, mut unanswered) = (Instant::now(), Vec::new(), Vec::new());
+        let (now, mut holders, mut unanswered) = (Instant::now(), Vec::new(), Vec::new());
         watched.retain_mut(|socket: &mut Watched| {
             let Some(control) = socket.control.upgrade() else {
                 return false;
             };
             socket.check_login(&control, now);
-            slow.extend(
-                socket
-                    .slow_bytes(&control, now)
-                    .map(|bytes| (bytes, control.clone())),
-            );
+            holders.extend(socket.holder(&control, now));
             if control.tcp.is_some() && socket.has_unanswered_output(now) {
                 unanswered.push(control);
             }
@@ -82,28 +93,50 @@ pub(crate) async fn supervise(broker: Broker) {
         });
         // A stall of this node makes every socket look slow.
         if budget.take_shortage() && !broker.stalls().is_recent() {
-            close_slowest(std::mem::take(&mut slow), budget.bytes() / FREE_DIVISOR);
+            let is_repeated = closed_at.is_some_and(|at| now - at < REPEATED_WITHIN);
+            if free_memory(&mut holders, budget.bytes(), is_repeated) {
+                closed_at = Some(now);
+            }
         }
         if !unanswered.is_empty() && now - scanned_at >= RETRANSMISSIONS_EVERY {
             scanned_at = now;
             close_vanished(&unanswered).await;
         }
-        drop((slow, unanswered));
+        drop((holders, unanswered));
         tokio::time::sleep(CHECK_EVERY).await;
     }
 }
 
-fn close_slowest(mut slow: Vec<(usize, Arc<Control>)>, mut bytes_to_free: usize) {
-    slow.sort_by_key(|(bytes, _)| Reverse(*bytes));
-    for (bytes, control) in slow {
+/// Closes slow sockets, the largest first, and returns whether it closed any.
+///
+/// Only the largest of many unfinished requests is read to its end, so finding their slow clients one by one would take
+/// seconds each. If `is_repeated`, paused sockets are therefore closed with a slow largest one, the oldest first.
+fn free_memory(holders: &mut [Holder], budget: usize, is_repeated: bool) -> bool {
+    holders.sort_by_key(|holder| {
+        (
+            holder.holding.is_paused.then_some(holder.since),
+            Reverse(holder.holding.bytes),
+        )
+    });
+    let is_largest_slow = holders.first().is_some_and(|holder| holder.holding.is_largest);
+    let candidates = holders
+        .iter()
+        .filter(|holder| !holder.holding.is_paused || (is_repeated && is_largest_slow));
+    let mut held: usize = candidates.clone().map(|holder| holder.holding.bytes).sum();
+    let (mut freed, mut has_closed) = (0, false);
+    for Holder { control, holding, .. } in candidates {
+        if !holding.is_largest && (held <= budget / TOLERATED_DIVISOR || freed >= budget / FREE_DIVISOR) {
+            break;
+        }
         control.close(BrokerError::Busy(
             "this connection holds memory that others need, and sends or reads too slowly",
         ));
-        bytes_to_free = bytes_to_free.saturating_sub(bytes);
-        if bytes_to_free == 0 {
-            return;
-        }
+        held -= holding.bytes;
+        // The largest account is outside the budget.
+        freed += if holding.is_largest { 0 } else { holding.bytes };
+        has_closed = true;
     }
+    has_closed
 }
 
 async fn close_vanished(sockets: &[Arc<Control>]) {
@@ -131,21 +164,29 @@ impl Watched {
         }
     }
 
-    /// The bytes that closing the socket would free, if it is slow.
-    fn slow_bytes(&mut self, control: &Control, now: Instant) -> Option<usize> {
+    /// Measures the socket's progress, and returns it if it is slow or paused.
+    fn holder(&mut self, control: &Arc<Control>, now: Instant) -> Option<Holder> {
         let moved = self.read.update(control.read.load(Relaxed), now)
             + self.written.update(control.written.load(Relaxed), now);
-        let drawn = control.account.drawn_for_client();
-        match self.holding {
-            _ if drawn == 0 => (self.holding, self.is_slow) = (None, false),
+        let Some(holding) = control.account.holding().filter(|_| control.closed().is_none()) else {
+            (self.holds_since, self.window, self.is_slow) = (None, None, false);
+            return None;
+        };
+        match self.window {
+            _ if holding.is_paused => (self.window, self.is_slow) = (None, false),
             Some((since, _)) if now - since < SLOW_WINDOW => {}
             before => {
-                self.is_slow =
-                    before.is_some_and(|(_, before)| moved - before < drawn.div_ceil(SLOW_DIVISOR));
-                self.holding = Some((now, moved));
+                let enough = holding.bytes.div_ceil(SLOW_DIVISOR);
+                self.is_slow = before.is_some_and(|(_, before)| moved - before < enough);
+                self.window = Some((now, moved));
             }
         }
-        (self.is_slow && control.closed().is_none()).then_some(drawn)
+        let since = *self.holds_since.get_or_insert(now);
+        (self.is_slow || holding.is_paused).then(|| Holder {
+            control: control.clone(),
+            holding,
+            since,
+        })
     }
 
     fn has_unanswered_output(&self, now: Instant) -> bool {

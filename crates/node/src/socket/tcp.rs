@@ -62,7 +62,7 @@ impl TcpProbe {
     pub(super) fn has_hung_up(&self) -> bool {
         self.stream.upgrade().is_none_or(|stream| {
             let ready = stream.lock().ready(Interest::READABLE).now_or_never();
-            ready.is_some_and(|ready| ready.is_err() || ready.is_ok_and(|ready| ready.is_read_closed()))
+            ready.is_some_and(|ready| ready.map_or(true, tokio::io::Ready::is_read_closed))
         })
     }
 }

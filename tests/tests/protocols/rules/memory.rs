@@ -3,7 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use futures_util::future::{join_all, try_join_all};
 use quorate_test_cluster::Cluster;
 use tokio::sync::Semaphore;
@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use super::drivers::{Body, Caller, Driver};
 use super::{Secured, all};
 
-/// The budget is then 64 MiB, and 80 MiB more for the largest holder.
-const MEMORY_MAX: &str = "256MiB";
+/// The budget is then 90 MiB, and 80 MiB more for the largest holder.
+const MEMORY_MAX: &str = "360MiB";
 /// Without a budget, so many connections hold more than `MEMORY_MAX`.
 const GREEDY: usize = 40;
 const DELIVERY_BYTES: usize = 8 << 20;
@@ -104,15 +104,19 @@ async fn beside<T>(greedy: impl Future, check: impl Future<Output = T>) -> T {
 
 async fn is_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Result<()> {
     let resident = settled_bytes(cluster).await? >> 20;
+    let no_alarm = || {
+        let log = std::fs::read_to_string(cluster.nodes.cluster().log_file(0))?;
+        let alarm = log
+            .lines()
+            .find_map(|line| line.split_once("publishes are refused: "));
+        alarm.map_or(Ok(()), |(_, why)| Err(anyhow!("the alarm was raised: {why}")))
+    };
+    no_alarm()?;
     for bytes in [1, 1 << 20] {
         let published = D::publisher(caller, Body::Bytes(bytes)).await;
+        no_alarm()?;
         published.with_context(|| format!("a publish of {bytes} bytes, at {resident} MiB"))?;
     }
-    let log = std::fs::read_to_string(cluster.nodes.cluster().log_file(0))?;
-    ensure!(
-        !log.contains("publishes are refused"),
-        "the alarm was raised, at {resident} MiB"
-    );
     Ok(())
 }
 
