@@ -126,6 +126,11 @@ impl Broker {
         trace
             .events
             .retain(|traced| rights.allows(Action::Read, &traced.event.queue_name));
+        for traced in &mut trace.events {
+            if let Change::Left { to, .. } = &mut traced.event.change {
+                to.retain(|queue| rights.allows(Action::Inspect, queue));
+            }
+        }
         Ok(trace)
     }
 
