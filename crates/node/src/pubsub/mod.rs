@@ -118,7 +118,9 @@ impl Broker {
             let connection = self.connect(vhost, String::new()).await?;
             let exchange = connection.exchange_name(EXCHANGE)?;
             // Its publishes then see every binding that was made before it connected.
-            self.catch_up_if_possible().await;
+            if !self.catch_up_if_possible().await && self.consensus().hears_leader() {
+                return Err(BrokerError::NotCurrent);
+            }
             self.declare_pubsub_exchange(&exchange).await;
             Ok(PubSub {
                 connection,
