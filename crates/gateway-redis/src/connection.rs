@@ -117,7 +117,7 @@ impl Connection {
             (b"PUNSUBSCRIBE", _) => self.unsubscribe(Kind::Pattern, name, arguments)?,
             (b"SUNSUBSCRIBE", _) => self.unsubscribe(Kind::Shard, name, arguments)?,
             (b"PUBSUB", [question, rest @ ..]) => {
-                Box::pin(self.on_pubsub(&question.to_ascii_uppercase(), rest)).await?
+                Box::pin(self.on_pubsub(&question.to_ascii_uppercase(), rest)).await?;
             }
             (b"CLIENT", [action, rest @ ..]) => self.on_client(&action.to_ascii_uppercase(), rest)?,
             (b"HELLO", _) => Box::pin(self.hello(&arguments)).await?,

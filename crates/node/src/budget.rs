@@ -27,7 +27,7 @@ impl ByteBudget {
     }
 
     /// Takes bytes, or the whole budget if that is less, without waiting.
-    fn try_take(&self, bytes: usize) -> Result<Reservation, BrokerError> {
+    pub(crate) fn try_take(&self, bytes: usize) -> Result<Reservation, BrokerError> {
         let permit = self.free.clone().try_acquire_many_owned(self.permits(bytes));
         permit
             .map(|_permit| Reservation { _permit })

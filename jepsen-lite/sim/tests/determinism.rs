@@ -22,8 +22,9 @@ use quorate_disk_shim::simulation;
 use quorate_proto::internal::forward_client::ForwardClient;
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
-    BroadcastRequest, BroadcastResponse, ForwardRequest, ForwardResponse, HoldsSessionRequest,
-    HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse, RelayBytes,
+    BroadcastRequest, BroadcastResponse, CountSubscribersRequest, CountSubscribersResponse, ForwardRequest,
+    ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse,
+    RelayBytes,
 };
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
@@ -157,6 +158,13 @@ impl Forward for Echo {
         Err(Status::unimplemented("this test only proposes"))
     }
 
+    async fn count_subscribers(
+        &self,
+        _: Request<CountSubscribersRequest>,
+    ) -> Result<Response<CountSubscribersResponse>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
     type RelayStream = tonic::Streaming<RelayBytes>;
 
     async fn relay(&self, _: Request<Self::RelayStream>) -> Result<Response<Self::RelayStream>, Status> {
@@ -217,6 +225,7 @@ async fn ask(network: Network, from: Host, to: Host, trace: Trace, answers: Arc<
                 let request = ForwardRequest {
                     envelope: None,
                     batch: vec![7; length].into(),
+                    callers: Vec::new(),
                 };
                 client.propose(request).await
             });

@@ -134,7 +134,7 @@ impl Broker {
                 page.next = browsed.next;
                 match browsed.next {
                     Some(next) if page.messages.len() < browse.count_max && budget.scans_left > 0 => {
-                        from = next
+                        from = next;
                     }
                     _ => return Ok(page),
                 }

@@ -71,8 +71,9 @@ impl Backlogs {
 mod tests {
     use bytes::Bytes;
 
-    use super::super::{Kind, Mailbox, SUBSCRIPTIONS_MAX};
+    use super::super::{Amount, Kind, Mailbox, SUBSCRIPTIONS_MAX};
     use super::*;
+    use crate::memory::Budget;
 
     /// A vhost with one subscriber.
     fn subscribed(
@@ -81,7 +82,10 @@ mod tests {
         kind: Kind,
         names: impl IntoIterator<Item = String>,
     ) -> (VhostName, Arc<Mailbox>) {
-        let (vhost, mailbox) = (VhostName::new(vhost).unwrap(), Arc::default());
+        let (vhost, mailbox) = (
+            VhostName::new(vhost).unwrap(),
+            Arc::new(Mailbox::new(Budget::new(1 << 30).open_account())),
+        );
         for name in names {
             assert!(subscriptions.add(&vhost, kind, &name.into(), &mailbox));
         }
@@ -91,7 +95,7 @@ mod tests {
     /// The bodies of the next deliveries.
     async fn bodies(mailbox: &Mailbox) -> Vec<Bytes> {
         mailbox.wait(true).await;
-        let deliveries = mailbox.take(usize::MAX).unwrap();
+        let deliveries = mailbox.take(Amount::All).unwrap();
         deliveries
             .iter()
             .map(|delivery| delivery.message.body())

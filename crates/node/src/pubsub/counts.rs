@@ -188,10 +188,13 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+    use crate::memory::Budget;
+    use crate::pubsub::Mailbox;
 
     #[tokio::test]
     async fn a_list_that_is_too_large_is_cut_and_marked() {
-        let (subscriptions, mailbox) = (Subscriptions::default(), Arc::default());
+        let subscriptions = Subscriptions::default();
+        let mailbox = Arc::new(Mailbox::new(Budget::new(1 << 30).open_account()));
         let vhost = VhostName::new("many").unwrap();
         for number in 0..RESULT_BYTES_MAX / CHANNEL_BYTES_MAX {
             let name = format!("{number:0CHANNEL_BYTES_MAX$}").into();

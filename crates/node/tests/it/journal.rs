@@ -6,8 +6,9 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_node::broker::{ConsumerOptions, LeaseOptions, Publication, Publish};
+use quorate_node::broker::{LeaseOptions, Publication, Publish};
 use quorate_node::journal::{Trace, TraceOf};
+use quorate_node::session::{Leases, Subscription};
 use quorate_node::types::{
     Change, ClientId, ConsumerId, LeasedBy, MessageId, Millis, RequestId, SessionId, SettingsPatch,
     Settlement, Target, Verdict, VhostName,
@@ -369,19 +370,16 @@ async fn a_lease_is_told_with_the_name_of_its_consumer() {
     let mut cluster = Cluster::start(1, |_| {}).await;
     cluster.declare().await;
     let attach = |broker: Broker, _| async move { broker.attach(SessionId(77)).await };
-    let (_, session) = cluster.ask(attach).await;
-    let consume = |broker: Broker, _| {
-        let session = &session;
-        let options = ConsumerOptions {
-            queue: queue("jobs"),
-            credit: 1,
-            lease: None,
-            name: "resizer-3".to_owned(),
-            priority: 0,
-        };
-        async move { broker.consume(session, ConsumerId(1), options).await }
+    let (_, mut session) = cluster.ask(attach).await;
+    let subscription = Subscription {
+        consumer: ConsumerId(1),
+        queue: queue("jobs"),
+        credit: 1,
+        leases: Leases::Timed(None),
+        name: "resizer-3".to_owned(),
+        priority: 0,
     };
-    cluster.ask(consume).await;
+    session.subscribe(subscription).await.unwrap();
     let id = cluster.publish(message("a", &[])).await;
     let broker = cluster.places[0].broker();
     let told = trace(&broker, id).await;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use quorate_node::Broker;
-use quorate_node::broker::{ConsumerOptions, LeaseOptions};
+use quorate_node::broker::LeaseOptions;
 use quorate_node::metrics::{Kind, METRICS, Value};
+use quorate_node::session::{Leases, Subscription};
 use quorate_node::types::{
     ConsumerId, ExchangeKind, ExchangeName, Millis, SessionId, Settlement, Target, Verdict,
 };
@@ -79,15 +80,16 @@ async fn every_metric_is_there_and_says_what_happened() {
         .settle(None, vec![settle(0, Verdict::Ack), settle(1, Verdict::Release)])
         .await
         .unwrap();
-    let (_, session) = broker.attach(SessionId(5)).await.unwrap();
-    let idle = ConsumerOptions {
+    let (_, mut session) = broker.attach(SessionId(5)).await.unwrap();
+    let idle = Subscription {
+        consumer: ConsumerId(1),
         queue: queue("idle"),
         credit: 1,
-        lease: None,
+        leases: Leases::Timed(None),
         name: String::new(),
         priority: 0,
     };
-    broker.consume(&session, ConsumerId(1), idle).await.unwrap();
+    session.subscribe(idle).await.unwrap();
     broker.snapshot().await.unwrap();
 
     let jobs = |state| {
