@@ -248,11 +248,11 @@ impl Wire {
 
     async fn read_until_close(&mut self) -> Result<()> {
         loop {
-            match self.next_frame().await {
-                Ok(Frame {
+            match self.take_frame() {
+                Ok(Some(Frame {
                     channel: 0,
                     payload: Payload::Method(method),
-                }) => match frame::method(&method) {
+                })) => match frame::method(&method) {
                     Ok(AMQPClass::Connection(connection::AMQPMethod::CloseOk(_))) => return Ok(()),
                     Ok(AMQPClass::Connection(connection::AMQPMethod::Close(_))) => {
                         self.send(0, connection::AMQPMethod::CloseOk(connection::CloseOk {}));
@@ -260,9 +260,9 @@ impl Wire {
                     }
                     _ => {}
                 },
-                Ok(_) => {}
-                Err(Fault::Refused(_)) => self.socket.input.clear(),
-                Err(ended) => return Err(ended),
+                Ok(Some(_)) => {}
+                Ok(None) => self.step(true).await?,
+                Err(_) => self.socket.input.clear(),
             }
         }
     }

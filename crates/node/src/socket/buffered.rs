@@ -114,6 +114,8 @@ impl Buffered {
 
     /// Writes or reads once, whichever is possible first. Cancel-safe.
     pub async fn step(&mut self, may_read: bool) -> Step {
+        // A closed socket fails without touching the runtime, so a loop over its steps would never yield.
+        tokio::task::coop::consume_budget().await;
         self.update_account(may_read);
         let is_output_full = self.is_output_full();
         let lacks_memory = is_output_full && self.output.len() < OUTPUT_BYTES_MAX;

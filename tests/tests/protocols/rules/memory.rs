@@ -83,6 +83,15 @@ async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Res
     });
     let _greedy = try_join_all(consumers).await?;
     cluster.send(&caller, DELIVERY_BYTES).await?;
+    let nodes = cluster.nodes.cluster();
+    let has_closed = async || {
+        std::fs::read_to_string(nodes.log_file(0))
+            .ok()?
+            .find("reads too slowly")
+    };
+    nodes
+        .wait_until("the close of a slow connection", has_closed)
+        .await?;
     is_served::<D>(&cluster, &other).await
 }
 
