@@ -138,16 +138,18 @@ impl Budget {
             .into_values()
             .flat_map(|waiter| waiter.wakers)
             .for_each(Waker::wake);
-        self.was_short.swap(false, Relaxed) || self.drawn.load(Relaxed) > self.bytes
+        self.was_short.swap(false, Relaxed) || self.drawn.load(Relaxed) - shared.largest() > self.bytes
     }
 
     /// Rules 1 and 2 for an account that has drawn `own` bytes. `largest` is the most that any account has drawn.
     fn admits(&self, largest: usize, own: usize, more: usize) -> bool {
         let (others, after) = (self.drawn.load(Relaxed) - own, own + more);
-        match after >= largest {
-            true => others + 2 * after <= self.bytes || (after <= ACCOUNT_BYTES_MAX && others <= self.bytes),
-            false => others - largest + 2 * after <= self.bytes,
-        }
+        let needed = match own >= largest {
+            true => others,
+            // If it overtakes the largest account, that one moves into the budget.
+            false => others.saturating_sub(largest) + 2 * after.min(largest),
+        };
+        needed <= self.bytes && after <= ACCOUNT_BYTES_MAX
     }
 
     fn record(&self, shared: &mut Shared, id: u64, before: usize, after: usize) {
