@@ -191,7 +191,7 @@ impl Broker {
                         Ok((_, page)) => page,
                         // It was deleted meanwhile, or the caller may not read it.
                         Err(
-                            BrokerError::Rejected(Rejection::QueueNotFound(_))
+                            BrokerError::Rejected(Rejection::QueueNotFound(_) | Rejection::QueueLocked(_))
                             | BrokerError::AccessRefused(_),
                         ) => break,
                         Err(error) => return Err(error),

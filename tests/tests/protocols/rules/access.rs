@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::{join_all, try_join_all};
 use lapin::BasicProperties;
 use lapin::options::{BasicConsumeOptions, QueueDeclareOptions};
-use quorate_client::{Binding, Destination, ExchangeKind, Quota, QuotaOwner, Role};
+use quorate_client::{Binding, Destination, ExchangeKind, Quota, QuotaOwner, Role, TraceQuery};
 use quorate_test_cluster::wait_until;
 use tokio::time::{sleep, timeout};
 
@@ -213,6 +213,9 @@ async fn private_queues_cannot_be_managed<D: Driver>(cluster: &Secured) -> Resul
         let outcome = each([Browse, Purge, Change, BindTo("amq.fanout"), Delete], case).await;
         outcome.context(caller.queue)?;
     }
+    // A search of all queues skips them.
+    let (name, value) = ("order".to_owned(), "12".to_owned());
+    cluster.root.trace(TraceQuery::Header { name, value }).await?;
     Ok(())
 }
 
