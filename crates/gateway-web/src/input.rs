@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_gateway_http::{Client as Peer, RequestMemory};
 use quorate_node::config::BODY_BYTES_MAX;
-use quorate_node::memory::{Account, Use};
+use quorate_node::memory::Use;
 use quorate_node::{BrokerError, Reason};
 use serde::de::DeserializeOwned;
 
@@ -64,8 +64,9 @@ impl<S: Sync> FromRequest<S> for Raw {
 
 /// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
 async fn read(request: Request, bytes_max: usize, count_fields: fn(&[u8]) -> usize) -> Result<Bytes> {
-    let (account, memory) =
+    let (peer, memory) =
         memory_of(&request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
+    let account = peer.socket.account();
     let mut received = account.charge(Use::Input, 0);
     let too_large = || {
         Problem::new(
@@ -82,7 +83,10 @@ async fn read(request: Request, bytes_max: usize, count_fields: fn(&[u8]) -> usi
         .await
         .map_err(paused)?
     {
-        let part = part.map_err(Problem::invalid)?;
+        let part = part.map_err(|error| match peer.socket.closed() {
+            Some(why) => why.clone().into(),
+            None => Problem::invalid(error),
+        })?;
         if body.len() + part.len() > bytes_max {
             return Err(too_large());
         }
@@ -97,12 +101,9 @@ async fn read(request: Request, bytes_max: usize, count_fields: fn(&[u8]) -> usi
     Ok(body.into())
 }
 
-fn memory_of(request: &Request) -> Option<(Arc<Account>, RequestMemory)> {
+fn memory_of(request: &Request) -> Option<(Arc<Peer>, RequestMemory)> {
     let extensions = request.extensions();
-    Some((
-        extensions.get::<Arc<Peer>>()?.socket.account().clone(),
-        extensions.get().cloned()?,
-    ))
+    Some((extensions.get::<Arc<Peer>>()?.clone(), extensions.get().cloned()?))
 }
 
 /// The fields that a JSON text counts for, without parsing it. An object takes as much memory as several values.
