@@ -179,7 +179,7 @@ reasons! {
         "Log in with --user and QUORATE_PASSWORD, with --api-token, or with --tls-cert.";
     /// The user lacks a permission or a role.
     AccessRefused "ACCESS_REFUSED" Denied
-        "An administrator grants that with `quorate permission set` or `quorate user set-role`.";
+        "An administrator grants a missing right with `quorate permission set` or `quorate user set-role`.";
     /// The change would leave authentication enabled with no administrator.
     AdminRequired "ADMIN_REQUIRED" Conflict
         "`quorate user add NAME --role admin` adds one.";
