@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
+use quorate_core::Broker as State;
 use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -91,6 +92,7 @@ impl Broker {
         certificate_name: Option<String>,
         tcp: Option<TcpProbe>,
     ) -> Socket {
+        self.update_login_requirement();
         let account = self.memory().open_account();
         let control = Arc::new(Control {
             origin,
@@ -111,6 +113,12 @@ impl Broker {
             broker: self.on_socket(control.clone()),
             control,
         }
+    }
+
+    /// Copies a fact of the state into the budget, so that a read need not lock the state.
+    fn update_login_requirement(&self) {
+        let is_required = self.consensus().with_state(State::is_auth_enabled);
+        self.memory().set_requires_login(is_required);
     }
 }
 

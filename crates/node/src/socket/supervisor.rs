@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
+
 use tokio::time::Instant;
 
 use super::{Control, LOGIN_WITHIN, tcp};
@@ -77,7 +77,7 @@ pub(crate) async fn supervise(broker: Broker) {
     let (mut watched, mut scanned_at, mut closed_at) = (Vec::new(), Instant::now(), None);
     loop {
         let budget = broker.memory();
-        budget.set_requires_login(broker.consensus().with_state(State::is_auth_enabled));
+        broker.update_login_requirement();
         watched.append(&mut broker.sockets().0.lock());
         let (now, mut holders, mut unanswered) = (Instant::now(), Vec::new(), Vec::new());
         watched.retain_mut(|socket: &mut Watched| {
