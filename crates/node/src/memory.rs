@@ -1,7 +1,7 @@
 //! The node's memory budget for client connections: partly received requests, parsed requests and unread output.
 //!
 //! Each socket has an [`Account`]. The first [`ALLOWANCE_BYTES`] of each [`Use`] are free, so small requests
-//! and responses never wait. The rest draws on the one [`Budget`] of the node:
+//! and responses never wait. The rest draws on the one budget of the node:
 //!
 //! 1. An account may draw as many bytes as then remain free (a dynamic threshold, as in the shared buffers of
 //!    a switch). A large account therefore always leaves space for smaller ones.

@@ -48,7 +48,7 @@ pub struct Mix {
     pub timeout_impatient: Duration,
     /// An attempt may take this long before the request is sent again; 0 = as long as the client library waits.
     pub attempt: Duration,
-    /// The probability, in per cent, that a participant uses the [gateway](crate::gateway) and not the native API.
+    /// The probability, in per cent, that a participant uses the [gateway] and not the native API.
     /// Only the simulator has a gateway.
     pub gateway_percent: u32,
     /// What workers do with what they get. No parameters of a schedule.

@@ -5,7 +5,7 @@
 //! 3. The cluster must recover (become *whole*) within the time that the schedule allows: it has a leader, serves a
 //!    write and a read, and every member has applied the log as of the end of the faults.
 //! 4. The load stops. Each outstanding request completes or times out. Every node must commit the commands that its
-//!    [gateway](crate::gateway) has accepted, if the load used it.
+//!    [gateway] has accepted, if the load used it.
 //! 5. The queues are drained.
 //! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
 //!
