@@ -350,6 +350,7 @@ pub fn a_lease_is_exclusive(history: &History) -> Vec<Violation> {
 }
 
 /// Whether the session was resumed between the grant of the lease and its settlement, as the log has it.
+/// Both can be in one entry, whose order a client does not see.
 fn is_a_late_copy(first: &Delivery, copy: &Delivery, of_lease: &[&Settle]) -> bool {
     let (Some(granted), Some(resumed)) = (first.place, copy.place) else {
         return false;
@@ -358,7 +359,7 @@ fn is_a_late_copy(first: &Delivery, copy: &Delivery, of_lease: &[&Settle]) -> bo
         .iter()
         .find(|settle| settle.wish.is_final() && settle.outcome.done().is_some());
     let settled = end.and_then(|end| end.place);
-    granted.index < resumed.index && settled.is_some_and(|settled| resumed.index < settled.index)
+    granted.index < resumed.index && settled.is_some_and(|settled| resumed.index <= settled.index)
 }
 
 /// Attempts begin at one and grow by one with each lease that ended in failure:

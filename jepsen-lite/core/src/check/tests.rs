@@ -323,9 +323,12 @@ fn a_lease_comes_again_late_if_its_session_was_resumed_before_it_was_settled() {
         ack.place = at(acked);
         story
     };
-    assert_eq!(check(&told(50, 60, 55).history, &NO_COUNTS), []);
+    // One entry can hold the resume and then the ack.
+    for resumed in [55, 60] {
+        assert_eq!(check(&told(50, 60, resumed).history, &NO_COUNTS), []);
+    }
     // After the ack there was nothing to resume; and one grant is one delivery.
-    for (granted, acked, resumed) in [(50, 60, 65), (50, 60, 60), (50, 60, 50)] {
+    for (granted, acked, resumed) in [(50, 60, 61), (50, 60, 50)] {
         assert_broken("a lease is exclusive", &told(granted, acked, resumed));
     }
 }
