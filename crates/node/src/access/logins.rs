@@ -5,21 +5,25 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use quorate_core::ids::VhostName;
+use quorate_core::ids::{UserName, VhostName};
 
 use super::Credentials;
 use crate::broker::Broker;
 use crate::connection::Registration;
 use crate::error::BrokerError;
 
-/// Maximum cached logins per socket, and vhosts per login. A proxy may carry more, which are then checked again.
+/// Maximum cached logins per socket. A proxy may carry more, which are then checked again.
 const REMEMBERED_MAX: usize = 16;
+
+/// How one socket counts against the quotas: once for each user and vhost, whichever of its logins are still cached.
+type Registrations = Arc<Mutex<BTreeMap<(Option<UserName>, VhostName), Registration>>>;
 
 /// Caches the logins of one socket by their `Authorization` header, so that a password is checked only once.
 pub struct Logins {
     anonymous: Broker,
     /// No header is the empty key.
     known: Mutex<BTreeMap<Vec<u8>, Arc<LoggedIn>>>,
+    registrations: Registrations,
 }
 
 /// One login on one socket.
@@ -28,7 +32,7 @@ pub struct LoggedIn {
     pub broker: Broker,
     /// The same, for as long as its password is the user's.
     with_password: Broker,
-    registrations: Mutex<BTreeMap<VhostName, Registration>>,
+    registrations: Registrations,
 }
 
 impl Logins {
@@ -38,6 +42,7 @@ impl Logins {
         Self {
             anonymous,
             known: Mutex::default(),
+            registrations: Registrations::default(),
         }
     }
 
@@ -61,9 +66,15 @@ impl Logins {
         }
         let broker = self.anonymous.login(&self.credentials(authorization)).await?;
         Ok(self.cached(authorization).unwrap_or_else(|| {
-            let login = Arc::new(LoggedIn::from(broker));
-            let key = authorization.unwrap_or_default().to_vec();
-            insert_bounded(&mut self.known.lock(), key, login.clone());
+            let login = Arc::new(LoggedIn {
+                registrations: self.registrations.clone(),
+                ..broker.into()
+            });
+            let mut known = self.known.lock();
+            if known.len() >= REMEMBERED_MAX {
+                known.pop_last();
+            }
+            known.insert(authorization.unwrap_or_default().to_vec(), login.clone());
             login
         }))
     }
@@ -85,10 +96,7 @@ impl Logins {
 
     /// Stops counting the socket against the quotas, before it opens a [connection](Broker::connect) that counts instead.
     pub fn leave_vhosts(&self) {
-        self.known
-            .lock()
-            .values()
-            .for_each(|login| login.registrations.lock().clear());
+        self.registrations.lock().clear();
     }
 }
 
@@ -102,10 +110,13 @@ impl LoggedIn {
     /// Checks that the user may use the vhost. The socket counts against the quotas from then on.
     pub async fn enter(&self, vhost: &VhostName) -> Result<(), BrokerError> {
         self.broker.check_vhost(vhost).await?;
+        let key = (self.broker.user().cloned(), vhost.clone());
         let mut registrations = self.registrations.lock();
-        if !registrations.contains_key(vhost) && !self.broker.is_relayed() {
+        if registrations.get(&key).is_none_or(Registration::is_closed) && !self.broker.is_relayed() {
             let registration = self.broker.register(vhost.clone(), String::new())?;
-            insert_bounded(&mut registrations, vhost.clone(), registration);
+            // The users and vhosts that exist bound the rest.
+            registrations.retain(|_, other| !other.is_closed());
+            registrations.insert(key, registration);
         }
         Ok(())
     }
@@ -116,14 +127,7 @@ impl From<Broker> for LoggedIn {
         Self {
             broker: broker.ignoring_password(),
             with_password: broker,
-            registrations: Mutex::default(),
+            registrations: Registrations::default(),
         }
     }
-}
-
-fn insert_bounded<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, value: V) {
-    if map.len() >= REMEMBERED_MAX {
-        map.pop_last();
-    }
-    map.insert(key, value);
 }

@@ -141,6 +141,13 @@ impl Broker {
     }
 }
 
+impl Registration {
+    /// Whether the connection must close, as when its user or its vhost is gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
+}
+
 impl Drop for Registration {
     fn drop(&mut self) {
         self.0.broker.registry().entries.lock().remove(&self.0.id);

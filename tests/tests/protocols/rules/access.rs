@@ -37,6 +37,7 @@ async fn on_a_current_node() -> Result<()> {
         check!(publishes_and_receives(cluster)).await,
         check!(revocation_ends_a_consumer(cluster)).await,
         check!(quota_counts_the_connection(cluster)).await,
+        check!(quota_counts_every_login_of_a_connection(cluster): GrpcCalls, HttpCalls).await,
         check!(typos_do_not_throttle_the_right_password(cluster)).await,
         check!(private_queues_take_only_publishes(cluster)).await,
         check!(private_queues_cannot_be_managed(cluster)).await,
@@ -154,15 +155,7 @@ async fn revocation_ends_a_consumer<D: Driver>(cluster: &Secured) -> Result<()> 
 }
 
 async fn quota_counts_the_connection<D: Driver>(cluster: &Secured) -> Result<()> {
-    let caller = cluster.user().await?;
-    let quota = Quota {
-        connections: Some(1),
-        ..Quota::default()
-    };
-    cluster
-        .root
-        .set_quota(QuotaOwner::User(caller.user.clone()), quota)
-        .await?;
+    let caller = user_with_one_connection(cluster).await?;
     let first = D::consumer(&caller).await?;
     refused(Line::consumer(&caller).await, "LIMIT_EXCEEDED").context("a line connection")?;
     refused(D::consumer(&caller).await, "LIMIT_EXCEEDED").context("a second consumer")?;
@@ -171,6 +164,19 @@ async fn quota_counts_the_connection<D: Driver>(cluster: &Secured) -> Result<()>
     // Well before the end of a lease call that was left waiting.
     let connect = async || Line::consumer(&caller).await.ok().map(drop);
     wait_until("the closed connection not to count", PATIENCE / 2, connect).await
+}
+
+/// For protocols in which each call logs in. A node caches 16 logins of a connection.
+async fn quota_counts_every_login_of_a_connection<D: Driver>(cluster: &Secured) -> Result<()> {
+    let callers = try_join_all((0..17).map(|_| user_with_one_connection(cluster))).await?;
+    let mut connection = D::open(&callers[0], D::PORTS[0]).await?;
+    for caller in &callers {
+        connection.publish(caller, SMALL).await?;
+    }
+    for caller in &callers {
+        refused(Line::consumer(caller).await, "LIMIT_EXCEEDED").context(caller.user.clone())?;
+    }
+    Ok(())
 }
 
 async fn typos_do_not_throttle_the_right_password<D: Driver>(cluster: &Secured) -> Result<()> {
@@ -314,6 +320,19 @@ async fn is_never_served<D: Driver>(cluster: &Secured, caller: &Caller) -> Resul
     let created = cluster.root.describe_queue(&creator.queue).await;
     ensure!(created.is_err(), "a queue was created");
     Ok(())
+}
+
+async fn user_with_one_connection(cluster: &Secured) -> Result<Caller> {
+    let caller = cluster.user().await?;
+    let quota = Quota {
+        connections: Some(1),
+        ..Quota::default()
+    };
+    cluster
+        .root
+        .set_quota(QuotaOwner::User(caller.user.clone()), quota)
+        .await?;
+    Ok(caller)
 }
 
 async fn revoke(cluster: &Secured, Caller { user, .. }: &Caller, revocation: Revocation) -> Result<()> {
