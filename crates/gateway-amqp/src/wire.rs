@@ -9,7 +9,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, connection, exchange, queue, tx};
 use quorate_node::BrokerError;
 use quorate_node::connection::Availability;
-use quorate_node::socket::{Buffered, Socket, Step};
+use quorate_node::socket::{Buffered, CLOSE_WITHIN, Socket, Step};
 use quorate_rabbitmq::table::short;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -25,8 +25,6 @@ pub(crate) const FRAME_MAX: u32 = 128 * 1024;
 const SILENT_TICKS_MAX: u32 = 4;
 /// How often a blocked connection is sent a heartbeat, whatever was negotiated.
 const PROBE_BLOCKED_EVERY: Duration = Duration::from_secs(1);
-/// How long a close waits for its last frames to be written and answered.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 pub(crate) struct Wire {
     pub(crate) address: SocketAddr,
@@ -238,8 +236,8 @@ impl Wire {
                 let _ = self.read_until_close().await;
             }
             // As with RabbitMQ, the client closes the socket: some report an error if the broker is first.
-            while is_closed_by_client && self.step(true).await.is_ok() {
-                self.socket.input.clear();
+            if is_closed_by_client {
+                self.socket.wait_for_close().await;
             }
             self.socket.shutdown().await;
         })

@@ -9,13 +9,14 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, Request, header};
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
 use quorate_node::access::{LoggedIn, Logins};
 use quorate_node::listener::{Listener, Opening, Task};
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
-use quorate_node::socket::{ChargedBody, Control, LOGIN_WITHIN, Socket};
+use quorate_node::socket::{Buffered, ChargedBody, Control, LOGIN_WITHIN, Socket};
 use quorate_node::{Broker, BrokerError};
 use tower::ServiceExt as _;
 
@@ -90,6 +91,15 @@ pub fn serve_router(listener: Listener, broker: Broker, router: Router, shutdown
         .serve(broker, "http", stop, Box::new(serve))
 }
 
+/// The socket of a request that switches the protocol, once the response is written. None if the client has gone.
+pub async fn upgraded(upgrade: OnUpgrade) -> Option<Buffered> {
+    let parts = auto::upgrade::downcast::<TokioIo<Socket>>(upgrade.await.ok()?).ok()?;
+    let mut socket = Buffered::new(parts.io.into_inner());
+    socket.control().set_multiplexed(false);
+    socket.input.extend_from_slice(&parts.read_buf);
+    Some(socket)
+}
+
 async fn serve_socket(socket: Socket, router: Router, shutdown: Task) {
     let control = socket.control().clone();
     control.set_multiplexed(true);
@@ -135,7 +145,7 @@ async fn respond(
     mut request: Request<Incoming>,
 ) -> Result<axum::response::Response<ChargedBody<Body>>, Infallible> {
     // The head is parsed, and whoever reads the body charges it.
-    client.socket.consume_input(usize::MAX);
+    client.socket.consume_input();
     let account = client.socket.account().clone();
     account.wait_for_space(Use::Output, ALLOWANCE_BYTES / 2).await;
     let memory = RequestMemory::default();

@@ -23,7 +23,7 @@ use quorate_node::{Broker, Class};
 mod connections;
 mod exposition;
 
-pub use connections::{Client, RequestMemory, authorization, serve_router};
+pub use connections::{Client, RequestMemory, authorization, serve_router, upgraded};
 
 /// Answers on `listener` until `shutdown` resolves.
 #[inline(never)]

@@ -1,8 +1,9 @@
-//! The frames of a WebSocket (RFC 6455): the upgrade, pings, fragmented output and close codes.
+//! The frames of a WebSocket (RFC 6455): the upgrade, fragments, pings and close codes.
+//!
+//! The library only parses and writes frame headers. Its own reader allocates a frame's announced length at once and keeps
+//! its largest buffer, and the socket's memory account sees neither.
 
-use std::collections::VecDeque;
-use std::io;
-use std::sync::Arc;
+use std::io::Cursor;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
@@ -10,23 +11,16 @@ use axum::extract::ws::WebSocketUpgrade;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures_util::{SinkExt as _, StreamExt as _};
-use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper_util::rt::TokioIo;
+use bytes::{Buf as _, Bytes, BytesMut};
+use hyper::upgrade::OnUpgrade;
 use quorate_node::access::LOGIN_BYTES_MAX;
 use quorate_node::listener::Task;
-use quorate_node::memory::{Charge, Use};
-use quorate_node::socket::Control;
+use quorate_node::socket::{Buffered, Step};
 use quorate_node::{BrokerError, Class};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::time::Instant;
-use tokio_tungstenite::WebSocketStream;
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
-use tokio_tungstenite::tungstenite::protocol::frame::{CloseFrame, Frame};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{Error, Message};
+use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
 use crate::SEND_WITHIN;
 use crate::input::JSON_BYTES_MAX;
@@ -34,14 +28,8 @@ use crate::input::JSON_BYTES_MAX;
 /// A ping keeps proxies from closing an idle connection. A client that then stays silent has gone.
 const PING_EVERY: Duration = Duration::from_secs(10);
 const SILENCE_MAX: Duration = Duration::from_secs(25);
-/// The library keeps a buffer as large as its largest frame, so a larger message is sent in fragments.
-const FRAGMENT_BYTES: usize = 32 * 1024;
-/// The least that a client's frame takes besides its payload.
-const HEADER_BYTES: usize = 6;
-/// The reason in a close frame has at most this many bytes.
-const REASON_BYTES_MAX: usize = 123;
-/// How long a close waits for the client to read the last frames.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+/// The payload of a control frame has at most this many bytes.
+const CONTROL_BYTES_MAX: usize = 125;
 
 /// A valid request for a WebSocket.
 pub(crate) struct Upgrade {
@@ -50,15 +38,13 @@ pub(crate) struct Upgrade {
 }
 
 pub(crate) struct Frames {
-    stream: WebSocketStream<TokioIo<Upgraded>>,
-    socket: Arc<Control>,
-    output: VecDeque<Message>,
-    /// When the output last advanced, while some is not flushed.
+    socket: Buffered,
+    /// The kind of a message whose last fragment is missing, and its payload so far.
+    unfinished: Option<(Data, BytesMut)>,
+    /// When the output last advanced, while some is not written.
     sending_since: Option<Instant>,
     heard_at: Instant,
     ping_at: Instant,
-    /// The library's read buffer, which stays as large as the largest message.
-    read_buffer: Charge,
 }
 
 /// Why a WebSocket ends.
@@ -89,15 +75,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
 
 impl Upgrade {
     /// The response that switches the protocol. `serve` then runs as a task.
-    pub(crate) fn accept(
-        self,
-        socket: Arc<Control>,
-        serve: impl FnOnce(Frames) -> Task + Send + 'static,
-    ) -> Response {
+    pub(crate) fn accept(self, serve: impl FnOnce(Frames) -> Task + Send + 'static) -> Response {
         let Self { upgraded, accept_key } = self;
         tokio::spawn(async move {
-            if let Ok(io) = upgraded.await {
-                serve(Frames::new(io, socket).await).await;
+            if let Some(socket) = quorate_gateway_http::upgraded(upgraded).await {
+                serve(Frames::new(socket)).await;
             }
         });
         let headers = [
@@ -110,21 +92,13 @@ impl Upgrade {
 }
 
 impl Frames {
-    async fn new(io: Upgraded, socket: Arc<Control>) -> Self {
-        socket.set_multiplexed(false);
-        let config = WebSocketConfig::default()
-            .read_buffer_size(16 * 1024)
-            .write_buffer_size(0)
-            .max_frame_size(Some(JSON_BYTES_MAX))
-            .max_message_size(Some(JSON_BYTES_MAX));
+    fn new(socket: Buffered) -> Self {
         Self {
-            stream: WebSocketStream::from_raw_socket(TokioIo::new(io), Role::Server, Some(config)).await,
-            output: VecDeque::new(),
+            socket,
+            unfinished: None,
             sending_since: None,
             heard_at: Instant::now(),
             ping_at: Instant::now() + PING_EVERY,
-            read_buffer: socket.account().charge(Use::Output, 0),
-            socket,
         }
     }
 
@@ -135,136 +109,193 @@ impl Frames {
 
     /// Queues a JSON message.
     pub(crate) fn send(&mut self, message: &impl serde::Serialize) {
-        let text = Bytes::from(serde_json::to_vec(message).expect("its keys are strings"));
-        let mut text = self
-            .socket
-            .account()
-            .charge(Use::Output, text.len())
-            .attached_to(text);
-        let mut kind = Data::Text;
-        while !text.is_empty() {
-            let part = text.split_to(text.len().min(FRAGMENT_BYTES));
-            let kind = OpCode::Data(std::mem::replace(&mut kind, Data::Continue));
-            self.push(Message::Frame(Frame::message(part, kind, text.is_empty())));
-        }
+        let text = serde_json::to_vec(message).expect("its keys are strings");
+        self.push(OpCode::Data(Data::Text), &text);
     }
 
-    /// Writes the queued output, or else reads a frame. Returns the message if one is complete. Cancel-safe.
-    pub(crate) async fn step(&mut self) -> Result<Option<Bytes>, End> {
+    /// Writes queued output, or else takes a frame or reads. Returns the message if one is complete. Cancel-safe.
+    pub(crate) async fn step(&mut self, is_logged_in: bool) -> Result<Option<Bytes>, End> {
         if let Some(since) = self.sending_since {
-            let written = tokio::time::timeout_at(since + SEND_WITHIN, self.write()).await;
-            let written =
-                written.map_err(|_| End::Failed(CloseCode::Policy, "the client does not read".to_owned()))?;
-            return written.map(|()| None).map_err(|error| self.end(&error));
+            return self.write(since).await.map(|()| None);
         }
-        let message = tokio::select! {
+        // Buffered frames are taken without touching the runtime.
+        tokio::task::coop::consume_budget().await;
+        if let Some((header, payload)) = self.take_frame(is_logged_in)? {
+            self.heard_at = Instant::now();
+            return self.receive(&header, payload);
+        }
+        tokio::select! {
             biased;
-            message = self.stream.next() => message.unwrap_or(Err(Error::ConnectionClosed)),
-            () = tokio::time::sleep_until(self.heard_at + SILENCE_MAX) => {
-                return Err(End::Failed(CloseCode::Policy, "the client answers no ping".to_owned()));
-            }
-            () = tokio::time::sleep_until(self.ping_at) => {
+            step = self.socket.step(true) => match step {
+                Step::Closed => return Err(self.broken()),
+                Step::Read => self.heard_at = Instant::now(),
+                Step::Wrote => {}
+            },
+            () = sleep_until(self.heard_at + SILENCE_MAX) => return Err(failed(CloseCode::Policy, "the client answers no ping")),
+            () = sleep_until(self.ping_at) => {
                 self.ping_at = Instant::now() + PING_EVERY;
-                self.push(Message::Ping(Bytes::new()));
-                return Ok(None);
-            }
-        };
-        self.heard_at = Instant::now();
-        match message.map_err(|error| self.end(&error))? {
-            Message::Close(_) => Err(End::Closed(CloseCode::Normal, String::new())),
-            Message::Ping(data) | Message::Pong(data) => {
-                self.socket.consume_input(data.len() + HEADER_BYTES);
-                // The library answers a ping at the next flush.
-                self.sending_since = Some(Instant::now());
-                Ok(None)
-            }
-            message => {
-                self.socket.consume_input(usize::MAX);
-                self.read_buffer.set(self.read_buffer.bytes().max(message.len()));
-                Ok(Some(message.into_data()))
+                self.push(OpCode::Control(Control::Ping), &[]);
             }
         }
+        Ok(None)
     }
 
-    /// Sends the rest of the output and a close frame. Then it discards input until the client closes, because a socket
-    /// that is closed with unread input is reset, and the client may never see the frame.
+    /// Awaits the answer to a request. The request then counts as waiting for the node, not for a slow client.
+    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        self.socket.during(work).await
+    }
+
+    /// Sends the rest of the output and a close frame, and closes the socket.
     pub(crate) async fn close(
         mut self,
         (End::Closed(code, mut reason) | End::Failed(code, mut reason)): End,
     ) {
-        while reason.len() > REASON_BYTES_MAX {
+        let code = u16::from(code).to_be_bytes();
+        while code.len() + reason.len() > CONTROL_BYTES_MAX {
             reason.pop();
         }
-        let reason = reason.into();
-        self.push(Message::Close(Some(CloseFrame { code, reason })));
-        let _ = tokio::time::timeout(CLOSE_WITHIN, async {
-            // After a close by the client, the library refuses this frame and has queued its own.
-            let _ = self.write().await;
-            let _ = self.stream.flush().await;
-            let (mut io, mut discarded) = (self.stream.into_inner(), vec![0; 16 * 1024]);
-            io.shutdown().await?;
-            loop {
-                self.socket.consume_input(usize::MAX);
-                if io.read(&mut discarded).await? == 0 {
-                    return io::Result::Ok(());
-                }
-            }
-        })
-        .await;
+        self.push(
+            OpCode::Control(Control::Close),
+            &[&code, reason.as_bytes()].concat(),
+        );
+        self.unfinished = None;
+        self.socket.close().await;
     }
 
-    fn push(&mut self, message: Message) {
-        self.output.push_back(message);
+    fn push(&mut self, opcode: OpCode, payload: &[u8]) {
+        let header = FrameHeader {
+            opcode,
+            ..FrameHeader::default()
+        };
+        let written = header.format(payload.len() as u64, &mut self.socket.output);
+        written.expect("a vector takes every write");
+        self.socket.output.extend_from_slice(payload);
         self.sending_since.get_or_insert_with(Instant::now);
     }
 
     /// Cancel-safe.
-    async fn write(&mut self) -> Result<(), Error> {
-        loop {
-            let began_at = self.sending_since.unwrap_or_else(Instant::now);
-            self.stream.flush().await?;
-            // A ping waits behind the output, so a client that takes blocked output is alive.
-            if began_at.elapsed() > PING_EVERY / 10 {
-                self.heard_at = Instant::now();
-            }
-            self.sending_since = (!self.output.is_empty()).then(Instant::now);
-            match self.output.pop_front() {
-                Some(message) => self.stream.start_send_unpin(message)?,
-                None => return Ok(()),
-            }
+    async fn write(&mut self, since: Instant) -> Result<(), End> {
+        let written = timeout_at(since + SEND_WITHIN, self.socket.step(false)).await;
+        written.map_err(|_| failed(CloseCode::Policy, "the client does not read"))?;
+        if self.socket.is_write_closed() {
+            return Err(self.broken());
         }
+        // A ping waits behind the output, so a client that takes blocked output is alive.
+        if since.elapsed() > PING_EVERY / 10 {
+            self.heard_at = Instant::now();
+        }
+        self.sending_since = (!self.socket.output.is_empty()).then(Instant::now);
+        Ok(())
     }
 
-    fn end(&self, error: &Error) -> End {
-        let code = match (self.socket.closed(), error) {
-            (Some(why @ (BrokerError::LoginRefused(_) | BrokerError::Busy(_))), _) => {
-                let is_passing = why.reason().class() != Class::Unauthenticated;
-                return End::Failed(
-                    if is_passing {
-                        CloseCode::Again
-                    } else {
-                        CloseCode::Policy
-                    },
-                    why.to_string(),
-                );
-            }
-            (_, Error::Io(error)) if error.kind() == io::ErrorKind::QuotaExceeded => {
-                return End::too_large_before_login();
-            }
-            (_, Error::Capacity(_)) => CloseCode::Size,
-            (_, Error::Utf8(_)) => CloseCode::Invalid,
-            (_, Error::Protocol(_)) => CloseCode::Protocol,
-            _ => CloseCode::Error,
+    /// The next frame of the input, unmasked. Its header is checked before its payload has arrived.
+    fn take_frame(&mut self, is_logged_in: bool) -> Result<Option<(FrameHeader, BytesMut)>, End> {
+        let mut cursor = Cursor::new(&self.socket.input);
+        let parsed = FrameHeader::parse(&mut cursor).map_err(|error| failed(CloseCode::Protocol, error))?;
+        let Some((header, bytes)) = parsed else {
+            return Ok(None);
         };
-        End::Failed(code, error.to_string())
+        let (start, bytes) = (
+            cursor.position() as usize,
+            usize::try_from(bytes).unwrap_or(usize::MAX),
+        );
+        let (Some(mask), false) = (header.mask, header.rsv1 || header.rsv2 || header.rsv3) else {
+            return Err(failed(
+                CloseCode::Protocol,
+                "a frame must be masked and have no reserved bit",
+            ));
+        };
+        let (bytes_max, when) = match is_logged_in {
+            true => (JSON_BYTES_MAX, ""),
+            false => (LOGIN_BYTES_MAX, " before the login"),
+        };
+        match header.opcode {
+            OpCode::Control(_) if !header.is_final || bytes > CONTROL_BYTES_MAX => {
+                return Err(failed(
+                    CloseCode::Protocol,
+                    "a control frame is fragmented or too long",
+                ));
+            }
+            OpCode::Data(kind) if (kind == Data::Continue) != self.unfinished.is_some() => {
+                return Err(failed(CloseCode::Protocol, "a fragment is out of order"));
+            }
+            OpCode::Data(_) if bytes.saturating_add(self.socket.retained) > bytes_max => {
+                return Err(failed(
+                    CloseCode::Size,
+                    format!("a message{when} has at most {bytes_max} bytes"),
+                ));
+            }
+            _ if self.socket.input.len() - start < bytes => return Ok(None),
+            _ => {}
+        }
+        self.socket.input.advance(start);
+        let mut payload = self.socket.input.split_to(bytes);
+        unmask(&mut payload, mask);
+        Ok(Some((header, payload)))
+    }
+
+    /// Returns the message that a frame completes.
+    fn receive(&mut self, header: &FrameHeader, payload: BytesMut) -> Result<Option<Bytes>, End> {
+        let (kind, message) = match (header.opcode, &mut self.unfinished) {
+            (OpCode::Control(Control::Close), _) => return Err(closed_by_client(&payload)),
+            (OpCode::Control(control), _) => {
+                if control == Control::Ping {
+                    self.push(OpCode::Control(Control::Pong), &payload);
+                }
+                return Ok(None);
+            }
+            (OpCode::Data(kind), None) if header.is_final => (kind, payload),
+            // A slice would keep the whole input buffer alive.
+            (OpCode::Data(kind), None) => (kind, BytesMut::from(&payload[..])),
+            (OpCode::Data(_), Some((kind, message))) => {
+                message.extend_from_slice(&payload);
+                (*kind, std::mem::take(message))
+            }
+        };
+        if !header.is_final {
+            self.socket.retained = message.len();
+            self.unfinished = Some((kind, message));
+            return Ok(None);
+        }
+        (self.socket.retained, self.unfinished) = (0, None);
+        if kind == Data::Text {
+            str::from_utf8(&message).map_err(|error| failed(CloseCode::Invalid, error))?;
+        }
+        Ok(Some(message.freeze()))
+    }
+
+    /// The socket has ended without a close frame.
+    fn broken(&self) -> End {
+        match self.socket.control().closed() {
+            Some(why) if why.reason().class() == Class::Unauthenticated => failed(CloseCode::Policy, why),
+            Some(why @ BrokerError::Busy(_)) => failed(CloseCode::Again, why),
+            _ => failed(CloseCode::Protocol, "the connection ended without a close frame"),
+        }
     }
 }
 
-impl End {
-    pub(crate) fn too_large_before_login() -> Self {
-        Self::Failed(
-            CloseCode::Size,
-            format!("a message before the login has at most {LOGIN_BYTES_MAX} bytes"),
-        )
+fn failed(code: CloseCode, reason: impl std::fmt::Display) -> End {
+    End::Failed(code, reason.to_string())
+}
+
+/// The answer to a close frame repeats its code and its reason.
+fn closed_by_client(payload: &[u8]) -> End {
+    let (code, reason) = match payload {
+        [] => (CloseCode::Normal, &[][..]),
+        [_] => return failed(CloseCode::Protocol, "a close code has two bytes"),
+        [high, low, reason @ ..] => (u16::from_be_bytes([*high, *low]).into(), reason),
+    };
+    match str::from_utf8(reason) {
+        Ok(reason) if code.is_allowed() => End::Closed(code, reason.to_owned()),
+        Ok(_) => End::Closed(CloseCode::Protocol, "the close code is not allowed".to_owned()),
+        Err(error) => failed(CloseCode::Invalid, error),
     }
+}
+
+fn unmask(payload: &mut [u8], mask: [u8; 4]) {
+    let (words, rest) = payload.as_chunks_mut();
+    for word in words {
+        *word = (u32::from_ne_bytes(*word) ^ u32::from_ne_bytes(mask)).to_ne_bytes();
+    }
+    rest.iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
 }

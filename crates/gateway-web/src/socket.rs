@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::access::{Credentials, LOGIN_BYTES_MAX, LoggedIn};
+use quorate_node::access::{Credentials, LoggedIn};
 use quorate_node::connection::{Availability, Connection as Handle};
 use quorate_node::memory::Use;
 use quorate_node::session::Event;
@@ -66,7 +66,6 @@ pub(crate) async fn open(visitor: Visitor, upgrade: Upgrade) -> Result<axum::res
     } else {
         Some(visitor.logged_in().await?)
     };
-    let socket = visitor.peer.socket.clone();
     let mut connection = Connection {
         visitor,
         login: None,
@@ -77,7 +76,7 @@ pub(crate) async fn open(visitor: Visitor, upgrade: Upgrade) -> Result<axum::res
     if let Some(login) = login {
         connection.set_login(login).await?;
     }
-    Ok(upgrade.accept(socket, |frames| Box::pin(connection.run(frames))))
+    Ok(upgrade.accept(|frames| Box::pin(connection.run(frames))))
 }
 
 impl Connection {
@@ -103,8 +102,8 @@ impl Connection {
             }
             let (can_deliver, has_handle) = (!frames.is_sending(), self.handle.is_some());
             tokio::select! {
-                request = frames.step() => if let Some(request) = request? {
-                    let answer = self.answer(&request).await?;
+                request = frames.step(self.login.is_some()) => if let Some(request) = request? {
+                    let answer = frames.during(self.answer(&request)).await;
                     frames.send(&answer);
                 },
                 Some(()) = async { self.handle.as_mut()?.wait_for_event(can_deliver).await; Some(()) } => self.deliver(frames),
@@ -156,10 +155,7 @@ impl Connection {
         Ok(())
     }
 
-    async fn answer(&mut self, request: &[u8]) -> Result<Value, End> {
-        if self.login.is_none() && request.len() > LOGIN_BYTES_MAX {
-            return Err(End::too_large_before_login());
-        }
+    async fn answer(&mut self, request: &[u8]) -> Value {
         let account = self.visitor.peer.socket.account().clone();
         let _parsed = account.charge(Use::Work, 2 * request.len());
         let parse = || {
@@ -174,10 +170,10 @@ impl Connection {
             Ok((mut fields, _charge)) => (fields.remove("id"), Box::pin(self.execute(fields)).await),
             Err(problem) => (None, Err(problem)),
         };
-        Ok(match result {
+        match result {
             Ok(result) => json!({ "id": id, "result": result }),
             Err(problem) => json!({ "id": id, "problem": problem }),
-        })
+        }
     }
 
     async fn execute(&mut self, mut fields: Map<String, Value>) -> Result<Value> {

@@ -2,14 +2,17 @@
 
 use std::future::poll_fn;
 
-use anyhow::{Result, bail};
-use futures_util::StreamExt as _;
+use anyhow::{Context as _, Result, bail};
+use bytes::Bytes;
+use futures_util::{SinkExt as _, StreamExt as _, TryStreamExt as _};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_test_cluster::Cluster;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tonic::codegen::{Service as _, http};
 use tonic::transport::Endpoint;
 
@@ -315,9 +318,30 @@ async fn an_event_stream_tells_proxies_not_to_buffer() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_websocket_that_is_failed_gets_a_close_code() -> Result<()> {
     let nodes = Nodes::start(1).await?;
-    for (text, code) in [(vec![b'x'; (24 << 20) + 1], 1009), (vec![0xff, 0xfe], 1007)] {
+    let text = |text: Vec<u8>| [super::text_frame_head(text.len()), text].concat();
+    for (frame, code) in [
+        (text(vec![b'x'; (24 << 20) + 1]), 1009),
+        (
+            b"\x01\x81\0\0\0\0x\x80\xff\0\0\0\0\x01\x80\0\0\0\0\0\0".to_vec(),
+            1009,
+        ), // with its first fragment
+        (
+            b"\x01\x81\0\0\0\0x\x80\xff\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0".to_vec(),
+            1009,
+        ),
+        (text(vec![0xff, 0xfe]), 1007),
+        (b"\x81\x02{}".to_vec(), 1002),                       // unmasked
+        (b"\xc1\x80\0\0\0\0".to_vec(), 1002),                 // a reserved bit
+        (b"\x83\x80\0\0\0\0".to_vec(), 1002),                 // a reserved opcode
+        (b"\x80\x80\0\0\0\0".to_vec(), 1002),                 // a continuation of nothing
+        (b"\x01\x80\0\0\0\0\x81\x80\0\0\0\0".to_vec(), 1002), // a message within a message
+        (b"\x09\x80\0\0\0\0".to_vec(), 1002),                 // a fragmented ping
+        (b"\x89\xfe\0\x7e\0\0\0\0".to_vec(), 1002),           // a long ping
+        (b"\x88\x81\0\0\0\0\x03".to_vec(), 1002),             // half a close code
+        (b"\x88\x82\0\0\0\0\x03\xed".to_vec(), 1002),         // a reserved close code
+        (b"\x88\x82\0\0\0\0\x0f\xa0".to_vec(), 4000),
+    ] {
         let mut websocket = nodes.websocket(0).await?.0;
-        let frame = [super::text_frame_head(text.len()), text].concat();
         // The node may close before it has read everything.
         let _ = timeout(PATIENCE, websocket.get_mut().write_all(&frame)).await?;
         loop {
@@ -328,6 +352,26 @@ async fn a_websocket_that_is_failed_gets_a_close_code() -> Result<()> {
             }
         }
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_websocket_message_may_come_in_fragments_with_pings_between_them() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let mut websocket = nodes.websocket(0).await?;
+    let request = Bytes::from(json!({ "op": "none", "id": "été" }).to_string());
+    for (index, byte) in request.chunks(1).enumerate() {
+        let kind = if index == 0 { Data::Text } else { Data::Continue };
+        websocket.0.send(Message::Ping(request.clone())).await?;
+        while timeout(PATIENCE, websocket.0.try_next())
+            .await??
+            .context("it was closed")?
+            != Message::Pong(request.clone())
+        {}
+        let fragment = Frame::message(byte.to_vec(), OpCode::Data(kind), index + 1 == request.len());
+        websocket.0.send(Message::Frame(fragment)).await?;
+    }
+    assert_eq!(websocket.next().await?["id"], "été");
     Ok(())
 }
 

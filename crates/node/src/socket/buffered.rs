@@ -18,8 +18,8 @@ const OUTPUT_BYTES_FREE: usize = ALLOWANCE_BYTES / 2;
 const OUTPUT_BYTES_MAX: usize = 32 << 20;
 /// Bytes of the read buffer of an idle and of a busy connection.
 const READ_BYTES: (usize, usize) = (4 * 1024, 64 * 1024);
-/// How long [`Buffered::close`] waits for a client to read its last responses.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+/// How long a close waits for a client to read its last responses.
+pub const CLOSE_WITHIN: Duration = Duration::from_secs(2);
 
 /// A gateway takes from `input` and appends to `output` without waiting, and [`step`](Self::step) moves the bytes.
 pub struct Buffered {
@@ -168,15 +168,20 @@ impl Buffered {
         (self.output, self.written, self.needs_flush) = (Vec::new(), 0, false);
     }
 
-    /// [Shuts down](Self::shutdown), and discards input until the client closes: a socket that is closed with unread input
-    /// is reset, and the client may never see its last answer.
+    /// Writes the output, and discards input until the client closes: a socket that is closed with unread input is reset,
+    /// and the client may never see its last answer.
+    pub async fn wait_for_close(&mut self) {
+        (self.input, self.retained) = (BytesMut::new(), 0);
+        while self.step(true).await != Step::Closed {
+            self.input.clear();
+        }
+    }
+
+    /// [Shuts down](Self::shutdown) and [waits for the client to close](Self::wait_for_close), within [`CLOSE_WITHIN`].
     pub async fn close(mut self) {
-        self.retained = 0;
         let _ = tokio::time::timeout(CLOSE_WITHIN, async {
             self.shutdown().await;
-            while self.step(true).await != Step::Closed {
-                self.input.clear();
-            }
+            self.wait_for_close().await;
         })
         .await;
     }

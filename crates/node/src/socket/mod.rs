@@ -35,7 +35,7 @@ use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub use self::body::ChargedBody;
-pub use self::buffered::{Buffered, Step};
+pub use self::buffered::{Buffered, CLOSE_WITHIN, Step};
 pub(crate) use self::supervisor::{Sockets, supervise};
 pub(crate) use self::tcp::{Tcp, TcpProbe};
 use crate::access::Origin;
@@ -188,15 +188,14 @@ impl Control {
         &self.account
     }
 
-    /// Stops counting up to this many bytes of input, and returns how many there were.
-    pub fn consume_input(&self, bytes: usize) -> usize {
+    /// Stops counting the input that was read so far.
+    pub fn consume_input(&self) {
         let mut input = self.input.lock();
-        let (before, consumed) = (input.bytes(), bytes.min(input.bytes()));
-        input.set(before - consumed);
+        let before = input.bytes();
+        input.set(0);
         if before >= ALLOWANCE_BYTES {
             self.reader.wake();
         }
-        consumed
     }
 
     /// Declares whether the protocol has flow control per request, as HTTP does. Pausing such a socket would
