@@ -53,10 +53,18 @@ impl Nodes {
                 builder = builder.setting_of(node, &format!("{name}-port"), port.to_string());
             }
         }
-        Ok(Self {
+        let nodes = Self {
             amqp: AmqpCluster::of(builder, count).await?,
             ports,
-        })
+        };
+        // A ready node may not have announced itself yet. It then accepts no connection once the majority is gone.
+        for node in 0..count {
+            let connect = async || nodes.websocket(node).await.ok();
+            let mut websocket = nodes.cluster().wait_until("a first connection", connect).await?.0;
+            websocket.close(None).await?;
+            timeout(PATIENCE, websocket.count()).await?;
+        }
+        Ok(nodes)
     }
 
     /// Starts a node that waits for `cluster add`, and returns its number.

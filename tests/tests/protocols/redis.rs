@@ -1,9 +1,11 @@
 //! Redis pub/sub.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use quorate_client::Role;
+use quorate_test_cluster::wait_until;
 
-use super::{Nodes, resp, subscribe};
+use super::{Nodes, Socket, resp, subscribe};
+use crate::amqp::PATIENCE;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pubsub_crosses_nodes_without_a_leader() -> Result<()> {
@@ -118,13 +120,27 @@ async fn subscribers_are_counted_on_all_nodes_that_answer() -> Result<()> {
         ("SHARDNUMSUB shard", "*2 $5 shard :3 "),
         ("SHARDCHANNELS", "*1 $5 shard "),
     ] {
-        client.send(format!("PUBSUB {question}\r\n")).await?;
-        client.expect(reply.replace(' ', "\r\n")).await?;
+        counts(&mut client, question, reply).await?;
     }
     nodes.amqp.nodes.pause(2)?;
-    client.ask("PUBSUB NUMPAT", ":3").await?;
+    counts(&mut client, "NUMPAT", ":3 ").await?;
     nodes.amqp.nodes.kill(2).await?;
-    client.ask("PUBSUB NUMPAT", ":3").await
+    counts(&mut client, "NUMPAT", ":3 ").await
+}
+
+/// Asks until the reply is right, because a node that takes more than a second to answer is left out.
+async fn counts(client: &mut Socket, question: &str, expected: &str) -> Result<()> {
+    let mut reply = String::new();
+    let is_right = async || {
+        client.send(format!("PUBSUB {question}\r\nPING\r\n")).await.ok()?;
+        reply.clear();
+        while !reply.ends_with("+PONG ") {
+            reply += &(client.line().await.ok()? + " ");
+        }
+        (reply == format!("{expected}+PONG ")).then_some(())
+    };
+    let outcome = wait_until(expected, PATIENCE, is_right).await;
+    outcome.with_context(|| format!("PUBSUB {question}: {reply}"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use super::drivers::{Body, Caller, Driver};
 use super::{Secured, all};
 
-/// The budget is then 90 MiB, and 80 MiB more for the largest holder.
-const MEMORY_MAX: &str = "360MiB";
+/// The budget is then 128 MiB. An idle node and the allocator's freed pages take about 200 MiB more.
+const MEMORY_MAX: &str = "512MiB";
 /// Without a budget, so many connections hold more than `MEMORY_MAX`.
 const GREEDY: usize = 40;
 const DELIVERY_BYTES: usize = 8 << 20;
@@ -27,6 +27,7 @@ async fn greedy_connections() -> Result<()> {
     let outcomes = [
         check!(input_without_login_costs_little(nodes)).await,
         check!(unfinished_requests_stop_nobody_else(nodes)).await,
+        check!(answered_request_holds_nothing(nodes): WebSocket).await,
         check!(unread_deliveries_stop_nobody_else(nodes)).await,
     ];
     all("\n", outcomes)
@@ -68,6 +69,22 @@ async fn unfinished_requests_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> R
     beside(join_all(publishes), is_served::<D>(&cluster, &other)).await
 }
 
+/// A connection that kept the buffer of its largest request would be the largest holder, and slow.
+async fn answered_request_holds_nothing<D: Driver>(nodes: &Semaphore) -> Result<()> {
+    let (_turn, cluster) = (nodes.acquire().await?, start().await?);
+    let caller = cluster.user().await?;
+    let mut connection = D::publisher(&caller, Body::Bytes(13_000_000)).await?;
+    let greedy = join_all((0..GREEDY / 2).map(|_| D::publisher(&caller, Body::Unfinished)));
+    let stays_open = async {
+        while !has_closed_a_slow_connection(&cluster) {
+            connection.publish(&caller, Body::Bytes(1)).await?;
+            sleep(Duration::from_millis(200)).await;
+        }
+        connection.publish(&caller, Body::Bytes(1)).await
+    };
+    beside(greedy, stays_open).await
+}
+
 async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Result<()> {
     let (_turn, cluster) = (nodes.acquire().await?, start().await?);
     let (caller, other) = (cluster.user().await?, cluster.user().await?);
@@ -81,22 +98,23 @@ async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Res
         cluster.declare(&caller).await?;
         D::consumer(&caller).await
     });
-    let _greedy = try_join_all(consumers).await?;
+    let mut greedy = try_join_all(consumers).await?;
     cluster.send(&caller, DELIVERY_BYTES).await?;
-    let nodes = cluster.nodes.cluster();
-    let has_closed = async || {
-        std::fs::read_to_string(nodes.log_file(0))
-            .ok()?
-            .find("reads too slowly")
-    };
-    nodes
-        .wait_until("the close of a slow connection", has_closed)
-        .await?;
+    // A node closes none just after a stall, and on a busy machine each of these deliveries stalls a debug build.
+    while !has_closed_a_slow_connection(&cluster) {
+        join_all(greedy.iter_mut().map(D::keep_alive)).await;
+        sleep(Duration::from_millis(200)).await;
+    }
     is_served::<D>(&cluster, &other).await
 }
 
 async fn start() -> Result<Secured> {
     Secured::of(Cluster::builder(1).setting("memory-max", MEMORY_MAX), 1).await
+}
+
+fn has_closed_a_slow_connection(cluster: &Secured) -> bool {
+    let log = std::fs::read_to_string(cluster.nodes.cluster().log_file(0));
+    log.is_ok_and(|log| log.contains("reads too slowly"))
 }
 
 /// Keeps the greedy clients running during a check. The node may pause them or close them.

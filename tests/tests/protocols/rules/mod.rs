@@ -146,7 +146,8 @@ async fn run(rule: &str, cells: Vec<(&str, LocalBoxFuture<'_, Result<()>>)>) -> 
         if EXEMPT.iter().any(is_exempt) {
             return Ok(());
         }
-        let outcome = timeout(5 * PATIENCE, cell)
+        // Some cells wait for their turn.
+        let outcome = timeout(10 * PATIENCE, cell)
             .await
             .unwrap_or_else(|late| Err(late.into()));
         outcome.with_context(|| format!("{rule} over {protocol}"))

@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 use tonic::transport::channel::ResponseFuture;
 use tonic::{Code, Request, Status, Streaming};
 
-use super::{Body, Caller, Driver, Operation, Refused};
+use super::{Body, Caller, Driver, Leases, Operation, Refused};
 
 pub(crate) struct GrpcCalls {
     channel: Channel,
@@ -55,7 +55,9 @@ impl GrpcCalls {
             .await?;
         pending().await
     }
+}
 
+impl Leases for GrpcCalls {
     async fn lease(&mut self, caller: &Caller, wait_ms: u64) -> Result<()> {
         let lease = v1::LeaseRequest {
             wait_ms,
@@ -67,16 +69,18 @@ impl GrpcCalls {
         Ok(())
     }
 
-    /// Reads the response to a lease, and starts the next.
-    async fn poll(&mut self, caller: &Caller) -> Result<()> {
+    async fn leased(&mut self) -> Result<bool> {
         let response = self.waiting.take().context("no lease is waiting")?.await?;
         if let Some(status) = Status::from_header_map(response.headers()) {
             bail!(refusal(status));
         }
         let body = response.into_body().collect().await?.to_bytes();
         let leased = v1::LeaseResponse::decode(body.get(5..).context("no message")?)?;
-        self.has_delivery = !leased.deliveries.is_empty();
-        self.lease(caller, 50_000).await
+        Ok(!leased.deliveries.is_empty())
+    }
+
+    fn has_delivery(&mut self) -> &mut bool {
+        &mut self.has_delivery
     }
 }
 
@@ -110,15 +114,11 @@ impl Driver for GrpcCalls {
     }
 
     async fn consume(&mut self, caller: &Caller) -> Result<()> {
-        self.lease(caller, 0).await?;
-        self.poll(caller).await
+        self.start_polling(caller).await
     }
 
     async fn receive(&mut self, caller: &Caller) -> Result<()> {
-        while !std::mem::take(&mut self.has_delivery) {
-            self.poll(caller).await?;
-        }
-        Ok(())
+        self.poll_until_delivery(caller).await
     }
 
     async fn manage(caller: &Caller, operation: Operation) -> Result<String> {

@@ -39,6 +39,9 @@ pub(super) trait Driver: Sized {
     /// Waits for a delivery, and does not settle it.
     async fn receive(&mut self, caller: &Caller) -> Result<()>;
 
+    /// Keeps the node from taking the client for vanished, without reading. The node may have closed the connection.
+    async fn keep_alive(&mut self) {}
+
     /// Returns the response as text.
     async fn manage(_caller: &Caller, operation: Operation) -> Result<String> {
         bail!("the driver cannot {operation:?}")
@@ -54,6 +57,36 @@ pub(super) trait Driver: Sized {
         let mut connection = Self::open(caller, Self::PORTS[1]).await?;
         connection.consume(caller).await?;
         Ok(connection)
+    }
+}
+
+/// A protocol without subscriptions. Its driver consumes by keeping a lease call waiting.
+trait Leases {
+    /// Starts a lease call, and does not read its response.
+    async fn lease(&mut self, caller: &Caller, wait_ms: u64) -> Result<()>;
+
+    /// Reads the response to the waiting call, and returns whether it has a delivery.
+    async fn leased(&mut self) -> Result<bool>;
+
+    /// Whether a delivery was read that [`Driver::receive`] has not reported yet.
+    fn has_delivery(&mut self) -> &mut bool;
+
+    async fn start_polling(&mut self, caller: &Caller) -> Result<()> {
+        self.lease(caller, 0).await?;
+        self.poll(caller).await
+    }
+
+    async fn poll_until_delivery(&mut self, caller: &Caller) -> Result<()> {
+        while !std::mem::take(self.has_delivery()) {
+            self.poll(caller).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the response to a lease, and starts the next.
+    async fn poll(&mut self, caller: &Caller) -> Result<()> {
+        *self.has_delivery() = self.leased().await?;
+        self.lease(caller, 50_000).await
     }
 }
 

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{Body, Caller, Driver, Operation, Refused, number};
+use super::{Body, Caller, Driver, Leases, Operation, Refused, number};
 use crate::protocols::{Socket, text_frame_head};
 
 /// The end of a JSON publish.
@@ -48,16 +48,18 @@ pub(crate) struct HttpCalls {
     has_delivery: bool,
 }
 
-impl HttpCalls {
+impl Leases for HttpCalls {
     async fn lease(&mut self, caller: &Caller, wait_ms: u64) -> Result<()> {
         let request = format!("POST /api/v1/queues/{}/lease", caller.queue);
         send(&mut self.socket, caller, &request, json!({ "wait_ms": wait_ms })).await
     }
 
-    /// Reads the response to a lease, and starts the next.
-    async fn poll(&mut self, caller: &Caller) -> Result<()> {
-        self.has_delivery = response(&mut self.socket).await?["deliveries"][0].is_object();
-        self.lease(caller, 50_000).await
+    async fn leased(&mut self) -> Result<bool> {
+        Ok(response(&mut self.socket).await?["deliveries"][0].is_object())
+    }
+
+    fn has_delivery(&mut self) -> &mut bool {
+        &mut self.has_delivery
     }
 }
 
@@ -87,15 +89,11 @@ impl Driver for HttpCalls {
     }
 
     async fn consume(&mut self, caller: &Caller) -> Result<()> {
-        self.lease(caller, 0).await?;
-        self.poll(caller).await
+        self.start_polling(caller).await
     }
 
     async fn receive(&mut self, caller: &Caller) -> Result<()> {
-        while !std::mem::take(&mut self.has_delivery) {
-            self.poll(caller).await?;
-        }
-        Ok(())
+        self.poll_until_delivery(caller).await
     }
 
     async fn manage(caller: &Caller, operation: Operation) -> Result<String> {
@@ -237,5 +235,9 @@ impl Driver for WebSocket {
 
     async fn receive(&mut self, _: &Caller) -> Result<()> {
         self.until("delivery").await
+    }
+
+    async fn keep_alive(&mut self) {
+        let _ = self.0.send(b"\x8a\x80\0\0\0\0").await;
     }
 }
