@@ -1,7 +1,6 @@
 //! Releases upgrade in place: old data opens, and a cluster changes its nodes one at a time.
 //!
-//! The ignored tests need the released binary; `.ci/released` builds it:
-//! `QUORATE_BIN_OLD=$(.ci/released) cargo test --workspace released_binary -- --ignored`.
+//! The ignored tests need a released binary. `just upgrade` builds each release with `.ci/released` and runs them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,37 +8,174 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use lapin::BasicProperties;
+use lapin::options::BasicGetOptions;
+use lapin::types::{AMQPValue, DecimalValue};
 use quorate_test_cluster::Cluster;
 use quorate_tests::trial::{Trial, small_snapshots};
 use quorate_tests::{alive, harm, program, seed};
 use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::amqp::{self, AmqpCluster, table, text};
 
 const NEWEST: u32 = 2;
 const HOLD: &str = "machine-version-max";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Result<()> {
-    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples/format-5");
+    opens_whole("format-5").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
+    let (cluster, _folder) = opens_whole("format-6/sled").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_segments_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
+    let (cluster, _folder) = opens_whole("format-6/segments").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_version_2_restores_with_its_users_and_amqp_messages() -> Result<()> {
+    let mut cluster = AmqpCluster::start(1).await?;
+    let nodes = &mut cluster.nodes;
+    nodes.kill(0).await?;
+    nodes.wipe(0)?;
+    let backup = sample("format-6/sled").join("backup").display().to_string();
+    nodes.start_with(0, &["--restore", &backup]).await?;
+    holds_the_sample(nodes, "format-6/sled").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+fn sample(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name)
+}
+
+/// Starts a node on a copy of a sample's data directory.
+async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("node-0");
     fs::create_dir(&data)?;
     let mut tar = Command::new("tar");
     tar.arg("-xzf")
-        .arg(sample.join("data.tar.gz"))
+        .arg(sample(name).join("data.tar.gz"))
         .arg("-C")
         .arg(&data);
     ensure!(tar.status()?.success(), "{tar:?} failed");
-    let answers = fs::read_to_string(sample.join("answers.tsv"))?;
+    let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
+    holds_the_sample(&mut cluster.nodes, name).await?;
+    Ok((cluster, folder))
+}
 
-    let mut cluster = Cluster::builder(1).data_dir(folder.path()).start().await?;
-    wait_for_version(&cluster, NEWEST).await?;
-    answers_as_recorded(&cluster, &answers).context("from the released snapshot and log")?;
+async fn holds_the_sample(cluster: &mut Cluster, name: &str) -> Result<()> {
+    let answers = fs::read_to_string(sample(name).join("answers.tsv"))?;
+    wait_for_version(cluster, NEWEST).await?;
+    answers_as_recorded(cluster, &answers).context("from the released data")?;
 
-    program::run(&cluster, &["cluster", "snapshot"])?.exits(0)?;
+    program::run(cluster, &["cluster", "snapshot"])?.exits(0)?;
     cluster.restart(0).await?;
     cluster.ready().await?;
-    answers_as_recorded(&cluster, &answers).context("from a snapshot of the newest version")?;
+    answers_as_recorded(cluster, &answers).context("from a snapshot of the newest version")?;
     alive::serves(&cluster.client().await?).await
+}
+
+/// The parts of `samples/format-6` that the command line does not show: passwords, dedup ids and typed properties.
+async fn serves_the_amqp_sample(cluster: &AmqpCluster) -> Result<()> {
+    for name in ["snapshot", "tail"] {
+        let wrong = cluster.connect(0, &format!("{name}:wrong"), name).await;
+        ensure!(wrong.is_err(), "{name} has lost its password");
+        let connection = cluster
+            .connect(0, &format!("{name}:password%20of%20{name}"), name)
+            .await?;
+        let channel = connection.create_channel().await?;
+        channel.confirm_select(Default::default()).await?;
+        let take = async |queue: &str, body: &str| {
+            let got = channel
+                .basic_get(queue.into(), BasicGetOptions { no_ack: true })
+                .await?;
+            let delivery = got
+                .with_context(|| format!("{name}: {body} is missing"))?
+                .delivery;
+            assert_eq!(String::from_utf8_lossy(&delivery.data), body, "{name}");
+            anyhow::Ok(delivery)
+        };
+
+        amqp::publish(
+            &channel,
+            "jobs",
+            "twice",
+            table([("x-dedup-id", text("order-1"))]),
+        )
+        .await?;
+        assert_eq!(take("jobs", "urgent").await?.properties, every_property(name));
+        take("jobs", "once").await?;
+        // It has a group of its own, and groups take turns.
+        take("jobs", "native").await?;
+        assert!(take("jobs", "requeued").await?.redelivered);
+        assert!(
+            channel
+                .basic_get("jobs".into(), Default::default())
+                .await?
+                .is_none()
+        );
+        assert_eq!(take("tagged", "by header").await?.exchange.as_str(), "tags");
+
+        let letter = take("failed", "to be rejected").await?;
+        assert_eq!(letter.routing_key.as_str(), "rejected");
+        let headers = letter
+            .properties
+            .headers()
+            .as_ref()
+            .context("no headers")?
+            .inner();
+        assert_eq!(headers["trace"], text("a1"));
+        let deaths = headers["x-death"].as_array().context("no array")?.as_slice();
+        let death = deaths[0].as_field_table().context("no table")?.inner();
+        assert_eq!(
+            (deaths.len(), &death["queue"], &death["reason"], &death["count"]),
+            (1, &text("jobs"), &text("rejected"), &AMQPValue::LongLongInt(1))
+        );
+    }
+    Ok(())
+}
+
+fn every_property(user: &str) -> BasicProperties {
+    let headers = table([
+        ("région", text("été")),
+        ("flag", true.into()),
+        ("count", AMQPValue::LongInt(5)),
+        ("large", AMQPValue::LongLongInt(1 << 40)),
+        (
+            "price",
+            AMQPValue::DecimalValue(DecimalValue { scale: 2, value: 125 }),
+        ),
+        ("none", AMQPValue::Void),
+        ("at", AMQPValue::Timestamp(1_700_000_000)),
+        ("raw", AMQPValue::ByteArray(vec![0, 0xff].into())),
+        (
+            "list",
+            AMQPValue::FieldArray(vec![AMQPValue::LongInt(1), text("a")].into()),
+        ),
+        ("table", table([("inner", text("b"))]).into()),
+    ]);
+    BasicProperties::default()
+        .with_content_type("text/plain".into())
+        .with_content_encoding("utf-8".into())
+        .with_headers(headers)
+        .with_delivery_mode(2)
+        .with_priority(200)
+        .with_correlation_id("c-1".into())
+        .with_reply_to("replies".into())
+        .with_expiration("311040000000".into())
+        .with_message_id("m-1".into())
+        .with_timestamp(1_700_000_000)
+        .with_type("order".into())
+        .with_user_id(user.into())
+        .with_app_id("shop".into())
 }
 
 /// Each recorded command prints as many objects as it did, with every field that they had.
@@ -126,7 +262,7 @@ async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<
 async fn a_node_that_is_too_old_is_not_added() -> Result<()> {
     let mut cluster = Cluster::builder(3).setting_of(3, HOLD, "1").start().await?;
     let spare = cluster.start_spare().await?;
-    is_refused_as_too_old(&cluster, spare).await
+    is_refused_as_too_old(&cluster, spare, 1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,6 +271,12 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     let (old, new) = (released()?, program::path()?);
     let cluster = small_snapshots(3).binary(&old).start().await?;
     let mut trial = Trial::on(cluster, seed("the_released_binary_is_upgraded")).await?;
+    trial.progress().await?;
+    let version = trial
+        .cluster
+        .details(trial.cluster.leader().await?)
+        .await?
+        .machine_version;
     for (node, binary) in [
         (0, &new),
         (1, &new),
@@ -145,7 +287,7 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
         (0, &new),
     ] {
         trial.progress().await?;
-        assert_eq!(versions(&trial.cluster).await, [1, 1, 1]);
+        wait_for_version(&trial.cluster, version).await?;
         ensure!(trial.cluster.terminate(node).await?.success());
         trial.cluster.set_binary(node, binary);
         trial.restart_together(&[node]).await?;
@@ -156,13 +298,21 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     trial.progress().await?;
     let (_, mut cluster) = trial.finish().await?;
 
+    if version == NEWEST {
+        // The version was not raised, so a rollback stays possible.
+        return Ok(());
+    }
+
     let spare = cluster.start_spare().await?;
-    is_refused_as_too_old(&cluster, spare).await?;
+    is_refused_as_too_old(&cluster, spare, version).await?;
 
     // Too late for a rollback: the old binary refuses the data, and the new one still opens it.
     program::run(&cluster, &["cluster", "snapshot", &cluster.endpoint(0)])?.exits(0)?;
     cluster.set_binary(0, &old);
-    let refused = cluster.restart(0).await.expect_err("it cannot read version 2");
+    let refused = cluster
+        .restart(0)
+        .await
+        .expect_err("it cannot read the newest version");
     assert!(refused.to_string().contains("exit status: 11"), "{refused}");
     cluster.set_binary(0, &new);
     cluster.restart(0).await?;
@@ -203,23 +353,23 @@ async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Res
     run(&ack, 1, "STALE_LEASE")?;
     run("trace --dedup-id a", 0, "acked")?;
     run("publish jobs --count 100", 0, "100")?;
-    run("cluster transfer-leader", 0, "leads now")?;
+    run("cluster transfer-leader", 0, "lead")?;
     run("consume jobs --count 100", 0, "")?;
     run("queue show jobs --json", 0, r#""acked":101"#)?;
     run("queue delete jobs", 0, "jobs").map(drop)
 }
 
 fn released() -> Result<PathBuf> {
-    let path =
-        std::env::var_os("QUORATE_BIN_OLD").context("QUORATE_BIN_OLD must name the released binary")?;
+    let path = std::env::var_os("QUORATE_BIN_OLD").context("QUORATE_BIN_OLD must name a released binary")?;
     Ok(path.into())
 }
 
-async fn is_refused_as_too_old(cluster: &Cluster, spare: usize) -> Result<()> {
+async fn is_refused_as_too_old(cluster: &Cluster, spare: usize, version: u32) -> Result<()> {
     let address = format!("127.0.0.1:{}", cluster.ports(spare).peer);
     let told = program::run(cluster, &["cluster", "add", &address])?.exits(1)?;
     assert!(
-        told.error.contains("supports machine versions 1 to 1"),
+        told.error
+            .contains(&format!("supports machine versions 1 to {version}")),
         "{told:?}"
     );
     assert_eq!(cluster.status(cluster.leader().await?).await?.members.len(), 3);
