@@ -71,9 +71,10 @@ storage-long:
 faults ROUNDS="20":
     QUORATE_ROUNDS={{ROUNDS}} cargo test --workspace faults::
 
-# A rolling upgrade from the released binary, and its commands against this build
+# A rolling upgrade from each release, and its commands against this build
 upgrade:
-    QUORATE_BIN_OLD=$(.ci/released) cargo test --workspace released_binary -- --ignored
+    cargo test --workspace --no-run
+    for release in 7afcaf0 fff3a33; do QUORATE_BIN_OLD=$(.ci/released $release) cargo test --workspace released_binary -- --ignored || exit; done
 
 # Packages the client, the server and the crates that they need
 package:
