@@ -102,6 +102,12 @@ enum KindArg {
     Topic,
     /// Route to bindings that match the message's headers
     Headers,
+    /// Route to one binding by a hash of the routing key; a binding's key is its weight
+    #[value(name = "x-consistent-hash", alias = "consistent-hash")]
+    ConsistentHash,
+    /// Route to one binding: the hash of the routing key, modulo the number of bindings
+    #[value(name = "x-modulus-hash", alias = "modulus-hash")]
+    ModulusHash,
 }
 
 pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Failure> {
@@ -277,6 +283,8 @@ impl From<KindArg> for ExchangeKind {
             KindArg::Fanout => Self::Fanout,
             KindArg::Topic => Self::Topic,
             KindArg::Headers => Self::Headers,
+            KindArg::ConsistentHash => Self::ConsistentHash,
+            KindArg::ModulusHash => Self::ModulusHash,
         }
     }
 }

@@ -28,6 +28,11 @@ pub enum ExchangeKind {
     Topic,
     /// Routes to the bindings whose [`HeaderMatch`](crate::HeaderMatch) matches the message's headers.
     Headers,
+    /// Routes to one binding, by a hash of the routing key. The key of a binding is its weight, a positive integer.
+    /// When a binding is added or removed, only its share of the keys moves.
+    ConsistentHash,
+    /// Routes to one binding: the hash of the routing key, modulo the number of bindings.
+    ModulusHash,
 }
 
 /// Settings of an exchange.
@@ -300,9 +305,16 @@ impl DeleteExchange {
 }
 
 impl ExchangeKind {
-    const ALL: [Self; 4] = [Self::Direct, Self::Fanout, Self::Topic, Self::Headers];
+    const ALL: [Self; 6] = [
+        Self::Direct,
+        Self::Fanout,
+        Self::Topic,
+        Self::Headers,
+        Self::ConsistentHash,
+        Self::ModulusHash,
+    ];
 
-    /// Returns the name used on the command line: `direct`, `fanout`, `topic` or `headers`.
+    /// Returns the name used on the command line, such as `direct` or `x-consistent-hash`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -310,6 +322,8 @@ impl ExchangeKind {
             Self::Fanout => "fanout",
             Self::Topic => "topic",
             Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+            Self::ModulusHash => "x-modulus-hash",
         }
     }
 
@@ -319,6 +333,8 @@ impl ExchangeKind {
             Self::Fanout => v1::ExchangeKind::Fanout,
             Self::Topic => v1::ExchangeKind::Topic,
             Self::Headers => v1::ExchangeKind::Headers,
+            Self::ConsistentHash => v1::ExchangeKind::ConsistentHash,
+            Self::ModulusHash => v1::ExchangeKind::ModulusHash,
         }
     }
 }
@@ -336,7 +352,7 @@ impl FromStr for ExchangeKind {
         let mut kinds = Self::ALL.into_iter();
         kinds.find(|kind| kind.as_str() == name).ok_or_else(|| {
             Error::Invalid(format!(
-                "{name:?} is not an exchange kind; use direct, fanout, topic or headers"
+                "{name:?} is not an exchange kind; use direct, fanout, topic, headers, x-consistent-hash or x-modulus-hash"
             ))
         })
     }

@@ -26,7 +26,7 @@ pub struct Explanation {
 /// A condition that blocks delivery from a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacle {
-    /// `paused`, `empty`, `no-consumer`, `no-credit`, `groups-busy`, `delayed`,
+    /// `paused`, `empty`, `no-consumer`, `no-credit`, `isolation`, `groups-busy`, `delayed`,
     /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full` or
     /// `no-leader`.
     pub kind: String,

@@ -19,6 +19,7 @@ use crate::ids::{
 };
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::poison::Allowed;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 use crate::version::MachineVersion;
 
@@ -120,14 +121,14 @@ impl Broker {
     pub(crate) fn get(&mut self, session: SessionId, consumer: ConsumerId, name: &QueueName) -> Outcome {
         let node = self.sessions.get(session)?.head.node;
         let queue = self.queue_id(name)?;
-        if self.held(queue).head.settings.single_active_consumer {
+        if self.held(queue).head.settings.single_active_consumer && !self.allows_gets(queue) {
             return Err(Rejection::SingleActiveConsumer(name.clone()));
         }
         self.note_use(queue);
         let position = if self.held(queue).head.paused {
             None
         } else {
-            self.first_ready(queue)
+            self.first_ready(queue, Allowed::Anything)
         };
         let holder = LeasedBy::Consumer {
             session,
@@ -173,7 +174,7 @@ impl Broker {
             return answer.leased;
         }
         while answer.leased.len() < pull.count_max as usize
-            && let Some(position) = self.first_ready(queue)
+            && let Some(position) = self.first_ready(queue, Allowed::Anything)
             && self.fits(&answer, queue, position)
         {
             answer.push(self.grant(queue, position, holder, pull.lease));
@@ -196,13 +197,20 @@ impl Broker {
         let mut served = Vec::new();
         let mut shares: BTreeMap<(ClientId, u64), Answer> = BTreeMap::new();
         while let Some(recipient) = self.next_recipient(id) {
-            let Some(position) = self.first_ready(id) else {
+            let queue = self.held(id);
+            let position = if queue.may_isolate() {
+                let position = self.first_ready(id, self.allowed(queue, recipient));
+                // Messages that expired just now may have left a suspect first, or only suspects.
+                if self.next_recipient(id) != Some(recipient) {
+                    continue;
+                }
+                position
+            } else {
+                self.first_ready(id, Allowed::Anything)
+            };
+            let Some(position) = position else {
                 break;
             };
-            // Messages that expired just now may have left an isolated one first.
-            if !self.held(id).isolated.is_empty() && self.next_recipient(id) != Some(recipient) {
-                continue;
-            }
             match recipient {
                 Recipient::Consumer(session, consumer) => self.deliver(id, position, session, consumer),
                 Recipient::Waiter(client, sequence) => {
@@ -230,7 +238,7 @@ impl Broker {
         if queue.head.settings.single_active_consumer {
             return self.first_allowed(queue, self.active_recipient(id).into_iter());
         }
-        if queue.isolated.is_empty() {
+        if !queue.may_isolate() {
             return queue
                 .recipients
                 .first_key_value()
@@ -242,9 +250,9 @@ impl Broker {
     /// The first message that can be leased. Expired messages ahead of it are removed here if their deadline has not
     /// been processed yet. If they exceed the limit of one entry, nothing is leased until a later entry removes the
     /// rest.
-    fn first_ready(&mut self, queue: QueueId) -> Option<u64> {
+    fn first_ready(&mut self, queue: QueueId, allowed: Allowed) -> Option<u64> {
         loop {
-            let position = self.held(queue).next_ready()?;
+            let position = self.held(queue).next_within(allowed)?;
             if !self.record(queue, position).is_expired(self.now) {
                 return Some(position);
             }
@@ -269,7 +277,7 @@ impl Broker {
             .consumers
             .get_mut(&id)
             .expect("recipients are live consumers");
-        let lease = consumer.lease;
+        let (lease, may_isolate) = (consumer.lease, from.may_isolate());
         let has_credit = consumer.in_flight + 1 < consumer.credit;
         let goes_on = from.consumers.len() > limits::FEW_CONSUMERS
             && consumer.quantum.take(from.burst.add(self.index), has_credit);
@@ -284,6 +292,9 @@ impl Broker {
             node,
         };
         let leased = self.grant(queue, position, holder, lease);
+        if may_isolate {
+            self.follow_trial(queue, position, session, id);
+        }
         self.effects.push(Effect::Deliver {
             node,
             session,
@@ -398,6 +409,15 @@ impl Broker {
 }
 
 impl Queue {
+    /// The next message for a recipient.
+    pub(crate) fn next_within(&self, allowed: Allowed) -> Option<u64> {
+        match allowed {
+            Allowed::Anything => self.next_ready(),
+            Allowed::NoSuspects => self.next_unsuspected(),
+            Allowed::Nothing => None,
+        }
+    }
+
     /// The lease as its holder sees it.
     pub(crate) fn leased(&self, position: u64, record: &Record, lease: Lease) -> Leased {
         let attempt = record.attempt();

@@ -23,7 +23,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
 use crate::queue::{Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
-use crate::session::{ConsumerOptions, Sessions, check_credit};
+use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
 use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
 
@@ -168,6 +168,10 @@ impl Broker {
             outcomes.push(self.request(request, ordinal, content));
             self.assign_dirty_queues();
         }
+        let version = self.version;
+        if let Some(to) = self.upgrade.take() {
+            self.upgrade_to(to);
+        }
         self.drop_pending_deletes();
         self.events_before = self.events.len();
 
@@ -177,11 +181,16 @@ impl Broker {
             repeated: std::mem::take(&mut self.repeated),
             events: std::mem::take(&mut self.events),
         };
-        self.hash.update(self.version, &meta, &applied);
-        if let Some(to) = self.upgrade.take() {
-            self.version = self.version.max(to);
-        }
+        self.hash.update(version, &meta, &applied);
         applied
+    }
+
+    fn upgrade_to(&mut self, to: MachineVersion) {
+        self.version = self.version.max(to);
+        if self.version >= MachineVersion::V3 {
+            self.convert_isolated();
+            self.assign_dirty_queues();
+        }
     }
 
     /// The time of the next deadline. A time in the past means that the last entry could not process all that was due.
@@ -277,9 +286,18 @@ impl Broker {
                 if_empty,
                 if_unused,
             } => self.delete_queue(name, *if_empty, *if_unused),
+            Command::DeleteQueueIgnoringLeases {
+                name,
+                if_empty,
+                if_unused,
+            } => self.delete_queue_ignoring_leases(name, *if_empty, *if_unused),
             Command::Publish(publish) => {
                 let (first, contents) = contents.next(publish.messages.len());
                 self.publish(publish, first, contents)
+            }
+            Command::Offer(publish) => {
+                let (first, contents) = contents.next(publish.messages.len());
+                self.offer(publish, first, contents)
             }
             Command::Lease {
                 queue,
@@ -300,8 +318,16 @@ impl Broker {
                 session,
                 node,
                 incarnation,
-            } => self.attach_session(*session, *node, *incarnation),
-            Command::CloseSession { session, epoch } => self.close_session(*session, *epoch),
+            } => self.attach_session(*session, *node, *incarnation, true),
+            Command::AttachConnection {
+                session,
+                node,
+                incarnation,
+            } => self.attach_session(*session, *node, *incarnation, false),
+            Command::CloseSession { session, epoch } => self.close_session(*session, *epoch, Ending::Closed),
+            Command::InterruptSession { session, epoch } => {
+                self.close_session(*session, *epoch, Ending::Interrupted)
+            }
             Command::Consume {
                 session,
                 consumer,
@@ -366,7 +392,8 @@ impl Broker {
             Command::NodeDown { node, incarnation } => self.node_down(*node, *incarnation),
             Command::DetachSession { session, epoch } => self.detach_session(*session, *epoch),
             Command::NodeSilent { node, incarnation } => self.node_silent(*node, *incarnation),
-            Command::AbortSession { session, epoch } => self.abort_session(*session, *epoch),
+            Command::AbortSession { session, epoch } => self.close_session(*session, *epoch, Ending::Broken),
+            Command::NodeGone { node, incarnation } => self.node_gone(*node, *incarnation),
             Command::BeginLeadership => self.record_leadership(),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
@@ -379,6 +406,7 @@ impl Broker {
             }
             Command::UpdateExchange { name, settings } => self.update_exchange(name, settings),
             Command::DeleteExchange { name, if_unused } => self.delete_exchange(name, *if_unused),
+            Command::DeleteExchangeIfNoSource { name } => self.delete_exchange_if_no_source(name),
             Command::Bind(binding) => self.bind(binding),
             Command::Unbind(binding) => self.unbind(binding),
             Command::Transact {
@@ -428,7 +456,9 @@ impl Broker {
             match self.deadlines.due(self.now) {
                 Some(Due::Message { queue, position }) => self.message_due(queue, position),
                 Some(Due::Waiter { client, sequence }) => self.answer(client, sequence, Vec::new()),
-                Some(Due::Orphan { session }) => self.end_session(session),
+                Some(Due::Orphan { session }) => self.end_session(session, Ending::Interrupted),
+                Some(Due::Suspects { queue }) => self.end_suspects_wait(queue),
+                Some(Due::Trial { session, consumer }) => self.end_trial(session, consumer),
                 Some(Due::Queue { queue }) => {
                     self.remove_queue(queue);
                 }

@@ -141,6 +141,13 @@ pub enum Obstacle {
         /// Leases that they hold.
         in_flight: u64,
     },
+    /// Consumers have credit, but ready messages wait because messages that may crash them are isolated.
+    Isolation {
+        /// Ready messages.
+        ready: u64,
+        /// When isolation next lets a consumer take more. None: when one has settled its messages.
+        until: Option<Timestamp>,
+    },
     /// Ready messages wait for others of their groups.
     GroupsBusy {
         /// Groups that have a ready message and are at their concurrency limit.

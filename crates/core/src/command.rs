@@ -10,8 +10,13 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
     Timestamp, Token, VhostName,
 };
-pub use crate::settings::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
+pub use crate::settings::{
+    DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
+};
 use crate::version::MachineVersion;
+
+/// The name of a vhost's exchange that routes by queue name.
+pub const DEFAULT_EXCHANGE: &str = "amq.default";
 
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -278,16 +283,66 @@ pub enum Command {
     },
     /// Changes users, permissions, tokens, quotas or their enforcement.
     ChangeAccess(Box<AccessChange>),
+    /// Like `Publish`, but each queue takes or refuses the messages by itself. If some refuse, the reply is
+    /// [`Overflowed`](crate::outcome::Reply::Overflowed). Messages for a missing queue are unroutable messages of the
+    /// [default exchange](DEFAULT_EXCHANGE).
+    Offer(Publish),
+    /// Like `AttachSession`, for a session that no client can resume. It ends as soon as its node's process is gone.
+    AttachConnection {
+        /// The session.
+        session: SessionId,
+        /// The node that holds its connection.
+        node: NodeId,
+        /// Of that node.
+        incarnation: Incarnation,
+    },
+    /// Like `CloseSession`, when the broker and not the client ends the session. No durable queue is deleted for it.
+    InterruptSession {
+        /// The session.
+        session: SessionId,
+        /// From the outcome of the attach.
+        epoch: u64,
+    },
+    /// A node's process has ended. Its sessions that cannot be resumed end at once, and the others are detached.
+    NodeGone {
+        /// The node.
+        node: NodeId,
+        /// The incarnation that ended.
+        incarnation: Incarnation,
+    },
+    /// Like `DeleteQueue`, but leased messages do not count, neither for `if_empty` nor in the reply.
+    DeleteQueueIgnoringLeases {
+        /// Its name.
+        name: QueueName,
+        /// Refuse if it holds messages that are not leased.
+        if_empty: bool,
+        /// Refuse if it has consumers.
+        if_unused: bool,
+    },
+    /// Like `DeleteExchange` with `if_unused`, but bindings to the exchange do not count.
+    DeleteExchangeIfNoSource {
+        /// Its name.
+        name: ExchangeName,
+    },
 }
 
 impl Command {
     /// How many contents of the batch belong to it.
     #[must_use]
     pub fn contents(&self) -> usize {
+        self.publishes()
+            .iter()
+            .map(|publish| publish.messages.len())
+            .sum()
+    }
+
+    /// Its publishes, in the order of their contents.
+    #[must_use]
+    pub fn publishes(&self) -> &[Publish] {
         match self {
-            Self::Publish(publish) => publish.messages.len(),
-            Self::Transact { publishes, .. } => publishes.iter().map(|publish| publish.messages.len()).sum(),
-            _ => 0,
+            Self::Publish(publish) | Self::Offer(publish) => std::slice::from_ref(publish),
+            Self::Transact { publishes, .. } => publishes,
+            _ => &[],
         }
     }
 }
@@ -393,6 +448,11 @@ pub enum ExchangeKind {
     Topic,
     /// To bindings whose header match fits.
     Headers,
+    /// To one binding, by a hash of the routing key or of the `hash_header`. A binding's key is its weight. When
+    /// bindings change, only the keys of those bindings move.
+    ConsistentHash,
+    /// To one binding: the hash of the routing key, modulo the number of bindings.
+    ModulusHash,
 }
 
 /// From an exchange to a queue or an exchange. Two that differ in any part are

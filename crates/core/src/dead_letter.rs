@@ -25,7 +25,7 @@ use crate::command::Settings;
 use crate::deadlines::Due;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::Change;
-use crate::exchange::{ExchangeId, Flow, Headers, Keys, NO_HEADERS, Routed};
+use crate::exchange::{ExchangeId, Flow, Headers, Keys, Routed};
 use crate::ids::{Millis, QueueId, QueueName, Timestamp};
 use crate::limits::{BACKLOG_RETRY, COPIES_PER_ENTRY, DEATHS_MAX, DISPLACEMENTS_MAX, PASSED_OVER_MAX};
 use crate::outcome::RemovalReason;
@@ -121,7 +121,7 @@ impl Broker {
         evictions: &Evictions,
     ) -> Result<DeadLetterRoute, Blocked> {
         let mut routed = Routed::default();
-        let found = self.route_letter(queue, self.record(queue, position), &mut routed);
+        let found = self.route_letter(queue, self.record(queue, position), reason, &mut routed);
         if self.version > MachineVersion::V1 {
             self.copies += routed.steps / STEPS_PER_COPY;
         }
@@ -160,7 +160,13 @@ impl Broker {
 
     /// The queues to which dead letters of a queue go, whether or not they can take
     /// this one; none if no target is set.
-    fn route_letter(&self, queue: QueueId, letter: &Record, routed: &mut Routed) -> Result<(), Blocked> {
+    fn route_letter(
+        &self,
+        queue: QueueId,
+        letter: &Record,
+        reason: DeadReason,
+        routed: &mut Routed,
+    ) -> Result<(), Blocked> {
         let queue = self.held(queue);
         if let Some(name) = &queue.head.settings.dead_letter_queue {
             let target = self.names.get(name).ok_or(Blocked::NoTarget { for_all: true })?;
@@ -176,9 +182,7 @@ impl Broker {
                 .ok_or(Blocked::NoTarget { for_all: true })?;
 
             let headers = Headers {
-                values: letter
-                    .routing_info()
-                    .map_or(&NO_HEADERS, |routing_info| &routing_info.headers),
+                values: &self.letter_headers(letter, &queue.head.name, reason),
                 shortened: self.version > MachineVersion::V1,
             };
             self.route(*exchange, queue.letter_keys(letter), headers, routed);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::exchange::ExchangeId;
-use crate::ids::{ClientId, QueueId, SessionId, Timestamp};
+use crate::ids::{ClientId, ConsumerId, QueueId, SessionId, Timestamp};
 use crate::positions::Positions;
 
 /// The kinds of deadline.
@@ -24,6 +24,13 @@ pub(crate) enum Due {
     ExchangeWindow { exchange: ExchangeId },
     /// A queue is [deleted automatically](crate::lifetime).
     Queue { queue: QueueId },
+    /// A queue's [suspects](crate::poison) stop waiting for an idle consumer.
+    Suspects { queue: QueueId },
+    /// A consumer's [trial](crate::poison) ends.
+    Trial {
+        session: SessionId,
+        consumer: ConsumerId,
+    },
 }
 
 /// An index: rebuilt on restore, equal to what was there before.

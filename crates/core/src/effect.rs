@@ -125,6 +125,17 @@ impl DeadReason {
         Self::DroppedByLimit,
     ];
 
+    /// As RabbitMQ's dead-letter headers spell it.
+    #[must_use]
+    pub fn header_value(self) -> &'static str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::DeliveriesMax => "delivery_limit",
+            Self::Expired => "expired",
+            Self::DroppedByLimit => "maxlen",
+        }
+    }
+
     /// As the public API spells it.
     #[must_use]
     pub fn name(self) -> &'static str {

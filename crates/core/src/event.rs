@@ -15,7 +15,7 @@ use crate::outcome::{MessageState, RemovalReason};
 pub struct Event {
     /// The message.
     pub message: MessageId,
-    /// Where.
+    /// Where. For an [unroutable](Change::Unroutable) message, the id and the name are those of its exchange.
     pub queue: QueueId,
     /// Name of that queue.
     pub queue_name: QueueName,
@@ -32,6 +32,13 @@ pub enum Change {
         exchange: Option<ExchangeName>,
         /// Not ready before this.
         delayed_until: Option<Timestamp>,
+        /// Empty if it has none.
+        dedup_id: String,
+    },
+    /// It was published, reached no queue, and was dropped.
+    Unroutable {
+        /// As it was published.
+        routing_key: String,
         /// Empty if it has none.
         dedup_id: String,
     },
@@ -144,6 +151,7 @@ impl Change {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Published { .. } => "published",
+            Self::Unroutable { .. } => "unroutable",
             Self::Arrived { .. } => "arrived",
             Self::Duplicate { .. } => "duplicate",
             Self::Due => "due",

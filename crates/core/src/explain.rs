@@ -3,7 +3,7 @@
 use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::ids::{QueueId, QueueName, Timestamp};
-use crate::queue::{Lease, Queue, State, Tally};
+use crate::queue::{Lease, Queue, Recipient, State, Tally};
 
 impl Broker {
     /// The obstacles that keep a queue's messages from being delivered; empty if there are none. None if there is no
@@ -41,15 +41,20 @@ impl Broker {
         let (consumers, in_flight) = in_flight.fold((0, 0), |(count, sum), leases| {
             (count + 1, sum + u64::from(leases))
         });
-        match (
-            self.first_allowed(queue, queue.recipients.values().copied())
-                .is_none(),
-            consumers,
-        ) {
-            (false, _) => None,
+        match (queue.recipients.is_empty(), consumers) {
+            (false, _) => self.isolation(queue, &Vec::from_iter(queue.recipients.values().copied())),
             (true, 0) => Some(Obstacle::NoConsumer { ready }),
             (true, _) => Some(Obstacle::NoCredit { consumers, in_flight }),
         }
+    }
+
+    /// The obstacle if isolation keeps all these recipients from a message.
+    fn isolation(&self, queue: &Queue, recipients: &[Recipient]) -> Option<Obstacle> {
+        let is_withheld = self.first_allowed(queue, recipients.iter().copied()).is_none();
+        (is_withheld && queue.next_ready().is_some()).then(|| Obstacle::Isolation {
+            ready: queue.tallies.ready.count,
+            until: self.isolation_end(queue, recipients),
+        })
     }
 
     fn active_cannot(&self, id: QueueId, ready: u64) -> Option<Obstacle> {
@@ -58,7 +63,7 @@ impl Broker {
         };
         let foreign = self.foreign_leases(id);
         let active = &self.sessions.by_id[&session].consumers[&consumer];
-        if foreign > 0 {
+        if self.awaits_foreign_leases(id) {
             let own = |lease: &Lease| lease.is_held_by(session, consumer);
             let ends = self.held(id).leases().filter(|lease| !own(lease));
             let until = ends.map(|lease| lease.until).max()?;
@@ -67,12 +72,13 @@ impl Broker {
                 until,
             });
         }
-        self.first_allowed(self.held(id), self.active_recipient(id).into_iter())
-            .is_none()
-            .then(|| Obstacle::NoCredit {
+        match self.active_recipient(id) {
+            Some(recipient) => self.isolation(self.held(id), &[recipient]),
+            None => Some(Obstacle::NoCredit {
                 consumers: 1,
                 in_flight: u64::from(active.in_flight),
-            })
+            }),
+        }
     }
 }
 
@@ -117,7 +123,7 @@ impl Queue {
     }
 
     /// The current leases, by the number of their grant.
-    fn leases(&self) -> impl Iterator<Item = Lease> + '_ {
+    pub(crate) fn leases(&self) -> impl Iterator<Item = Lease> + '_ {
         let records = self
             .order
             .leased

@@ -1,14 +1,19 @@
 //! A message's dead-letter history: where it was dead-lettered and how it was routed since. Kept by queues with
 //! `dead_letter_history`.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
-use crate::command::Settings;
+use crate::command::{DEFAULT_EXCHANGE, Settings};
 use crate::effect::DeadReason;
+use crate::exchange::NO_HEADERS;
 use crate::ids::{ExchangeName, QueueName, Timestamp, Token};
 use crate::limits::DEATHS_MAX;
 use crate::queue::Record;
+use crate::version::MachineVersion;
 
 /// Persisted in snapshots, apart from its record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +74,46 @@ impl Broker {
             is_durable: !settings.transient && settings.owner.is_none(),
             history: record.history().cloned(),
         })
+    }
+
+    /// The headers by which a message is routed when it leaves a queue as a dead letter: its own, and the
+    /// `x-first-death-*` and `x-last-death-*` that an AMQP consumer will see.
+    pub(crate) fn letter_headers<'a>(
+        &self,
+        letter: &'a Record,
+        queue: &QueueName,
+        reason: DeadReason,
+    ) -> Cow<'a, BTreeMap<String, String>> {
+        let own = letter.routing_info().map_or(&NO_HEADERS, |info| &info.headers);
+        let is_wanted = || self.routes_by_header("x-first-death-") || self.routes_by_header("x-last-death-");
+        if self.version < MachineVersion::V3 || !is_wanted() {
+            return Cow::Borrowed(own);
+        }
+        let mut headers = own.clone();
+        let published_to = letter.extra.as_ref().and_then(|extra| extra.exchange.as_ref());
+        let mut describe = |which, (queue, reason, route): (&QueueName, DeadReason, Option<&Route>)| {
+            let exchange = route.and_then(|route| route.exchange.as_ref()).or(published_to);
+            let exchange = exchange
+                .map(ExchangeName::as_str)
+                .filter(|name| *name != DEFAULT_EXCHANGE);
+            let values = [
+                ("queue", queue.as_str()),
+                ("reason", reason.header_value()),
+                ("exchange", exchange.unwrap_or_default()),
+            ];
+            headers.extend(values.map(|(name, value)| (format!("x-{which}-death-{name}"), value.to_owned())));
+        };
+        let last = (queue, reason, letter.history().map(|history| &history.route));
+        describe("last", last);
+        // A client that publishes a dead letter again keeps its first death.
+        if !own.contains_key("x-first-death-queue") {
+            let first = letter.history().and_then(|history| history.deaths.first());
+            describe(
+                "first",
+                first.map_or(last, |death| (&death.queue, death.reason, Some(&death.route))),
+            );
+        }
+        Cow::Owned(headers)
     }
 }
 

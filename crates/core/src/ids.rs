@@ -102,6 +102,8 @@ pub enum ParseError {
 }
 
 impl ConsumerId {
+    /// The id for the leases of [`Get`](crate::command::Command::Get). No consumer has it.
+    pub const GET: Self = Self(0);
     /// The consumers of a session whose ids have the same upper 16 bits can share a credit.
     #[must_use]
     pub fn in_group(group: u16, number: u16) -> Self {

@@ -10,6 +10,7 @@ use crate::contents::SharedContents;
 use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
+use crate::poison::Period;
 use crate::positions::Positions;
 use crate::queue::{Head, Holder, Lease, Lookup, Queue, Recipient, Record, State, Tallies, Tally, Turn};
 
@@ -165,6 +166,9 @@ impl Checker<'_> {
         self.ensure(isolated.all(|record| record.is_some_and(is_live)), || {
             format!("queue {name}: an isolated message is dead or gone")
         });
+        if let Some(at) = queue.suspects_wait.and_then(Period::end) {
+            self.deadlines.push((at, Due::Suspects { queue: id }));
+        }
         self.check_backlog(id, queue);
         self.check_recipients(id, queue);
         self.check_assigned(id, queue);
@@ -244,11 +248,10 @@ impl Checker<'_> {
 
     /// Invariant 5.
     fn check_assigned(&mut self, id: QueueId, queue: &Queue) {
-        let next = queue
-            .next_ready()
-            .and_then(|position| queue.records.get(position));
-        let waits = next.is_some_and(|record| !record.is_expired(self.broker.now));
-        let assigned = !waits || self.broker.next_recipient(id).is_none();
+        let recipient = self.broker.next_recipient(id);
+        let next = recipient.and_then(|recipient| queue.next_within(self.broker.allowed(queue, recipient)));
+        let next = next.and_then(|position| queue.records.get(position));
+        let assigned = next.is_none_or(|record| record.is_expired(self.broker.now));
         self.ensure(assigned, || {
             let name = &queue.head.name;
             format!("queue {name}: a ready message and a recipient were not brought together")
@@ -405,6 +408,10 @@ impl Checker<'_> {
                 format!("session {}: its leases are not those of the messages", id.0)
             });
             for (consumer_id, consumer) in &session.consumers {
+                if let Some(at) = consumer.trial.and_then(|trial| trial.period.end()) {
+                    let (session, consumer) = (*id, *consumer_id);
+                    self.deadlines.push((at, Due::Trial { session, consumer }));
+                }
                 let in_flight = held.count_of((*consumer_id, consumer.queue));
                 self.ensure(consumer.in_flight as usize == in_flight, || {
                     format!(

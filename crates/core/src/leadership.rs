@@ -49,6 +49,7 @@ impl Broker {
         if outage == Millis(0) {
             return;
         }
+        self.restart_idle_times(self.now.after(outage));
         let leases: Vec<_> = self
             .queues
             .iter()

@@ -62,8 +62,8 @@
 //! 3. Every timed transition has exactly one deadline, and there are no other deadlines.
 //! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
 //!    holds in its queue. A grant never raises that count above its credit.
-//! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, a message
-//!    ahead of it waits for isolated delivery, or more messages ahead of it have expired than one entry may remove.
+//! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, isolation
+//!    withholds it, or more messages ahead of it have expired than one entry may remove.
 //! 6. A session that is not orphaned belongs to the current incarnation of its node.
 //! 7. The requests recorded as waiting are exactly the waiting lease requests. No recorded request refers to a future
 //!    entry.

@@ -148,6 +148,7 @@ impl Broker {
         self.count_bytes(id, Tally::of(&record).bytes.cast_signed());
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);
+        record.clear_suspicion();
         let position = queue.append(record);
         self.index_record(id, position);
         position
@@ -196,6 +197,11 @@ impl Broker {
             }
             State::Dead { backlog, .. } => {
                 queue.isolated.remove(&position);
+                queue
+                    .records
+                    .get_mut(position)
+                    .expect("the caller saw it")
+                    .clear_suspicion();
                 if backlog {
                     queue.backlog.insert(position);
                     self.follow_backlog(id);

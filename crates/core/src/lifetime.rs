@@ -4,10 +4,15 @@
 //! - An `auto_delete` queue is deleted by the entry after the one in which its last consumer left.
 //! - A queue with an `idle_ttl` is deleted when it has had no consumer, declare, update or lease for that long.
 //! - An `auto_delete` exchange is deleted when the last binding from it is removed.
+//!
+//! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
+//! `auto_delete`, and idle times start again with each leadership.
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{Millis, QueueId, Timestamp};
+use crate::session::Ending;
+use crate::version::MachineVersion;
 
 impl Broker {
     /// A client has used a queue, so its idle time starts again.
@@ -18,13 +23,31 @@ impl Broker {
         self.set_expiry(id, is_idle.then(|| self.now.after(idle_ttl)));
     }
 
-    pub(crate) fn last_consumer_left(&mut self, id: QueueId) {
+    pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {
+        let is_outage = ending == Ending::Interrupted && self.version >= MachineVersion::V3;
         let head = &mut self.held_mut(id).head;
         head.has_exclusive_consumer = false;
-        if head.settings.auto_delete {
+        if head.settings.auto_delete && (head.settings.transient || !is_outage) {
             self.set_expiry(id, Some(self.now));
         } else {
             self.note_use(id);
+        }
+    }
+
+    /// Starts the idle time of every queue again at the end of an outage. Runs before cluster time passes the outage.
+    pub(crate) fn restart_idle_times(&mut self, from: Timestamp) {
+        if self.version < MachineVersion::V3 {
+            return;
+        }
+        let idle = self
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.head.expires_at > Some(self.now));
+        let idle: Vec<_> = idle
+            .map(|(id, queue)| (*id, queue.head.settings.idle_ttl))
+            .collect();
+        for (id, idle_ttl) in idle {
+            self.set_expiry(id, Some(from.after(idle_ttl)));
         }
     }
 

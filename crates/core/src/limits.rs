@@ -32,6 +32,9 @@ pub const PUBLISH_MESSAGES_MAX: usize = 4_096;
 /// Most bytes of one content: a body of 16 MiB, headers of 64 KiB, and 4 KiB
 /// for how the two are framed.
 pub const CONTENT_BYTES_MAX: u32 = 16 * 1024 * 1024 + 64 * 1024 + 4 * 1024;
+/// From machine version 3 on: most bytes of the headers of one message as text, and the bytes that a content may have
+/// beyond [`CONTENT_BYTES_MAX`]. It holds a 128 KiB frame of AMQP properties together with their text.
+pub const LARGE_HEADER_BYTES_MAX: u32 = 640 * 1024;
 /// Highest configurable number of ids in a deduplication window.
 pub const DEDUP_COUNT_MAX: u32 = 1_000_000;
 /// A fully expired deduplication window is cleared at the next multiple of this in cluster time.
@@ -149,9 +152,18 @@ pub const KEPT_HEADER_BYTES_MAX: usize = 2 * 1024;
 pub const KEPT_HEADER_OVERHEAD: usize = 48;
 /// A kept header value longer than this many bytes is replaced by its digest.
 pub const KEPT_VALUE_BYTES_MAX: usize = 64;
-/// A message whose consumer's connection breaks is delivered alone once it has failed this often, or has one attempt
-/// left.
+/// A message whose consumer's connection breaks is isolated once it has failed this often, or has one attempt left.
 pub const FAILURES_BEFORE_ISOLATION: u32 = 2;
+/// How long a suspect waits for an idle consumer, and how long a consumer gets nothing beside a suspect. Most crashes
+/// come sooner, and a worker that holds messages for hours is not held up for longer.
+pub const ISOLATION: Millis = Millis(3_000);
+/// A suspect on its last attempt dies with this many breaks in which it was its consumer's oldest suspect. After the
+/// first, the other suspects go ahead of it, so a message that crashes its consumer at once is found before the second.
+pub const STRIKES_MAX: u8 = 2;
+/// In a queue with two priorities, this priority and higher ones are high.
+pub const HIGH_PRIORITY_MIN: u8 = 5;
+/// In such a queue, one delivery in this many goes to the oldest message, whatever its priority.
+pub const OLDEST_EVERY: u64 = 3;
 /// How many starts of leaderships the state remembers.
 pub const LEADERSHIPS_KEPT: usize = 64;
 /// Most requests in one entry.

@@ -64,6 +64,8 @@ pub enum Reply {
         /// Of a redrive: the queues that hold the redriven messages, each once, in the order of their ids.
         queues: Vec<QueueName>,
     },
+    /// Of Offer: at least one queue was full. The others took the messages.
+    Overflowed(Published),
 }
 
 /// Messages were accepted: they have the id `first`, and the `count - 1` numbers

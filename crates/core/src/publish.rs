@@ -4,18 +4,21 @@
 //! it, or rejects the publish. Executing a plan cannot fail, provided that nothing happens in between except other
 //! plans that share its reservations ([`Reservations`]). Several publishes can therefore be planned together before any
 //! of them is executed.
+//!
+//! A publish is refused if one of its queues is full. An *offer* goes to the other queues all the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::capacity::{Evictions, Reservations};
-use crate::command::{NewMessage, Publish, RoutingFields, Target};
+use crate::command::{DEFAULT_EXCHANGE, NewMessage, Publish, RoutingFields, Target};
 use crate::dead_letter::RoutingInfo;
 use crate::dedup::DedupHits;
-use crate::event::Change;
+use crate::effect::DeadReason;
+use crate::event::{Change, Event};
 use crate::exchange::{ExchangeId, Flow, NO_HEADERS, Routed, check_header_bytes, check_routing_key};
-use crate::ids::{ExchangeName, MessageId, QueueId, Timestamp};
+use crate::ids::{ExchangeName, MessageId, QueueId, QueueName, Timestamp};
 use crate::limits;
 use crate::outcome::{Duplicate, Outcome, Published, Rejection, Reply};
 use crate::queue::{Extra, Record, State, Tally, check_label, check_span, invalid};
@@ -42,6 +45,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) duplicates: Vec<Duplicate>,
     /// The deduplication results.
     pub(crate) dedup_hits: DedupHits,
+    /// The full queues, which dead-letter these messages at once.
+    overflowing: BTreeSet<QueueId>,
 }
 
 /// Where the messages of a plan go.
@@ -60,6 +65,8 @@ struct Copies {
     counts: Vec<u32>,
     /// Of those that are kept.
     routing_infos: BTreeMap<u32, Arc<RoutingInfo>>,
+    /// Those that entered a full queue.
+    overflowed: Vec<(QueueId, u64)>,
 }
 
 impl Broker {
@@ -67,16 +74,85 @@ impl Broker {
     pub(crate) fn publish(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
         self.measure_quotas();
         let plan = self.plan_publish(publish, first, contents, &mut Reservations::default())?;
+        Ok(Reply::Published(self.carry_out_alone(&plan)))
+    }
+
+    /// See [`Command::Offer`](crate::command::Command::Offer).
+    pub(crate) fn offer(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
+        match self.publish(publish, first, contents) {
+            Err(full @ Rejection::QueueFull { .. }) => {
+                self.publish_beside_full_queues(publish, first, contents, full)
+            }
+            Err(Rejection::QueueNotFound(queue)) => {
+                let exchange = ExchangeName::join(queue.vhost(), DEFAULT_EXCHANGE).ok();
+                let name = exchange.filter(|name| self.exchanges.names.contains_key(name));
+                let name = name.ok_or(Rejection::QueueNotFound(queue))?;
+                let (target, messages) = (
+                    Target::Exchange {
+                        name,
+                        mandatory: false,
+                    },
+                    publish.messages.clone(),
+                );
+                self.publish(&Publish { target, messages }, first, contents)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Publishes to the queues that have capacity, and through the dead-letter targets of the others that ask for it.
+    /// If there are none of either, the result is `full`.
+    fn publish_beside_full_queues(
+        &mut self,
+        publish: &Publish,
+        first: u32,
+        contents: &[u32],
+        full: Rejection,
+    ) -> Outcome {
+        let reservations = &mut Reservations::default();
+        let mut plan = self.route_publish(publish, first, contents, reservations)?;
+        let is_full =
+            |(queue, more): &(QueueId, Tally)| self.check_capacity(*queue, *more, reservations).is_err();
+        let (dead_lettering, refusing): (BTreeSet<_>, BTreeSet<_>) = (plan.needs().filter(is_full))
+            .map(|(queue, _)| queue)
+            .partition(|queue| self.held(*queue).head.settings.dead_letter_overflow);
+        // An exchange that remembered the id would drop the publisher's retry.
+        if plan.needs().count() == refusing.len() || plan.dedup_hits.exchange.is_some() {
+            return Err(full);
+        }
+        if let Routes::Many(routes) = &mut plan.routes {
+            routes.retain(|(queue, _)| !refusing.contains(queue));
+        }
+        self.check_byte_quotas(plan.needs(), reservations)?;
+        plan.overflowing = dead_lettering;
+        Ok(Reply::Overflowed(self.carry_out_alone(&plan)))
+    }
+
+    fn carry_out_alone(&mut self, plan: &Plan<'_>) -> Published {
         let mut evictions = Evictions::default();
         if let Routes::Many(_) = plan.routes {
             evictions.reserved = plan.needs().collect();
         }
-        let published = self.carry_out(&plan, &mut evictions);
-        Ok(Reply::Published(published))
+        self.carry_out(plan, &mut evictions)
     }
 
     /// Plans a publish on top of the reservations in `reservations`.
     pub(crate) fn plan_publish<'a>(
+        &self,
+        publish: &'a Publish,
+        first: u32,
+        contents: &'a [u32],
+        reservations: &mut Reservations,
+    ) -> Result<Plan<'a>, Rejection> {
+        let plan = self.route_publish(publish, first, contents, reservations)?;
+        plan.needs()
+            .try_for_each(|(queue, more)| self.check_capacity(queue, more, reservations))?;
+        self.check_byte_quotas(plan.needs(), reservations)?;
+        Ok(plan)
+    }
+
+    /// The plan of a publish without its duplicates, before capacity is checked.
+    fn route_publish<'a>(
         &self,
         publish: &'a Publish,
         first: u32,
@@ -95,6 +171,7 @@ impl Broker {
             flows: BTreeMap::new(),
             duplicates: Vec::new(),
             dedup_hits: DedupHits::default(),
+            overflowing: BTreeSet::new(),
         };
         match &publish.target {
             Target::Queue(name) => plan.routes = Routes::One(self.queue_id(name)?),
@@ -104,11 +181,7 @@ impl Broker {
                 self.route_all(&mut plan, name, false)?;
             }
         }
-        // Duplicates need no capacity.
         self.deduplicate(&mut plan, &mut reservations.pending_ids);
-        plan.needs()
-            .try_for_each(|(queue, more)| self.check_capacity(queue, more, reservations))?;
-        self.check_byte_quotas(plan.needs(), reservations)?;
         Ok(plan)
     }
 
@@ -153,21 +226,55 @@ impl Broker {
 
     /// Executes a plan. `evictions` has the capacity reserved for this and any other pending plans.
     pub(crate) fn carry_out(&mut self, plan: &Plan<'_>, evictions: &mut Evictions) -> Published {
+        let mut copies = Copies::default();
         match &plan.routes {
-            Routes::One(queue) => {
-                self.enter(plan, *queue, plan.taken(), &mut Copies::default(), evictions);
-            }
+            Routes::One(queue) => self.enter(plan, *queue, plan.taken(), &mut copies, evictions),
             Routes::Many(routes) => {
-                let mut copies = Copies::of(plan, routes);
+                copies = Copies::of(plan, routes);
                 for routes in by_queue(routes) {
                     let places = routes.iter().map(|(_, place)| *place);
                     self.enter(plan, routes[0].0, places, &mut copies, evictions);
                 }
             }
         }
+        // Only now, because a copy that is dropped before the others are counted would take their content along.
+        for (queue, position) in copies.overflowed {
+            if self
+                .held(queue)
+                .records
+                .get(position)
+                .is_some_and(|record| !matches!(record.state, State::Dead { .. }))
+            {
+                self.dead_letter(queue, position, DeadReason::DroppedByLimit, evictions);
+            }
+        }
         self.count_flows(&plan.flows);
         self.record_dedup_hits(plan);
+        if !plan.unroutable.is_empty() && self.version >= MachineVersion::V3 {
+            self.tell_unroutable(plan);
+        }
         plan.published(self.index)
+    }
+
+    fn tell_unroutable(&mut self, plan: &Plan<'_>) {
+        let exchange = plan.exchange.expect("only an exchange leaves messages unrouted");
+        let queue = QueueId(self.exchanges.names[exchange].0);
+        let queue_name = QueueName::join(exchange.vhost(), exchange.as_str()).expect("names have one syntax");
+        for place in &plan.unroutable {
+            let fields = plan.messages[*place as usize].routing_fields.as_deref();
+            let (routing_key, dedup_id) = fields.map_or_else(Default::default, |fields| {
+                (fields.routing_key.clone(), fields.dedup_id.clone())
+            });
+            self.events.push(Event {
+                message: plan.id(self.index, *place),
+                queue,
+                queue_name: queue_name.clone(),
+                change: Change::Unroutable {
+                    routing_key,
+                    dedup_id,
+                },
+            });
+        }
     }
 
     /// Messages enter a queue by a publish.
@@ -183,7 +290,10 @@ impl Broker {
         if more.count == 0 {
             return;
         }
-        self.evict_to_fit(queue, more, evictions);
+        let overflows = plan.overflowing.contains(&queue);
+        if !overflows {
+            self.evict_to_fit(queue, more, evictions);
+        }
         evictions.release(queue, more);
         self.count_for_quotas(queue, more.bytes);
         let addressed = self.held(queue).head.settings.dead_letter_exchange.is_some();
@@ -191,6 +301,9 @@ impl Broker {
             let mut record = self.new_record(queue, plan, place);
             if addressed && let Some(routing_info) = copies.routing_info(self, plan, place) {
                 record.extra_mut().routing_info = Some(routing_info);
+                if self.version >= MachineVersion::V3 {
+                    record.extra_mut().exchange = plan.exchange.cloned();
+                }
             }
             if addressed && !plan.extra_keys.is_empty() {
                 record.history_mut().extra_keys = plan.extra_keys.to_vec();
@@ -199,7 +312,10 @@ impl Broker {
                 record.shared = true;
                 self.shared.count(&record);
             }
-            self.remember_in_queue(queue, &record);
+            let message = &plan.messages[place as usize];
+            if !overflows {
+                self.remember_in_queue(queue, &record, message);
+            }
             let published = Change::Published {
                 exchange: plan.exchange.cloned(),
                 delayed_until: match record.state {
@@ -209,7 +325,10 @@ impl Broker {
                 dedup_id: record.dedup_id().map(ToString::to_string).unwrap_or_default(),
             };
             self.tell(queue, record.id, published);
-            self.insert(queue, record, plan.messages[place as usize].group());
+            let position = self.insert(queue, record, message.group());
+            if overflows {
+                copies.overflowed.push((queue, position));
+            }
         }
     }
 
@@ -248,6 +367,13 @@ impl Broker {
             let problem = format!("{count}, with {} contents", contents.len());
             return Err(invalid("messages", problem));
         }
+        let (header_bytes_max, content_bytes_max) = match self.version {
+            MachineVersion::V1 | MachineVersion::V2 => (limits::HEADER_BYTES_MAX, limits::CONTENT_BYTES_MAX),
+            _ => (
+                limits::LARGE_HEADER_BYTES_MAX as usize,
+                limits::CONTENT_BYTES_MAX + limits::LARGE_HEADER_BYTES_MAX,
+            ),
+        };
         for message in messages {
             if message.priority > limits::PRIORITY_MAX && self.version == MachineVersion::V1 {
                 let problem = format!("0 to {}, not {}", limits::PRIORITY_MAX, message.priority);
@@ -259,12 +385,11 @@ impl Broker {
             message
                 .routing_fields
                 .as_deref()
-                .map_or(Ok(()), check_routing_fields)?;
+                .map_or(Ok(()), |fields| check_routing_fields(fields, header_bytes_max))?;
             self.check_deliver_at(message.deliver_at)?;
         }
-        if let Some(bytes) = contents.iter().find(|bytes| **bytes > limits::CONTENT_BYTES_MAX) {
-            let max = limits::CONTENT_BYTES_MAX;
-            let problem = format!("at most {max} bytes in one message, not {bytes}");
+        if let Some(bytes) = contents.iter().find(|bytes| **bytes > content_bytes_max) {
+            let problem = format!("at most {content_bytes_max} bytes in one message, not {bytes}");
             return Err(invalid("messages", problem));
         }
         Ok(())
@@ -283,11 +408,14 @@ fn check_extra_keys(keys: &[String]) -> Result<(), Rejection> {
         .try_for_each(|key| check_routing_key("routing_key", key))
 }
 
-fn check_routing_fields(routing_fields: &RoutingFields) -> Result<(), Rejection> {
+fn check_routing_fields(routing_fields: &RoutingFields, header_bytes_max: usize) -> Result<(), Rejection> {
     check_label("dedup_id", &routing_fields.dedup_id)?;
     check_routing_key("routing_key", &routing_fields.routing_key)?;
     let headers = routing_fields.headers.iter();
-    check_header_bytes(headers.map(|(name, value)| name.len() + value.len()).sum())
+    check_header_bytes(
+        headers.map(|(name, value)| name.len() + value.len()).sum(),
+        header_bytes_max,
+    )
 }
 
 impl Plan<'_> {
@@ -380,10 +508,9 @@ impl Copies {
         for (_, place) in routes {
             counts[*place as usize] += 1;
         }
-        let routing_infos = BTreeMap::new();
         Self {
             counts,
-            routing_infos,
+            ..Self::default()
         }
     }
 

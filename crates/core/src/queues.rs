@@ -10,6 +10,7 @@ use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Head, Queue, Recipient, State, Totals};
+use crate::session::Ending;
 
 impl Broker {
     /// `ordinal` is the command's place in its entry.
@@ -26,6 +27,10 @@ impl Broker {
             }
             let differing = is.conflicts(patch);
             if differing.is_empty() {
+                let adopted = is.adopting(patch);
+                if patch.arguments.is_some() && adopted != SettingsPatch::default() {
+                    self.update_queue(name, &adopted)?;
+                }
                 self.note_use(existing);
                 return Ok(Reply::Declared { created: false });
             }
@@ -139,6 +144,22 @@ impl Broker {
         Ok(Reply::Deleted { count })
     }
 
+    pub(crate) fn delete_queue_ignoring_leases(
+        &mut self,
+        name: &QueueName,
+        if_empty: bool,
+        if_unused: bool,
+    ) -> Outcome {
+        let tallies = self.held(self.queue_id(name)?).tallies;
+        let count = tallies.all().count - tallies.leased.count;
+        if if_empty && count > 0 {
+            let queue = name.clone();
+            return Err(Rejection::QueueNotEmpty { queue, count });
+        }
+        self.delete_queue(name, false, if_unused)?;
+        Ok(Reply::Deleted { count })
+    }
+
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
         match self.held(self.queue_id(name)?).tallies.all().count {
             0 => Ok(()),
@@ -160,7 +181,7 @@ impl Broker {
         let consumers: Vec<(SessionId, ConsumerId)> = queue.consumers.iter().copied().collect();
         let recipients: Vec<Recipient> = queue.recipients.values().copied().collect();
         for (session, consumer) in consumers {
-            self.remove_consumer(session, consumer);
+            self.remove_consumer(session, consumer, Ending::Closed);
             let head = self.sessions.by_id[&session].head;
             let (node, epoch, queue) = (head.node, head.epoch, name.clone());
             self.effects.push(Effect::ConsumerCancelled {
@@ -179,6 +200,7 @@ impl Broker {
         self.defer_delete(id, count, |_| true);
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.exchanges.unbind_all_to(Node::Queue(id));
+        self.end_suspects_wait(id);
         self.set_expiry(id, None);
         if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
             owner.owned.remove(&id);

@@ -13,6 +13,7 @@ use crate::event::Returned;
 use crate::ids::{ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId, Timestamp};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::poison::Trial;
 use crate::positions::Positions;
 use crate::quantum::Quantum;
 use crate::queue::{Holder, Lease, Recipient, Record, State, Turn, invalid};
@@ -37,6 +38,8 @@ pub(crate) struct Session {
     pub(crate) shared_credits: BTreeMap<u16, SharedCredit>,
     /// Index: the queues that end with it.
     pub(crate) owned: BTreeSet<QueueId>,
+    /// A client can attach it again after its node's process has ended.
+    pub(crate) is_resumable: bool,
 }
 
 /// What is persisted of a session besides its consumers.
@@ -47,6 +50,17 @@ pub(crate) struct SessionHead {
     pub(crate) epoch: u64,
     /// Set while it has no connection: it ends at this time unless it is attached again.
     pub(crate) orphaned_until: Option<Timestamp>,
+}
+
+/// Why a session ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// Its client closed it.
+    Closed,
+    /// Its client's connection broke.
+    Broken,
+    /// Its node failed or stopped, or its client did not come back after a failover.
+    Interrupted,
 }
 
 /// The options of a new consumer.
@@ -76,6 +90,9 @@ pub(crate) struct Consumer {
     /// Persisted by itself, since few have any.
     #[serde(skip)]
     pub(crate) quantum: Quantum,
+    /// Persisted by itself.
+    #[serde(skip)]
+    pub(crate) trial: Option<Trial>,
 }
 
 impl Session {
@@ -86,6 +103,7 @@ impl Session {
             leases: Positions::default(),
             shared_credits: BTreeMap::new(),
             owned: BTreeSet::new(),
+            is_resumable: true,
         }
     }
 
@@ -144,6 +162,7 @@ impl Broker {
         id: SessionId,
         node: NodeId,
         incarnation: Incarnation,
+        is_resumable: bool,
     ) -> Outcome {
         if id.0 == 0 {
             return Err(invalid("session", "a random number, never zero".to_owned()));
@@ -152,14 +171,14 @@ impl Broker {
         if self.nodes.get(&node).is_some_and(|known| *known > incarnation) {
             return Err(Rejection::SessionNotFound);
         }
-        let resumed = self.sessions.by_id.contains_key(&id);
-        if !resumed && self.sessions.by_id.len() >= limits::SESSIONS_MAX {
+        if !self.sessions.by_id.contains_key(&id) && self.sessions.by_id.len() >= limits::SESSIONS_MAX {
             return Err(Rejection::LimitExceeded(format!(
                 "{} sessions",
                 limits::SESSIONS_MAX
             )));
         }
         self.node_up(node, incarnation)?;
+        let resumed = self.sessions.by_id.contains_key(&id);
         self.epochs += 1;
         let head = SessionHead {
             node,
@@ -172,6 +191,7 @@ impl Broker {
         } else {
             self.sessions.insert(id, Session::new(head));
         }
+        self.sessions.get_mut(id)?.is_resumable = is_resumable;
         Ok(Reply::Attached {
             epoch: head.epoch,
             resumed,
@@ -207,16 +227,9 @@ impl Broker {
         self.refresh_recipients(id);
     }
 
-    pub(crate) fn close_session(&mut self, id: SessionId, epoch: u64) -> Outcome {
+    pub(crate) fn close_session(&mut self, id: SessionId, epoch: u64, ending: Ending) -> Outcome {
         if self.is_of_epoch(id, epoch) {
-            self.end_session(id);
-        }
-        Ok(Reply::Done)
-    }
-
-    pub(crate) fn abort_session(&mut self, id: SessionId, epoch: u64) -> Outcome {
-        if self.is_of_epoch(id, epoch) {
-            self.remove_session(id, Self::connection_broke);
+            self.end_session(id, ending);
         }
         Ok(Reply::Done)
     }
@@ -245,15 +258,8 @@ impl Broker {
         }
     }
 
-    /// Removes a session with its consumers and the queues that it owns, and releases its leases.
-    pub(crate) fn end_session(&mut self, id: SessionId) {
-        self.remove_session(id, |broker, queue, position, _| {
-            broker.put_back(queue, position, Returned::SessionEnded, Millis(0));
-        });
-    }
-
-    /// `end_lease` gets the queue and position of each lease, and whether it is its consumer's only one.
-    fn remove_session(&mut self, id: SessionId, end_lease: fn(&mut Self, QueueId, u64, bool)) {
+    /// Removes a session with its consumers and the queues that it owns, and ends its leases.
+    pub(crate) fn end_session(&mut self, id: SessionId, ending: Ending) {
         let session = self.sessions.get(id).expect("the caller saw it");
         let SessionHead {
             node,
@@ -265,11 +271,16 @@ impl Broker {
         let leases: Vec<_> = session.leases.iter().collect();
         // Remove the consumers first, so that none receives a message that another releases.
         for consumer in consumers {
-            self.remove_consumer(id, consumer);
+            self.remove_consumer(id, consumer, ending);
         }
         for of_consumer in leases.chunk_by(|(one, _), (next, _)| one == next) {
-            for ((_, queue), position) in of_consumer {
-                end_lease(self, *queue, *position, of_consumer.len() == 1);
+            let ((_, queue), _) = of_consumer[0];
+            let positions = of_consumer.iter().map(|(_, position)| *position);
+            if ending == Ending::Broken {
+                self.connection_broke(queue, &Vec::from_iter(positions));
+            } else {
+                positions
+                    .for_each(|position| self.put_back(queue, position, Returned::SessionEnded, Millis(0)));
             }
         }
         while let Some(queue) = self.sessions.by_id[&id].owned.first().copied() {
@@ -298,7 +309,7 @@ impl Broker {
         self.nodes.insert(node, incarnation);
         self.give_up_waiters_of(node);
         for id in self.sessions.on_node(node).collect::<Vec<_>>() {
-            self.orphan(id);
+            self.lose_process(id);
         }
         Ok(Reply::Done)
     }
@@ -308,7 +319,22 @@ impl Broker {
     }
 
     pub(crate) fn node_down(&mut self, node: NodeId, incarnation: Incarnation) -> Outcome {
-        self.end_life(node, incarnation, Self::end_session)
+        self.end_life(node, incarnation, |broker, id| {
+            broker.end_session(id, Ending::Interrupted)
+        })
+    }
+
+    pub(crate) fn node_gone(&mut self, node: NodeId, incarnation: Incarnation) -> Outcome {
+        self.end_life(node, incarnation, Self::lose_process)
+    }
+
+    /// The process that held a session's connection has ended.
+    fn lose_process(&mut self, id: SessionId) {
+        if self.sessions.by_id[&id].is_resumable {
+            self.orphan(id);
+        } else {
+            self.end_session(id, Ending::Interrupted);
+        }
     }
 
     /// Cancels the waiting requests of a node's incarnation, and applies `end` to its sessions and those of earlier
@@ -381,6 +407,7 @@ impl Broker {
             turn,
             in_flight,
             quantum: Quantum::default(),
+            trial: None,
         };
         held.consumers.insert(id, consumer);
         self.note_use(queue_id);
@@ -390,7 +417,7 @@ impl Broker {
 
     pub(crate) fn cancel_consumer(&mut self, session: SessionId, consumer: ConsumerId) -> Outcome {
         if self.sessions.get(session)?.consumers.contains_key(&consumer) {
-            self.remove_consumer(session, consumer);
+            self.remove_consumer(session, consumer, Ending::Closed);
         }
         Ok(Reply::Done)
     }
@@ -409,7 +436,8 @@ impl Broker {
     }
 
     /// Takes a consumer out of its session and its queue; its leases stay.
-    pub(crate) fn remove_consumer(&mut self, session: SessionId, id: ConsumerId) {
+    pub(crate) fn remove_consumer(&mut self, session: SessionId, id: ConsumerId, ending: Ending) {
+        self.set_trial(session, id, |_| None);
         self.step_down(session, id);
         let held = self.sessions.by_id.get_mut(&session).expect("the caller saw it");
         let consumer = held.consumers.remove(&id).expect("the caller saw it");
@@ -420,7 +448,7 @@ impl Broker {
         queue.consumers.remove(&(session, id));
         queue.recipients.remove(&consumer.turn());
         if queue.consumers.is_empty() {
-            self.last_consumer_left(consumer.queue);
+            self.last_consumer_left(consumer.queue, ending);
         }
     }
 

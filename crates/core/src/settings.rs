@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
+
 use crate::codec::tagged::tagged;
 use crate::command::Overflow;
 use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName};
@@ -127,6 +129,14 @@ settings! {
         27 arguments "arguments": BTreeMap<String, String> = BTreeMap::new(),
         /// The user whose quota it counts for. A later declare by another user does not conflict.
         28 declared_by "declared_by": Option<UserName> = None,
+        /// A message that it refuses in an [offer](crate::command::Command::Offer) is dead-lettered.
+        29 dead_letter_overflow "dead_letter_overflow": bool = false,
+        /// While `priority_max` is zero, it has [two priorities](crate::queue::Order) that share the deliveries.
+        30 two_priorities "two_priorities": bool = false,
+        /// The dedup id of a message with this header is taken only while the message is in the queue.
+        31 dedup_header "dedup_header": Option<String> = None,
+        /// Replaces the backoff.
+        32 delayed_retry "delayed_retry": Option<DelayedRetry> = None,
     }
 }
 
@@ -147,6 +157,46 @@ settings! {
         6 internal "internal": bool = false,
         /// It also routes to the queue whose name is the routing key.
         7 by_queue_name "by_queue_name": bool = false,
+        /// A consistent-hash exchange hashes this header instead of the routing key. Only a declare sets it.
+        8 hash_header "hash_header": Option<String> = None,
+    }
+}
+
+/// A retry delay that grows linearly with a message's failures, without jitter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DelayedRetry {
+    /// What it applies to.
+    pub of: DelayedReturns,
+    /// The delay after the first failure, and what each further one adds.
+    pub min: Millis,
+    /// The longest delay.
+    pub max: Millis,
+}
+
+/// Which messages a [`DelayedRetry`] delays. The state machine knows only failures. For a message that its consumer
+/// gives back without blaming it, the gateway names the delay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DelayedReturns {
+    /// Those that failed.
+    Failed,
+    /// Those that were given back.
+    Returned,
+    /// Both.
+    All,
+}
+
+impl DelayedReturns {
+    /// Every one, with its name in the public API.
+    pub const NAMED: [(&str, Self); 3] = [
+        ("failed", Self::Failed),
+        ("returned", Self::Returned),
+        ("all", Self::All),
+    ];
+
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        Self::NAMED[self as usize].0
     }
 }
 
@@ -182,6 +232,12 @@ impl<T: Value> Value for Option<T> {
 impl Value for SessionId {
     fn text(&self) -> String {
         self.0.to_string()
+    }
+}
+
+impl Value for DelayedRetry {
+    fn text(&self) -> String {
+        format!("{} {} to {} ms", self.of.name(), self.min.0, self.max.0)
     }
 }
 

@@ -4,18 +4,38 @@
 //! by turn. A consumer stays active until it is cancelled, its session ends or is orphaned, or one of its leases
 //! expires while a standby exists. The first standby then becomes active. It receives nothing while any message is
 //! leased to another holder, so two holders never work at the same time.
+//!
+//! A queue that was declared with `arguments` also serves gets, as in RabbitMQ, and their leases hold up nobody.
 
 use crate::broker::Broker;
 use crate::ids::{ConsumerId, QueueId, SessionId};
 use crate::queue::{Holder, Recipient};
+use crate::version::MachineVersion;
 
 impl Broker {
     /// The active consumer, if it can take a message now.
     pub(crate) fn active_recipient(&self, queue: QueueId) -> Option<Recipient> {
         let (session, id) = self.held(queue).head.active?;
         let held = &self.sessions.by_id[&session];
-        let can = held.has_free_credit(id, &held.consumers[&id]) && self.foreign_leases(queue) == 0;
+        let can = held.has_free_credit(id, &held.consumers[&id]) && !self.awaits_foreign_leases(queue);
         can.then_some(Recipient::Consumer(session, id))
+    }
+
+    pub(crate) fn allows_gets(&self, queue: QueueId) -> bool {
+        self.version >= MachineVersion::V3 && !self.held(queue).head.settings.arguments.is_empty()
+    }
+
+    /// Whether the active consumer waits for leases of another holder to end.
+    pub(crate) fn awaits_foreign_leases(&self, id: QueueId) -> bool {
+        let queue = self.held(id);
+        let blocks = |holder| match holder {
+            Holder::Consumer { session, consumer } => {
+                consumer != ConsumerId::GET && queue.head.active != Some((session, consumer))
+            }
+            Holder::Puller => true,
+        };
+        self.foreign_leases(id) > 0
+            && (!self.allows_gets(id) || queue.leases().any(|lease| blocks(lease.holder)))
     }
 
     /// Leases of a queue that are not its active consumer's.

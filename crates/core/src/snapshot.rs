@@ -27,6 +27,7 @@ use crate::exchange::Head as ExchangeHead;
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
+use crate::poison::Period;
 use crate::queue::{GroupHead, Head, Pages, Record};
 use crate::requests::Client;
 use crate::session::{Consumer, SessionHead};
@@ -66,6 +67,7 @@ struct SavedQueue {
     records: Pages<Record>,
     dedup: Pages<DedupEntry>,
     isolated: BTreeSet<u64>,
+    suspects_wait: Option<Period>,
 }
 
 /// An exchange without its indexes.
@@ -83,6 +85,7 @@ struct SavedSession {
     head: SessionHead,
     consumers: Vec<(ConsumerId, Consumer)>,
     shared_credits: BTreeMap<u16, SharedCredit>,
+    is_resumable: bool,
 }
 
 impl Broker {
@@ -109,6 +112,7 @@ impl Broker {
                 head: session.head,
                 consumers: consumers.collect(),
                 shared_credits: session.shared_credits.clone(),
+                is_resumable: session.is_resumable,
             }
         });
         Snapshot {
@@ -123,6 +127,7 @@ impl Broker {
                     records: queue.records.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     isolated: queue.isolated.clone(),
+                    suspects_wait: queue.suspects_wait,
                 })
                 .collect(),
             exchanges: self

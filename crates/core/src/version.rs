@@ -11,6 +11,12 @@
 //! | 2 | a message keeps a limited part of its headers for its dead-letter exchange | `publish`, `dead_letter` |
 //! | 2 | routing counts against the dead letters that one entry sends | `dead_letter` |
 //! | 2 | a message may have any priority up to 255 | `publish` |
+//! | 3 | isolation needs an attempt limit, and is bounded in time | `poison` |
+//! | 3 | an outage deletes no durable queue | `lifetime` |
+//! | 3 | a dead-letter exchange can route by the `x-first-death-*` and `x-last-death-*` headers | `publish`, `dead_letter` |
+//! | 3 | a message may have more bytes of headers | `publish` |
+//! | 3 | an unroutable message has an event | `publish` |
+//! | 3 | a queue with a single active consumer may serve gets | `single_active` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
@@ -19,7 +25,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::v1;
-use crate::command::Command;
+use crate::command::{Command, ExchangeKind, SettingsPatch};
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,8 +36,10 @@ impl MachineVersion {
     pub const V1: Self = Self(1);
     /// See the table of this module.
     pub const V2: Self = Self(2);
+    /// See the table of this module.
+    pub const V3: Self = Self(3);
     /// This program applies every version from 1 to this one.
-    pub const NEWEST: Self = Self::V2;
+    pub const NEWEST: Self = Self::V3;
 
     /// This version, if this program can apply it.
     ///
@@ -83,6 +91,26 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
+            Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
+                if settings.needs_v3() =>
+            {
+                MachineVersion::V3
+            }
+            Self::DeclareExchange {
+                kind: ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash,
+                ..
+            }
+            | Self::Offer(_)
+            | Self::AttachConnection { .. }
+            | Self::InterruptSession { .. }
+            | Self::NodeGone { .. }
+            | Self::DeleteQueueIgnoringLeases { .. }
+            | Self::DeleteExchangeIfNoSource { .. } => MachineVersion::V3,
+            Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. }
+                if settings.hash_header.is_some() =>
+            {
+                MachineVersion::V3
+            }
             Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. } => {
                 v1_if(v1::has_settings(settings))
             }
@@ -124,5 +152,51 @@ impl Command {
             | Self::ChangeAccess(_) => MachineVersion::V2,
             Self::Upgrade { to } => MachineVersion::V2.max(*to),
         }
+    }
+
+    /// The command that stands in for this one while an older version is in force: the one that the last release
+    /// proposed. A command that has none stays as it is.
+    #[must_use]
+    pub fn under(self, in_force: MachineVersion) -> Self {
+        if in_force >= MachineVersion::V3 {
+            return self;
+        }
+        match self {
+            Self::Offer(publish) => Self::Publish(publish),
+            Self::AttachConnection {
+                session,
+                node,
+                incarnation,
+            } => Self::AttachSession {
+                session,
+                node,
+                incarnation,
+            },
+            Self::InterruptSession { session, epoch } => Self::CloseSession { session, epoch },
+            Self::DeleteQueueIgnoringLeases {
+                name,
+                if_empty,
+                if_unused,
+            } => Self::DeleteQueue {
+                name,
+                if_empty,
+                if_unused,
+            },
+            Self::DeleteExchangeIfNoSource { name } => Self::DeleteExchange {
+                name,
+                if_unused: true,
+            },
+            Self::DeclareQueue { name, settings } => Self::DeclareQueue {
+                name,
+                settings: settings.without_adopted(),
+            },
+            other => other,
+        }
+    }
+}
+
+impl SettingsPatch {
+    fn needs_v3(&self) -> bool {
+        self.dead_letter_overflow.is_some() || self.adopted() != Self::default()
     }
 }

@@ -414,6 +414,15 @@ impl Broker {
         self.nodes().filter(|(node, _)| holds(*node)).collect()
     }
 
+    /// The nodes that have sessions which end with their process: each with its incarnation and one such session.
+    pub fn nodes_with_connections(&self) -> impl Iterator<Item = (NodeId, Incarnation, SessionId)> + '_ {
+        self.nodes().filter_map(|(node, incarnation)| {
+            let mut sessions = self.sessions.on_node(node);
+            let id = sessions.find(|id| !self.sessions.by_id[id].is_resumable)?;
+            Some((node, incarnation, id))
+        })
+    }
+
     /// Every node that was ever up, with its last known incarnation.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, Incarnation)> + '_ {
         self.nodes.iter().map(|(node, incarnation)| (*node, *incarnation))

@@ -21,10 +21,6 @@ impl Broker {
         let leases = |count: u32, ready: u64| u64::from(count).min(ready) as usize * STEPS_PER_COPY;
         let ready = |queue| self.held(queue).tallies.ready.count;
         match command {
-            Command::Publish(publish) => self.publish_work(publish, steps_max),
-            Command::Transact { publishes, .. } => publishes.iter().fold(0, |steps, publish| {
-                steps + self.publish_work(publish, steps_max.saturating_sub(steps))
-            }),
             Command::Lease {
                 queue,
                 count_max: count,
@@ -36,7 +32,9 @@ impl Broker {
             | Command::Subscribe {
                 queue, credit: count, ..
             } => leases(*count, self.names.get(queue).copied().map_or(0, ready)),
-            _ => 0,
+            _ => command.publishes().iter().fold(0, |steps, publish| {
+                steps + self.publish_work(publish, steps_max.saturating_sub(steps))
+            }),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Broken connections, outages and large headers, under machine version 2.
+//! Broken connections, outages and large headers.
 
 mod support;
 
@@ -19,12 +19,15 @@ use crate::support::deliveries;
 
 #[test]
 fn of_ten_prefetched_messages_only_the_one_that_crashes_its_worker_dies() {
-    for attempts in 1..=6 {
+    for (to, attempts) in
+        (1..=6).flat_map(|attempts| [(MachineVersion::V2, attempts), (MachineVersion::V3, attempts)])
+    {
         for poison in [0, 4, 9] {
             let mut log = Log::with_jobs(SettingsPatch {
                 deliveries_max: Some(attempts),
                 ..SettingsPatch::default()
             });
+            log.apply(Command::Upgrade { to });
             log.publish(vec![NewMessage::default(); 25]);
             let mut crashes = 0;
             // A worker that acks nothing of a batch before it has run all of it.

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::batch::{self, Batch, BatchError};
 use quorate_core::command::{
-    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, NewMessage, Operation,
-    Overflow, Publish, PurgeStates, Request, RoutingFields, Selector, SettingsPatch, Settlement, Target,
-    Verdict,
+    Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
+    HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
+    SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
@@ -21,6 +21,7 @@ use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
 const V1: MachineVersion = MachineVersion::V1;
 const V2: MachineVersion = MachineVersion::V2;
+const V3: MachineVersion = MachineVersion::V3;
 
 fn exchange(name: &str) -> ExchangeName {
     ExchangeName::new(name).unwrap()
@@ -390,6 +391,99 @@ fn version_2_of_a_snapshot_can_be_restored() {
     let mut log = history();
     log.insert(1, batch::encode(V1, Timestamp(1), &[upgrade(V2)], &[]));
     check_kept_snapshot("snapshot-v2.bin", &replay(log), V2);
+}
+
+/// One of each command and setting that version 3 adds. Its state has a suspect, a trial and a session that cannot be
+/// resumed.
+fn requests_of_version_3() -> Vec<Request> {
+    let (name, node, incarnation) = (QueueName::new("jobs").unwrap(), NodeId(1), Incarnation(1));
+    let (of, min, max) = (DelayedReturns::Returned, Millis(1), Millis(2));
+    let settings = SettingsPatch {
+        deliveries_max: Some(2),
+        dead_letter_overflow: Some(true),
+        two_priorities: Some(true),
+        dedup_header: Some(Some("key".to_owned())),
+        delayed_retry: Some(Some(DelayedRetry { of, min, max })),
+        ..SettingsPatch::default()
+    };
+    let by_user = ExchangeSettingsPatch {
+        hash_header: Some(Some("user".to_owned())),
+        ..Default::default()
+    };
+    let consumer = |session| {
+        let (session, consumer, queue) = (SessionId(session), ConsumerId(1), name.clone());
+        [
+            Command::AttachConnection {
+                session,
+                node,
+                incarnation,
+            },
+            Command::Consume {
+                session,
+                consumer,
+                queue,
+                credit: 1,
+                lease: None,
+                name: String::new(),
+                priority: 0,
+            },
+        ]
+    };
+    let commands = [
+        Command::DeclareQueue {
+            name: name.clone(),
+            settings,
+        },
+        Command::DeclareExchange {
+            name: exchange("ring"),
+            kind: ExchangeKind::ConsistentHash,
+            settings: by_user,
+        },
+        Command::DeclareExchange {
+            name: exchange("modulus"),
+            kind: ExchangeKind::ModulusHash,
+            settings: Default::default(),
+        },
+        Command::Offer(Publish::to_queue(name.clone(), vec![NewMessage::default()])),
+    ];
+    let commands = commands.into_iter().chain(consumer(1)).chain(consumer(2)).chain([
+        Command::AbortSession {
+            session: SessionId(1),
+            epoch: 1,
+        },
+        Command::InterruptSession {
+            session: SessionId(1),
+            epoch: 1,
+        },
+        Command::NodeGone {
+            node: NodeId(2),
+            incarnation,
+        },
+        Command::DeleteQueueIgnoringLeases {
+            name: name.clone(),
+            if_empty: false,
+            if_unused: true,
+        },
+        Command::DeleteExchangeIfNoSource {
+            name: exchange("modulus"),
+        },
+    ]);
+    commands.map(|command| Request { id: None, command }).collect()
+}
+
+#[test]
+fn version_3_can_be_read_and_its_snapshot_restored() {
+    let requests = requests_of_version_3();
+    let written = batch::encode(V2, Timestamp(2), &requests, &[Bytes::from_static(b"body")]);
+    let kept = kept("batch-v3.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(
+        (kept[0], &kept),
+        (3, &written),
+        "version 3 is written otherwise than it was"
+    );
+    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    check_kept_snapshot("snapshot-v3.bin", &replay([upgraded, written]), V3);
 }
 
 #[test]

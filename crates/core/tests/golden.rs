@@ -219,7 +219,7 @@ impl Script {
             Ok(Reply::Declared { created: false }) => out.push_str("exists\n"),
             Ok(Reply::Purged { count }) => writeln!(out, "purged {count}").unwrap(),
             Ok(Reply::Deleted { count }) => writeln!(out, "deleted with {count} messages").unwrap(),
-            Ok(Reply::Published(published)) => self.published(published, out),
+            Ok(Reply::Published(published) | Reply::Overflowed(published)) => self.published(published, out),
             Ok(Reply::Leased(leased)) if leased.is_empty() => out.push_str("nothing to lease\n"),
             Ok(Reply::Leased(leased)) => {
                 for leased in leased {
@@ -478,6 +478,7 @@ impl Script {
             Change::Died { reason: why, error } => format!("died, {}, {error:?}", reason(*why)),
             Change::Redriven => "redriven".to_owned(),
             Change::RedriveUndone => "redrive undone".to_owned(),
+            Change::Unroutable { .. } => "unroutable".to_owned(),
             Change::Left {
                 removal,
                 reason: why,
@@ -1233,6 +1234,7 @@ fn obstacle(obstacle: Obstacle) -> String {
         Obstacle::Paused => "paused".to_owned(),
         Obstacle::Empty => "empty".to_owned(),
         Obstacle::NoConsumer { ready } => format!("no consumer for {ready} ready"),
+        Obstacle::Isolation { ready, .. } => format!("isolation holds back {ready}"),
         Obstacle::NoCredit { consumers, in_flight } => {
             format!("no credit: {consumers} consumer(s) hold {in_flight}")
         }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use amq_protocol::protocol::basic::{self, AMQPProperties};
+use amq_protocol::protocol::basic;
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
 use quorate_node::broker::Publish;
@@ -59,7 +59,6 @@ pub(crate) struct Incoming {
 
 pub(crate) struct Header {
     pub(crate) body_bytes: usize,
-    pub(crate) properties: AMQPProperties,
     pub(crate) encoded: Bytes,
 }
 

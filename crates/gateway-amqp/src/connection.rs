@@ -8,11 +8,11 @@ use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{Command, ConsumerId, Reply, Settlement, Verdict};
-
+use quorate_rabbitmq::requeue::Requeue;
 use tokio::time::Instant;
 
 use crate::channel::Channel;
-use crate::consume::Consumer;
+use crate::consume::{Consumer, Decision};
 use crate::error::{Code, Fault, Refusal, Result};
 use crate::frame::{self, Frame, Payload};
 use crate::handshake::{Opened, Peer};
@@ -61,6 +61,9 @@ impl Connection {
     pub(crate) async fn run(mut self) {
         let Err(fault) = self.serve().await;
         self.flush_settlements();
+        if fault.is_caused_by_client() {
+            self.requeue_counted();
+        }
         let Self {
             mut wire, mut handle, ..
         } = self;
@@ -72,6 +75,26 @@ impl Connection {
         }
         drop(handle);
         wire.close(fault).await;
+    }
+
+    /// The end of the session uses no attempt, so this first requeues the deliveries for which a close does.
+    fn requeue_counted(&mut self) {
+        self.channels.values_mut().for_each(Channel::roll_back);
+        let tokens = self
+            .channels
+            .values()
+            .flat_map(|channel| channel.unacked.values());
+        let settlements = tokens.map(|token| self.settlement(*token, Decision::Requeue(Requeue::Close)));
+        let counted: Vec<_> = settlements
+            .filter(|settlement| settlement.verdict != Verdict::Release)
+            .collect();
+        if !counted.is_empty() {
+            // They would get the messages again.
+            self.consumers
+                .keys()
+                .for_each(|consumer| self.handle.set_credit(*consumer, 0));
+            self.handle.settle(&counted);
+        }
     }
 
     async fn serve(&mut self) -> Result<std::convert::Infallible> {
@@ -278,14 +301,15 @@ impl Connection {
         let consumers: Vec<ConsumerId> = channel.consumers.into_values().collect();
         self.consumers.retain(|_, consumer| consumer.channel != id);
         let unsent = self.wire.during(self.handle.cancel(&consumers)).await??;
-        let tokens = channel
-            .unacked
-            .into_values()
-            .chain(unsent.into_iter().map(|(_, leased)| leased.token));
-        self.settlements.extend(tokens.map(|token| Settlement {
-            token,
-            verdict: Verdict::Release,
-        }));
+        for token in channel.unacked.into_values() {
+            self.settlements
+                .push(self.settlement(token, Decision::Requeue(Requeue::Close)));
+        }
+        self.settlements
+            .extend(unsent.into_iter().map(|(_, leased)| Settlement {
+                token: leased.token,
+                verdict: Verdict::Release,
+            }));
         let has_released = !self.settlements.is_empty();
         self.flush_settlements();
         if channel.has_shared_prefetch {

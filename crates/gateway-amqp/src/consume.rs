@@ -7,9 +7,9 @@ use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
-use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Verdict};
+use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Token, Verdict};
 use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
-
+use quorate_rabbitmq::requeue::Requeue;
 use tokio::time::Instant;
 
 use crate::channel::Mode;
@@ -33,13 +33,31 @@ pub(crate) struct Consumer {
     no_ack: bool,
 }
 
+/// What a client says of a delivery.
+#[derive(Clone, Copy)]
+pub(crate) enum Decision {
+    Ack,
+    Discard,
+    Requeue(Requeue),
+}
+
 impl Connection {
     /// `payload` is the method as it was on the wire.
     pub(crate) async fn on_consumer_method(&mut self, id: u16, method: Basic, payload: &[u8]) -> Result<()> {
         match method {
-            Basic::Ack(ack) => self.settle(id, ack.delivery_tag, ack.multiple, &Verdict::Ack),
-            Basic::Nack(nack) => self.settle(id, nack.delivery_tag, nack.multiple, &rejection(nack.requeue)),
-            Basic::Reject(reject) => self.settle(id, reject.delivery_tag, false, &rejection(reject.requeue)),
+            Basic::Ack(ack) => self.settle(id, ack.delivery_tag, ack.multiple, Decision::Ack),
+            Basic::Nack(nack) => self.settle(
+                id,
+                nack.delivery_tag,
+                nack.multiple,
+                rejection(nack.requeue, Requeue::Nack),
+            ),
+            Basic::Reject(reject) => self.settle(
+                id,
+                reject.delivery_tag,
+                false,
+                rejection(reject.requeue, Requeue::Reject),
+            ),
             // The parser drops this field.
             Basic::Qos(_) if payload.get(4..8) != Some(&[0; 4]) => {
                 Err(Code::NotImplemented.because("prefetch_size!=0"))
@@ -56,34 +74,42 @@ impl Connection {
         }
     }
 
-    fn settle(&mut self, id: u16, tag: u64, multiple: bool, verdict: &Verdict) -> Result<()> {
-        let channel = self.channel(id)?;
-        let settled = channel.take_unacked(tag, multiple)?.into_iter();
-        let settled = settled.map(|(tag, token)| {
-            (
-                tag,
-                Settlement {
-                    token,
-                    verdict: verdict.clone(),
-                },
-            )
-        });
-        match &mut channel.mode {
+    fn settle(&mut self, id: u16, tag: u64, multiple: bool, decision: Decision) -> Result<()> {
+        let taken = self.channel(id)?.take_unacked(tag, multiple)?.into_iter();
+        let settled: Vec<_> = taken
+            .map(|(tag, token)| (tag, self.settlement(token, decision)))
+            .collect();
+        match &mut self.channel(id)?.mode {
             Mode::Transaction(transaction) => transaction.settlements.extend(settled),
-            _ => self.settlements.extend(settled.map(|(_, settlement)| settlement)),
+            _ => self
+                .settlements
+                .extend(settled.into_iter().map(|(_, settlement)| settlement)),
         }
         Ok(())
+    }
+
+    pub(crate) fn settlement(&self, token: Token, decision: Decision) -> Settlement {
+        let verdict = match decision {
+            Decision::Ack => Verdict::Ack,
+            Decision::Discard => Verdict::DeadLetter {
+                reason: String::new(),
+            },
+            Decision::Requeue(how) => (self
+                .handle
+                .settings_of_lease(token, |settings| how.verdict(settings)))
+            .unwrap_or(Verdict::Release),
+        };
+        Settlement { token, verdict }
     }
 
     fn recover(&mut self, id: u16, requeue: bool, nowait: bool) -> Result<()> {
         if !requeue {
             return Err(Code::NotImplemented.because("requeue=false"));
         }
-        let tokens = std::mem::take(&mut self.channel(id)?.unacked).into_values();
-        self.settlements.extend(tokens.map(|token| Settlement {
-            token,
-            verdict: Verdict::Release,
-        }));
+        for token in std::mem::take(&mut self.channel(id)?.unacked).into_values() {
+            self.settlements
+                .push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
+        }
         self.reply(id, nowait, Basic::RecoverOk(basic::RecoverOk {}));
         Ok(())
     }
@@ -366,12 +392,10 @@ fn credit(prefetch: u16) -> u32 {
     }
 }
 
-/// A requeue counts against a delivery limit, and waits for the queue's backoff if it has one.
-fn rejection(requeue: bool) -> Verdict {
-    let reason = String::new();
+fn rejection(requeue: bool, how: Requeue) -> Decision {
     if requeue {
-        Verdict::Nack { delay: None, reason }
+        Decision::Requeue(how)
     } else {
-        Verdict::DeadLetter { reason }
+        Decision::Discard
     }
 }

@@ -4,13 +4,14 @@
 
 use std::cmp::Reverse;
 
-use amq_protocol::protocol::basic::AMQPProperties;
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
-use quorate_node::types::{DeadReason, Death, History, LeaseDetails, Leased, Route};
+use quorate_node::types::{Death, History, LeaseDetails, Leased, Route};
 use quorate_rabbitmq::exchanges::shown;
 use quorate_rabbitmq::table::{as_integer, field, short, string, table};
 
+use crate::error::Result;
 use crate::properties::keys;
+use crate::property_list::{Property, PropertyList};
 
 /// Most entries of `x-death` that are looked at; older ones are dropped.
 const ENTRIES_MAX: usize = 256;
@@ -48,13 +49,13 @@ pub(crate) fn history(leased: &Leased, details: &LeaseDetails) -> History {
     history
 }
 
-/// The properties of a dead letter. It loses its expiration, or it would expire again in its new queue.
+/// Changes properties into those of a dead letter. It loses its expiration, or it would expire again in its new queue.
 pub(crate) fn describe(
-    properties: &AMQPProperties,
+    properties: &mut PropertyList<'_>,
     history: &History,
     published: &Published<'_>,
-) -> AMQPProperties {
-    let mut headers = properties.headers().clone().unwrap_or_default();
+) -> Result<()> {
+    let (headers, mut added) = (properties.headers()?, FieldTable::default());
     let cc = keys(&headers, "CC").unwrap_or_default();
     // A client that publishes a dead letter again sends its entries along, and expects their counts to go on.
     let brought = field(&headers, "x-death").and_then(AMQPValue::as_array);
@@ -71,14 +72,17 @@ pub(crate) fn describe(
 
         let mut entry = table([
             ("count", AMQPValue::LongLongInt(death.count.cast_signed())),
-            ("reason", string(reason(death.reason))),
+            ("reason", string(death.reason.header_value())),
             ("queue", string(death.queue.as_str())),
             ("time", AMQPValue::Timestamp(death.at.0 / 1000)),
             ("exchange", string(exchange)),
             ("routing-keys", AMQPValue::FieldArray(routing_keys.into())),
         ]);
-        if let (0, Some(expiration)) = (number, properties.expiration()) {
-            entry.insert("original-expiration".into(), string(expiration.as_str()));
+        if let (0, Some(expiration)) = (number, properties.get(Property::Expiration)) {
+            entry.insert(
+                "original-expiration".into(),
+                AMQPValue::LongString(expiration.into()),
+            );
         }
         entries.push((death.recency, entry));
     }
@@ -86,20 +90,21 @@ pub(crate) fn describe(
         .first()
         .filter(|_| !headers.contains_key("x-first-death-queue"))
     {
-        summarize(&mut headers, "first", first);
+        summarize(&mut added, "first", first);
     }
     entries.sort_by_key(|(recency, _)| Reverse(*recency));
     if let Some((_, last)) = entries.first() {
-        summarize(&mut headers, "last", last);
+        summarize(&mut added, "last", last);
     }
     let entries = merged(entries.into_iter().map(|(_, entry)| entry).chain(brought));
-    headers.insert("x-death".into(), AMQPValue::FieldArray(entries.into()));
-    if history.route.routing_key.is_some() {
-        let mut fields = headers.inner().clone();
-        fields.remove("CC");
-        headers = fields.into();
-    }
-    without_expiration(properties).with_headers(headers)
+    added.insert("x-death".into(), AMQPValue::FieldArray(entries.into()));
+    properties.set(Property::Expiration, None);
+    let removed: &[&str] = if history.route.routing_key.is_some() {
+        &["CC"]
+    } else {
+        &[]
+    };
+    properties.change_headers(removed, &added)
 }
 
 /// One entry for each queue and reason: the first, with the sum of their counts.
@@ -131,31 +136,4 @@ fn summarize(headers: &mut FieldTable, which: &str, entry: &FieldTable) {
             headers.insert(short(&format!("x-{which}-death-{name}")), value.clone());
         }
     }
-}
-
-fn reason(reason: DeadReason) -> &'static str {
-    match reason {
-        DeadReason::Rejected => "rejected",
-        DeadReason::DeliveriesMax => "delivery_limit",
-        DeadReason::Expired => "expired",
-        DeadReason::DroppedByLimit => "maxlen",
-    }
-}
-
-/// `AMQPProperties` cannot unset a field, so the others are copied.
-fn without_expiration(properties: &AMQPProperties) -> AMQPProperties {
-    let mut copy = AMQPProperties::default();
-    macro_rules! copy {
-        ($($get:ident $set:ident),*) => {$(
-            if let Some(value) = properties.$get() {
-                copy = copy.$set(value.to_owned());
-            }
-        )*};
-    }
-    copy!(
-        content_type with_content_type, content_encoding with_content_encoding, delivery_mode with_delivery_mode,
-        priority with_priority, correlation_id with_correlation_id, reply_to with_reply_to, message_id with_message_id,
-        timestamp with_timestamp, kind with_type, user_id with_user_id, app_id with_app_id, cluster_id with_cluster_id
-    );
-    copy
 }

@@ -99,6 +99,14 @@ impl Code {
 }
 
 impl Fault {
+    /// The client closed the connection in order, or sent something that closes it.
+    pub(crate) fn is_caused_by_client(&self) -> bool {
+        match self {
+            Self::ClosedByClient => true,
+            Self::Refused(refusal) => !matches!(refusal.code, Code::ConnectionForced | Code::InternalError),
+            Self::Broken(_) => false,
+        }
+    }
     /// Names the method that caused it, unless one is named.
     pub(crate) fn at(mut self, method: MethodId) -> Self {
         if let Self::Refused(refusal) = &mut self

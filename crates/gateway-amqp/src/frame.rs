@@ -3,14 +3,11 @@
 //! The frame itself is split off here, so that its size is checked before it is buffered and a body is never copied.
 
 use amq_protocol::frame::{SerializeFn, WriteContext};
-use amq_protocol::protocol::basic::{AMQPProperties, gen_properties, parse_properties};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
 use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
-use amq_protocol::types::FieldTable;
-use amq_protocol::types::parsing::parse_field_table;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-use crate::error::{Code, MethodId, Result};
+use crate::error::{Code, Fault, MethodId, Result};
 
 /// Type, channel and size.
 const HEAD_BYTES: usize = 7;
@@ -18,7 +15,7 @@ const HEAD_BYTES: usize = 7;
 const OVERHEAD_BYTES: usize = HEAD_BYTES + 1;
 const BASIC_CLASS: u16 = 60;
 /// Tables and arrays within one another. The parser recurses, and must not run out of stack.
-const NESTING_MAX: usize = 32;
+pub(crate) const NESTING_MAX: usize = 32;
 
 pub(crate) struct Frame {
     pub(crate) channel: u16,
@@ -100,22 +97,6 @@ pub(crate) fn content_header(mut payload: Bytes) -> Result<(u64, Bytes)> {
     }
 }
 
-pub(crate) fn properties(encoded: &[u8]) -> Result<AMQPProperties> {
-    check_nesting(encoded)?;
-    match parse_properties(encoded) {
-        Ok(([], properties)) => Ok(properties),
-        _ => Err(Code::FrameError
-            .because("the message properties are malformed, or have a short string that is not UTF-8")),
-    }
-}
-
-/// A table whose length is not in front of it, as AMQPLAIN sends one.
-pub(crate) fn bare_table(fields: &[u8]) -> Option<FieldTable> {
-    check_nesting(fields).ok()?;
-    let table = [&u32::try_from(fields.len()).ok()?.to_be_bytes()[..], fields].concat();
-    parse_field_table(&table[..]).ok().map(|(_, table)| table)
-}
-
 /// Counts everything that looks like the start of a table or an array, wherever it stands: an upper bound on the depth
 /// that needs no knowledge of the method.
 fn check_nesting(payload: &[u8]) -> Result<()> {
@@ -126,17 +107,17 @@ fn check_nesting(payload: &[u8]) -> Result<()> {
             ends.retain(|end| *end > at);
             ends.extend(Some(end).filter(|end| *end <= payload.len()));
             if ends.len() > NESTING_MAX {
-                return Err(Code::FrameError.because(format_args!(
-                    "tables and arrays are nested more than {NESTING_MAX} deep"
-                )));
+                return Err(nested_too_deeply());
             }
         }
     }
     Ok(())
 }
 
-pub(crate) fn encode_properties(properties: &AMQPProperties) -> Bytes {
-    generate(Vec::new(), gen_properties(properties)).into()
+pub(crate) fn nested_too_deeply() -> Fault {
+    Code::FrameError.because(format_args!(
+        "tables and arrays are nested more than {NESTING_MAX} deep"
+    ))
 }
 
 pub(crate) fn put_method(output: &mut Vec<u8>, channel: u16, method: &AMQPClass) {
@@ -178,7 +159,51 @@ fn put(output: &mut Vec<u8>, kind: u8, channel: u16, payload: impl FnOnce(&mut V
     output.put_u8(FRAME_END);
 }
 
-fn generate(output: Vec<u8>, generator: impl SerializeFn<Vec<u8>>) -> Vec<u8> {
+pub(crate) fn generate(output: Vec<u8>, generator: impl SerializeFn<Vec<u8>>) -> Vec<u8> {
     let written = generator(WriteContext::from(output));
     written.expect("memory takes all that is written").write
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_is_taken_once_all_of_it_is_there() {
+        let mut output = Vec::new();
+        put_content(&mut output, 7, b"\0\0", &[1; 5_000], 4096);
+        let (mut input, mut parts) = (BytesMut::new(), Vec::new());
+        for byte in output {
+            input.put_u8(byte);
+            match take(&mut input, 4096).unwrap() {
+                Some(Frame {
+                    channel: 7,
+                    payload: Payload::Header(header),
+                }) => {
+                    assert_eq!(
+                        content_header(header).unwrap(),
+                        (5_000, Bytes::from_static(b"\0\0"))
+                    );
+                }
+                Some(Frame {
+                    channel: 7,
+                    payload: Payload::Body(part),
+                }) => parts.push(part.len()),
+                other => assert!(other.is_none()),
+            }
+        }
+        assert_eq!((parts, input.len()), (vec![4_088, 912], 0));
+    }
+
+    #[test]
+    fn a_wrong_type_size_or_end_is_a_frame_error() {
+        for frame in [
+            &b"\x09\0\0\0\0\0\0"[..],
+            b"\x03\0\x01\0\0\x10\x01",
+            b"\x08\0\0\0\0\0\0\0",
+        ] {
+            let taken = take(&mut BytesMut::from(frame), 4096);
+            assert!(matches!(taken, Err(Fault::Refused(refusal)) if refusal.code == Code::FrameError));
+        }
+    }
 }

@@ -212,7 +212,7 @@ fn plain(response: &[u8]) -> Option<(String, Vec<u8>)> {
 }
 
 fn amqplain(response: &[u8]) -> Option<(String, Vec<u8>)> {
-    let fields = frame::bare_table(response)?;
+    let fields = crate::property_list::table(response, 0).ok()?;
     let password = field(&fields, "PASSWORD")?.as_long_string()?;
     Some((
         as_str(field(&fields, "LOGIN")?)?.to_owned(),

@@ -14,6 +14,7 @@
 //! | `topology` | exchanges, queues and bindings |
 //! | `publish` | publishes, confirms, returns, transactions |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
+//! | `property_list` | the encoding of message properties |
 //! | `properties` | message properties, in and out |
 //! | `deaths` | the `x-death` headers |
 //! | `error` | the table of reply codes |
@@ -30,6 +31,7 @@ mod error;
 mod frame;
 mod handshake;
 mod properties;
+mod property_list;
 mod publish;
 mod topology;
 mod wire;

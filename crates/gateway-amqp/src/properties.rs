@@ -3,26 +3,23 @@
 //! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. The
 //! headers are also stored as text, which is what other protocols and `browse` see.
 
-use amq_protocol::protocol::basic::AMQPProperties;
 use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use quorate_node::broker::Publication;
 use quorate_node::content::Content;
 use quorate_node::types::{LeaseDetails, Leased, Millis, SPAN_MAX, UserName};
-use quorate_rabbitmq::arguments;
+use quorate_rabbitmq::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use quorate_rabbitmq::exchanges::shown;
 use quorate_rabbitmq::table::{as_integer, as_str, field, short, string, table, text, typed_text};
 
-use crate::channel::Header;
+use crate::deaths;
 use crate::error::{Code, Result};
+use crate::property_list::{Property, PropertyList};
 use crate::topology::REPLY_TO;
-use crate::{deaths, frame};
 
 const DELAY: &str = "x-delay";
 const GROUP: &str = "x-group";
 const DEDUP_ID: &str = "x-dedup-id";
-/// The name that RabbitMQ's deduplication plugin has for it.
-const PLUGIN_DEDUP_ID: &str = "x-deduplication-header";
 const PERSISTENT: u8 = 2;
 
 /// A message as a publisher sent it.
@@ -41,27 +38,26 @@ pub(crate) struct Outbound {
 }
 
 /// `reply_queue` is the queue of the channel's consumer of direct replies.
+/// `is_hashed` says whether an exchange hashes properties.
 pub(crate) fn inbound(
-    header: Header,
+    encoded: &Bytes,
     body: Bytes,
     routing_key: String,
     user: &UserName,
-    reply_queue: Option<&ShortString>,
+    reply_queue: Option<ShortString>,
+    is_hashed: impl FnOnce() -> bool,
 ) -> Result<Inbound> {
-    let Header {
-        properties, encoded, ..
-    } = header;
+    let mut properties = PropertyList::parse(encoded)?;
     if let Some(claimed) = properties
-        .user_id()
-        .as_ref()
-        .filter(|claimed| claimed.as_str() != user.as_str())
+        .get(Property::UserId)
+        .filter(|claimed| *claimed != user.as_str().as_bytes())
     {
         return Err(Code::PreconditionFailed.because(format_args!(
-            "user_id property set to '{claimed}' but authenticated user was '{user}'"
+            "user_id property set to '{}' but authenticated user was '{user}'",
+            String::from_utf8_lossy(claimed)
         )));
     }
-    let no_headers = FieldTable::default();
-    let headers = properties.headers().as_ref().unwrap_or(&no_headers);
+    let headers = &properties.headers()?;
     let label = |name| {
         field(headers, name)
             .filter(|value| **value != AMQPValue::Void)
@@ -73,8 +69,7 @@ pub(crate) fn inbound(
     let mut publication = Publication {
         delay: Millis(delay.unsigned_abs()),
         ttl: properties
-            .expiration()
-            .as_ref()
+            .get(Property::Expiration)
             .map_or(Ok(Millis(0)), expiration)?,
         typed_headers: visible()
             .filter_map(|(name, value)| typed_text(value).map(|text| (name.to_string(), text)))
@@ -85,40 +80,46 @@ pub(crate) fn inbound(
                 .collect(),
             body,
             routing_key,
-            priority: properties.priority().unwrap_or(0),
+            priority: properties
+                .get(Property::Priority)
+                .map_or(0, |priority| priority[0]),
             group: label(GROUP).unwrap_or_default(),
             dedup_id: label(DEDUP_ID)
-                .or_else(|| label(PLUGIN_DEDUP_ID))
+                .or_else(|| label(DEDUPLICATION_HEADER))
                 .unwrap_or_default(),
-            amqp_properties: encoded,
+            amqp_properties: encoded.clone(),
             ..Content::default()
         },
         ..Publication::default()
     };
 
-    let changed_headers = (delay > 0 || headers.contains_key("BCC")).then(|| {
-        let mut headers = table(visible().map(|(name, value)| (name.as_str(), value.clone())));
-        if delay > 0 {
-            // As the delayed-message plugin does, so that a consumer who publishes it again does not delay it again.
-            headers.insert(DELAY.into(), AMQPValue::LongLongInt(-delay));
-        }
-        headers
-    });
-    let wants_direct_reply = properties
-        .reply_to()
-        .as_ref()
-        .is_some_and(|to| to.as_str() == REPLY_TO);
-    if changed_headers.is_some() || wants_direct_reply {
-        let mut properties = properties;
-        if let Some(headers) = changed_headers {
-            properties = properties.with_headers(headers);
-        }
-        if wants_direct_reply {
-            let queue = reply_queue
-                .ok_or_else(|| Code::PreconditionFailed.because("fast reply consumer does not exist"))?;
-            properties = properties.with_reply_to(queue.clone());
-        }
-        publication.content.amqp_properties = frame::encode_properties(&properties);
+    let hashed = [Property::CorrelationId, Property::MessageId, Property::Timestamp]
+        .map(|property| properties.get(property));
+    if hashed.iter().any(Option::is_some) && is_hashed() {
+        let named = HASHED_PROPERTIES.iter().zip(hashed);
+        let as_header = |(name, value): (_, Option<&[u8]>)| {
+            Some((
+                format!("{PROPERTY_PREFIX}{name}"),
+                value?.escape_ascii().to_string(),
+            ))
+        };
+        publication.typed_headers.extend(named.filter_map(as_header));
+    }
+
+    let changes_headers = delay > 0 || headers.contains_key("BCC");
+    if changes_headers {
+        // As the delayed-message plugin does, so that a consumer who publishes it again does not delay it again.
+        let negated = (delay > 0).then_some((DELAY, AMQPValue::LongLongInt(-delay)));
+        properties.change_headers(&["BCC"], &table(negated))?;
+    }
+    let wants_direct_reply = properties.get(Property::ReplyTo) == Some(REPLY_TO.as_bytes());
+    if wants_direct_reply {
+        let queue = reply_queue
+            .ok_or_else(|| Code::PreconditionFailed.because("fast reply consumer does not exist"))?;
+        properties.set(Property::ReplyTo, Some(queue.as_str().into()));
+    }
+    if changes_headers || wants_direct_reply {
+        publication.content.amqp_properties = properties.encode();
     }
     Ok(Inbound {
         publication,
@@ -133,13 +134,9 @@ fn delay(headers: &FieldTable) -> i64 {
     delay.unwrap_or(0).max(0)
 }
 
-fn expiration(text: &ShortString) -> Result<Millis> {
-    let span = text
-        .as_str()
-        .parse()
-        .ok()
-        .map(Millis)
-        .filter(|span| *span <= SPAN_MAX);
+fn expiration(text: &[u8]) -> Result<Millis> {
+    let text = String::from_utf8_lossy(text);
+    let span = text.parse().ok().map(Millis).filter(|span| *span <= SPAN_MAX);
     let invalid = || {
         Code::PreconditionFailed.because(format_args!(
             "invalid expiration '{text}': expected milliseconds from 0 to {}",
@@ -182,24 +179,26 @@ pub(crate) fn outbound(leased: &Leased, content: Content, details: &LeaseDetails
     let (exchange, routing_key) = published.after(&history.route);
     let counts_deliveries = leased.redelivered && details.is_durable;
     let is_native = content.amqp_properties.is_empty();
-    let properties = if is_native || counts_deliveries || !history.deaths.is_empty() {
-        let mut properties =
-            frame::properties(&content.amqp_properties).unwrap_or_else(|_| of_native(&content));
+    let changed = || -> Result<Bytes> {
+        let mut properties = if is_native {
+            of_native(&content)?
+        } else {
+            PropertyList::parse(&content.amqp_properties)?
+        };
         if !history.deaths.is_empty() {
-            properties = deaths::describe(&properties, &history, &published);
+            deaths::describe(&mut properties, &history, &published)?;
         }
         if counts_deliveries {
-            let mut headers = properties.headers().clone().unwrap_or_default();
-            headers.insert(
-                "x-delivery-count".into(),
-                AMQPValue::LongLongInt(i64::from(details.deliveries) - 1),
-            );
-            properties = properties.with_headers(headers);
+            let count = AMQPValue::LongLongInt(i64::from(details.deliveries) - 1);
+            properties.change_headers(&[], &table([("x-delivery-count", count)]))?;
         }
-        frame::encode_properties(&properties)
-    } else {
-        content.amqp_properties.clone()
+        Ok(properties.encode())
     };
+    let is_changed = is_native || counts_deliveries || !history.deaths.is_empty();
+    let properties = is_changed
+        .then(changed)
+        .and_then(Result::ok)
+        .unwrap_or_else(|| content.amqp_properties.clone());
     Outbound {
         exchange: short(exchange),
         routing_key: short(routing_key),
@@ -209,7 +208,7 @@ pub(crate) fn outbound(leased: &Leased, content: Content, details: &LeaseDetails
 }
 
 /// The properties of a message that another protocol published.
-fn of_native(content: &Content) -> AMQPProperties {
+fn of_native(content: &Content) -> Result<PropertyList<'static>> {
     let labels = [(GROUP, &content.group), (DEDUP_ID, &content.dedup_id)]
         .into_iter()
         .filter(|(_, value)| !value.is_empty());
@@ -219,13 +218,135 @@ fn of_native(content: &Content) -> AMQPProperties {
         .map(|(name, value)| (name.as_str(), value))
         .chain(labels);
     let headers = table(headers.map(|(name, value)| (name, string(value))));
-    let mut properties = AMQPProperties::default().with_delivery_mode(PERSISTENT);
-    if content.priority > 0 {
-        properties = properties.with_priority(content.priority);
+    let mut properties = PropertyList::default();
+    properties.set(Property::DeliveryMode, Some(vec![PERSISTENT]));
+    properties.set(
+        Property::Priority,
+        (content.priority > 0).then(|| vec![content.priority]),
+    );
+    if !headers.inner().is_empty() {
+        properties.change_headers(&[], &headers)?;
     }
-    if headers.inner().is_empty() {
-        properties
-    } else {
-        properties.with_headers(headers)
+    Ok(properties)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_node::types::{DeadLetter, DeadReason, QueueName, Timestamp};
+
+    use super::*;
+    use crate::error::Fault;
+
+    const BINARY: &[u8] = b"\xf0\xf1";
+
+    fn published(set: &[(Property, &[u8])], headers: &[(&str, AMQPValue)]) -> Result<Inbound> {
+        let mut properties = PropertyList::default();
+        for (property, value) in set {
+            properties.set(*property, Some(value.to_vec()));
+        }
+        properties.change_headers(&[], &table(headers.iter().cloned()))?;
+        let user = UserName::new("guest").unwrap();
+        inbound(
+            &properties.encode(),
+            Bytes::new(),
+            "jobs".to_owned(),
+            &user,
+            None,
+            || true,
+        )
+    }
+
+    fn dead_letter_of(origin: &str) -> Leased {
+        let token: quorate_node::types::Token = "1.0.1.1".parse().unwrap();
+        Leased {
+            token,
+            message: "1-0".parse().unwrap(),
+            queue: QueueName::new("failed").unwrap(),
+            content_bytes: 0,
+            redelivered: true,
+            leased_until: Timestamp(0),
+            published_at: Timestamp(0),
+            last_error: String::new(),
+            dead_letter: Some(DeadLetter {
+                origin: QueueName::new(origin).unwrap(),
+                origin_id: token.queue,
+                reason: DeadReason::DeliveriesMax,
+                attempts: 1,
+                first_error: String::new(),
+                last_error: String::new(),
+                at: Timestamp(0),
+            }),
+        }
+    }
+
+    #[test]
+    fn a_dead_letter_keeps_its_binary_ids_and_loses_its_expiration() {
+        let set = [
+            (Property::CorrelationId, BINARY),
+            (Property::MessageId, BINARY),
+            (Property::Expiration, b"50"),
+        ];
+        let publication = published(&set, &[]).unwrap().publication;
+        assert_eq!(publication.ttl, Millis(50));
+        assert_eq!(
+            publication.typed_headers["x-hash-property-message_id"],
+            r"\xf0\xf1"
+        );
+
+        let details = LeaseDetails {
+            deliveries: 3,
+            is_durable: true,
+            history: None,
+        };
+        let delivered = outbound(&dead_letter_of("jobs"), publication.content, &details).properties;
+        let properties = PropertyList::parse(&delivered).unwrap();
+        assert_eq!(
+            set.map(|(property, _)| properties.get(property)),
+            [Some(BINARY), Some(BINARY), None]
+        );
+        let headers = properties.headers().unwrap();
+        let header = |name| text(field(&headers, name).unwrap());
+        assert_eq!(
+            ["x-first-death-reason", "x-last-death-queue", "x-delivery-count"].map(header),
+            ["delivery_limit", "jobs", "2"]
+        );
+        assert!(header("x-death").contains("original-expiration: 50"));
+    }
+
+    #[test]
+    fn bcc_routes_and_is_removed_and_a_delay_is_negated() {
+        let keys = |key| AMQPValue::FieldArray(vec![string(key)].into());
+        let Inbound {
+            publication,
+            extra_keys,
+        } = published(
+            &[],
+            &[("CC", keys("a")), ("BCC", keys("b")), (DELAY, string("20"))],
+        )
+        .unwrap();
+        assert_eq!(
+            (extra_keys.join(" "), publication.delay),
+            ("a b".to_owned(), Millis(20))
+        );
+        let stored = PropertyList::parse(&publication.content.amqp_properties)
+            .unwrap()
+            .headers()
+            .unwrap();
+        assert_eq!(text(&AMQPValue::FieldTable(stored)), "{CC: [a], x-delay: -20}");
+    }
+
+    #[test]
+    fn a_wrong_property_closes_only_the_channel() {
+        for wrong in [
+            (Property::UserId, BINARY),
+            (Property::Expiration, BINARY),
+            (Property::Expiration, b"-1"),
+            (Property::ReplyTo, REPLY_TO.as_bytes()),
+        ] {
+            let refused = published(&[wrong], &[]);
+            assert!(
+                matches!(refused, Err(Fault::Refused(refusal)) if refusal.code == Code::PreconditionFailed)
+            );
+        }
     }
 }

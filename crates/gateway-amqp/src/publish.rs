@@ -8,6 +8,7 @@ use quorate_node::broker::Publish;
 use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
 use quorate_node::connection::Pending;
 use quorate_node::types::{Rejection, Reply, Target};
+use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
 
 use crate::channel::{Header, Incoming, Mode, Transaction};
@@ -15,6 +16,7 @@ use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, MethodId, Result};
 use crate::frame;
 use crate::properties::{self, Inbound};
+use crate::property_list::PropertyList;
 
 const BASIC_PUBLISH: MethodId = (60, 40);
 /// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
@@ -92,11 +94,8 @@ impl Connection {
             })
             .at(BASIC_PUBLISH));
         }
-        let header = Header {
-            body_bytes,
-            properties: frame::properties(&encoded)?,
-            encoded,
-        };
+        PropertyList::parse(&encoded)?;
+        let header = Header { body_bytes, encoded };
         let bytes = header.bytes();
         if buffered_bytes + bytes > BUFFERED_BYTES_MAX {
             let problem = format!(
@@ -151,12 +150,19 @@ impl Connection {
     async fn publish(&mut self, id: u16, method: basic::Publish, header: Header, body: Bytes) -> Result<()> {
         let (bytes, user) = (header.bytes(), self.handle.client().user.clone());
         let channel = self.channel(id)?;
-        let reply_queue = channel.reply_to.as_ref().map(|(_, queue)| queue);
+        let reply_queue = channel.reply_to.as_ref().map(|(_, queue)| queue.clone());
         let is_transactional = matches!(channel.mode, Mode::Transaction(_));
         let Inbound {
             mut publication,
             extra_keys,
-        } = properties::inbound(header, body, method.routing_key.to_string(), &user, reply_queue)?;
+        } = properties::inbound(
+            &header.encoded,
+            body,
+            method.routing_key.to_string(),
+            &user,
+            reply_queue,
+            || self.handle.routes_by_header(PROPERTY_PREFIX),
+        )?;
         let target = self.target(&method, extra_keys, is_transactional).await?;
         let content = &mut publication.content;
         if is_transactional || method.mandatory {
@@ -195,7 +201,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        let pending = self.wire.during(self.handle.publish(publish)).await??;
+        let pending = self.wire.during(self.handle.offer(publish)).await??;
         self.in_flight.push_back(InFlight {
             channel: id,
             number,
@@ -254,11 +260,16 @@ impl Connection {
             }
             let is_routed = match answer {
                 Ok(Reply::Published(published)) => published.unroutable.is_empty(),
+                Ok(Reply::Overflowed(_)) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
+                    self.send_confirms(confirms.take());
+                    self.send_nack(channel, number);
+                    continue;
+                }
                 Ok(_) => true,
                 Err(BrokerError::Rejected(Rejection::QueueNotFound(_))) => false,
                 Err(error) => {
                     self.send_confirms(confirms.take());
-                    self.refuse_publish(channel, number, error).await?;
+                    self.refuse_publish(channel, error).await?;
                     continue;
                 }
             };
@@ -284,21 +295,20 @@ impl Connection {
         Ok(())
     }
 
-    /// A full queue is a nack, or a silent drop without confirms. Anything else closes the channel or the connection.
-    async fn refuse_publish(&mut self, channel: u16, number: Option<u64>, error: BrokerError) -> Result<()> {
-        if let BrokerError::Rejected(Rejection::QueueFull { .. }) = error {
-            if let Some(delivery_tag) = number {
-                self.wire.send(
-                    channel,
-                    basic::AMQPMethod::Nack(basic::Nack {
-                        delivery_tag,
-                        multiple: false,
-                        requeue: false,
-                    }),
-                );
-            }
-            return Ok(());
+    /// For a full queue. Without confirms the publisher is not told.
+    fn send_nack(&mut self, channel: u16, number: Option<u64>) {
+        if let Some(delivery_tag) = number {
+            let nack = basic::Nack {
+                delivery_tag,
+                multiple: false,
+                requeue: false,
+            };
+            self.wire.send(channel, basic::AMQPMethod::Nack(nack));
         }
+    }
+
+    /// Closes the channel or the connection.
+    async fn refuse_publish(&mut self, channel: u16, error: BrokerError) -> Result<()> {
         match Fault::from(error).at(BASIC_PUBLISH) {
             Fault::Refused(refusal) if !refusal.is_fatal => {
                 Box::pin(self.close_channel(channel, &refusal)).await

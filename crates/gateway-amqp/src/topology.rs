@@ -63,13 +63,11 @@ impl Connection {
                 if name.as_str().starts_with(RESERVED_PREFIX) {
                     return Err(reserved("exchange", &name));
                 }
-                match self
-                    .execute(Command::DeleteExchange {
-                        name,
-                        if_unused: delete.if_unused,
-                    })
-                    .await?
-                {
+                let command = match delete.if_unused {
+                    true => Command::DeleteExchangeIfNoSource { name },
+                    if_unused => Command::DeleteExchange { name, if_unused },
+                };
+                match self.execute(command).await? {
                     Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeNotFound(_))) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -129,7 +127,8 @@ impl Connection {
             auto_delete: declare.auto_delete,
             internal: declare.internal,
         };
-        let settings = arguments::exchange_settings(&self.handle.client().vhost, flags, &declare.arguments)?;
+        let settings =
+            arguments::exchange_settings(&self.handle.client().vhost, kind, flags, &declare.arguments)?;
         self.execute(Command::DeclareExchange { name, kind, settings })
             .await??;
         Ok(())
@@ -204,7 +203,7 @@ impl Connection {
             }) => {
                 let name = self.named_queue(id, &queue)?;
                 let message_count = match self
-                    .execute(Command::DeleteQueue {
+                    .execute(Command::DeleteQueueIgnoringLeases {
                         name,
                         if_empty,
                         if_unused,
@@ -241,7 +240,6 @@ impl Connection {
         } else if declare.passive {
             self.catch_up().await?;
             self.handle.check_may_inspect_queue(&name)?;
-
             if self
                 .handle
                 .queue_settings(&name, |settings| settings.idle_ttl != Millis(0))
@@ -259,7 +257,10 @@ impl Connection {
                 self.check(|handle| handle.queue_counts(&name).ok_or_else(|| reserved("queue", &name)))
                     .await?;
             }
-            let settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
+            let mut settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
+            self.handle.queue_settings(&name, |existing| {
+                arguments::keep_consumer_timeout(&mut settings, existing)
+            });
             self.ensure_queue(&name, declare, settings).await?;
             let counts = self.handle.queue_counts(&name).unwrap_or_default();
             return Ok(queue::DeclareOk {

@@ -15,6 +15,9 @@ use crate::audit::Audit;
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum total bytes of a message's header names and values: 64 KiB.
 pub const HEADERS_BYTES_MAX: usize = 64 * 1024;
+/// Maximum bytes of the headers of an AMQP message as text. They fit a frame of 128 KiB, in which a byte that is not
+/// UTF-8 stands for three of the text.
+pub const AMQP_HEADERS_BYTES_MAX: usize = 3 * 128 * 1024;
 /// Maximum messages that one command publishes, operates on or settles.
 pub const MESSAGES_PER_REQUEST_MAX: usize = 4096;
 /// Maximum encoded bytes that one request, or one frame of a publish stream, adds to the log: 48 MiB.

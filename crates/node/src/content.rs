@@ -12,7 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use quorate_proto::internal::Properties;
 
-use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
+use crate::config::{AMQP_HEADERS_BYTES_MAX, BODY_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::error::BrokerError;
 
 const LENGTH_BYTES: usize = 4;
@@ -20,7 +20,7 @@ const LENGTH_BYTES: usize = 4;
 /// A message as its publisher gave it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Names and values; together up to 64 KiB.
+    /// Names and values; together up to 64 KiB, unless they are the text of `amqp_properties`.
     pub headers: BTreeMap<String, String>,
     /// Up to 16 MiB.
     pub body: Bytes,
@@ -50,11 +50,13 @@ impl Content {
             });
         }
         let bytes = self.headers_bytes();
-        if bytes > HEADERS_BYTES_MAX {
-            return Err(BrokerError::HeadersTooLarge {
-                bytes,
-                limit: HEADERS_BYTES_MAX,
-            });
+        let limit = if self.amqp_properties.is_empty() {
+            HEADERS_BYTES_MAX
+        } else {
+            AMQP_HEADERS_BYTES_MAX
+        };
+        if bytes > limit {
+            return Err(BrokerError::HeadersTooLarge { bytes, limit });
         }
         let properties = Properties {
             headers: self.headers,

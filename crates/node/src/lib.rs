@@ -110,8 +110,9 @@ pub mod types {
     pub use quorate_core::access::{ApiToken, Permissions, Role, Secret, User};
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
-        Binding, Command, Destination, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, HeaderMatch,
-        Operation, Overflow, PurgeStates, Selector, Settings, SettingsPatch, Settlement, Target, Verdict,
+        Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
+        ExchangeSettingsPatch, HeaderMatch, Operation, Overflow, PurgeStates, Selector, Settings,
+        SettingsPatch, Settlement, Target, Verdict,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};

@@ -6,6 +6,10 @@
 //! use up a delivery attempt. After [`Config::node_down_after`] the leader proposes `NodeDown`, which
 //! releases the leases of that node's sessions.
 //!
+//! A node whose peer port refuses connections is known to be gone. `NodeGone` then ends its sessions that no client can
+//! resume, without that wait. The leader looks for such nodes, and so does each new connection before its first
+//! command, because its client may be back sooner than the leader notices.
+//!
 //! Each node also ends its own sessions that have lost their connection: either the client did not reconnect
 //! after a leader change, or an attach or a close got no response.
 //!
@@ -15,15 +19,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::ids::Token;
 use tokio::sync::mpsc;
 
+use crate::forward;
 use crate::shard::Shard;
 
 /// Deliveries to a node stop after it has been silent for this long, a few heartbeats. A false alarm costs a
 /// connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
+
+/// How often the leader looks for nodes that are gone, and how long a node may take to show that it is not.
+const GONE_CHECK: Duration = Duration::from_millis(250);
 
 /// Announces this node's new incarnation.
 pub(crate) async fn announce(shard: Arc<Shard>) {
@@ -92,6 +101,37 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
     }
 }
 
+/// While leading, ends the sessions of nodes that are gone.
+pub(crate) async fn watch_processes(shard: Arc<Shard>) {
+    loop {
+        tokio::time::sleep(GONE_CHECK).await;
+        if shard.is_leading() {
+            for command in gone_nodes(&shard).await {
+                tracing::info!(
+                    ?command,
+                    "a node's port refuses connections: ending the sessions of its connections"
+                );
+                shard.propose_own(command, Duration::from_secs(1)).await;
+            }
+        }
+    }
+}
+
+/// A `NodeGone` for each other node that has sessions of connections and whose process has ended. It asks over an
+/// existing connection first, so that a running node is not dialled.
+pub(crate) async fn gone_nodes(shard: &Shard) -> Vec<Command> {
+    let mut nodes: Vec<_> = shard
+        .consensus
+        .with_state(|state| state.nodes_with_connections().collect());
+    nodes.retain(|(node, ..)| *node != shard.consensus.node_id());
+    let checks = nodes.into_iter().map(async |(node, incarnation, session)| {
+        let holds = tokio::time::timeout(GONE_CHECK, forward::holds_session(shard, node, session)).await;
+        let is_gone = holds != Ok(true) && shard.consensus.is_process_gone(node).await;
+        is_gone.then_some(Command::NodeGone { node, incarnation })
+    });
+    join_all(checks).await.into_iter().flatten().collect()
+}
+
 /// Ends sessions of this node that have been without a connection for `grace`.
 pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
     let node = shard.consensus.node_id();
@@ -128,7 +168,10 @@ pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
                 );
                 let (session, epoch) = (*session, *epoch);
                 shard
-                    .propose_own(Command::CloseSession { session, epoch }, Duration::from_secs(10))
+                    .propose_own(
+                        Command::InterruptSession { session, epoch },
+                        Duration::from_secs(10),
+                    )
                     .await;
             }
         }

@@ -35,7 +35,7 @@ pub(crate) fn decided(consensus: &Consensus, submission: &Submission) -> Option<
 fn outcomes(requests: &[Request], index: u64) -> Option<Vec<Outcome>> {
     let mut number = 0;
     let outcome = |request: &Request| match &request.command {
-        Command::Publish(publish) => {
+        Command::Publish(publish) | Command::Offer(publish) => {
             let first = MessageId { index, number };
             let count = u32::try_from(publish.messages.len()).ok()?;
             number += count;

@@ -98,6 +98,7 @@ impl Node {
             tokio::spawn(upgrade::run(root.clone())),
             tokio::spawn(liveness::announce(root.clone())),
             tokio::spawn(liveness::watch(root.clone(), down_after)),
+            tokio::spawn(liveness::watch_processes(root.clone())),
             tokio::spawn(liveness::end_abandoned(root.clone(), down_after)),
             tokio::spawn(liveness::release_unclaimed(root, unclaimed)),
         ];

@@ -34,7 +34,7 @@ use crate::budget::{ByteBudget, Reservation};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::forward::{self, Submission};
-use crate::work;
+use crate::{upgrade, work};
 
 /// Maximum bytes of buffered publishes. Acks queue behind them, so it is only a few batches.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -210,7 +210,7 @@ impl Commands {
 /// Adds an item to a batch. Acks that no caller waits for are merged into an earlier `Settle` if only
 /// publishes are in between, because one request is cheaper to apply than many.
 fn add(batch: &mut Vec<Item>, mut item: Item) {
-    let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_)));
+    let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_) | Command::Offer(_)));
     if let Some(Command::Settle { settlements }) = &mut item.command
         && item.reply.is_closed()
         && item.caller.is_none()
@@ -229,15 +229,23 @@ fn add(batch: &mut Vec<Item>, mut item: Item) {
 
 /// Commits a batch and responds to each of its items.
 async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
-    let mut submission = Submission::default();
+    let (mut submission, in_force) = (Submission::default(), broker.shard().machine_version());
     let mut has_command = Vec::with_capacity(batch.len());
     for item in &mut batch {
-        has_command.push(item.command.is_some());
-        if let Some(command) = item.command.take() {
-            submission.proposal.requests.push(Request { id: None, command });
-            submission.proposal.contents.append(&mut item.contents);
-            submission.callers.push(item.caller.take());
-        }
+        // A leader of an older release could not decode the batch, which would then hold up all that follow.
+        let command = item
+            .command
+            .take()
+            .map(|command| upgrade::fitted(command, in_force));
+        has_command.push(match command.transpose() {
+            Ok(Some(command)) => {
+                submission.proposal.requests.push(Request { id: None, command });
+                submission.proposal.contents.append(&mut item.contents);
+                submission.callers.push(item.caller.take());
+                Ok(true)
+            }
+            other => other.map(|_| false),
+        });
     }
     client.number(&mut submission.proposal.requests);
     let mut renew = |requests: &mut [Request]| {
@@ -259,14 +267,14 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
         *client = Client::new();
     }
     for (item, has_command) in batch.into_iter().zip(has_command) {
-        let answer = match &mut result {
+        let answer = has_command.and_then(|has_command| match &mut result {
             Ok((position, answers)) if has_command => {
                 let answer = answers.next().expect("an answer for each request");
                 answer.map(|(_, reply)| (*position, reply))
             }
             Ok((position, _)) => Ok((*position, Reply::Done)),
             Err(error) => Err(error.clone()),
-        };
+        });
         // An error means that the caller has stopped waiting.
         let _ = item.reply.send(answer);
     }

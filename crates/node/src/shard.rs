@@ -68,6 +68,10 @@ impl Shard {
         self.consensus.leadership().borrow().leading
     }
 
+    pub(crate) fn machine_version(&self) -> MachineVersion {
+        self.consensus.with_state(State::machine_version)
+    }
+
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.request_timeout
     }
@@ -85,6 +89,7 @@ impl Shard {
         let until = Instant::now() + give_up;
         let mut pause = Duration::from_millis(20);
         let mut leadership = self.consensus.leadership();
+        let command = command.under(self.machine_version());
         let own = Submission::of(Request { id: None, command }, Vec::new(), None);
         loop {
             leadership.mark_unchanged();

@@ -47,6 +47,20 @@ pub(crate) async fn run(shard: Arc<Shard>) {
     }
 }
 
+/// The [form](Command::under) of a command that the version in force can apply, for a connection's command.
+pub(crate) fn fitted(command: Command, in_force: MachineVersion) -> Result<Command, BrokerError> {
+    if in_force == MachineVersion::NEWEST {
+        return Ok(command);
+    }
+    let command = command.under(in_force);
+    match command.machine_version() {
+        needed if needed > in_force => Err(BrokerError::UpgradePending(format!(
+            "this needs machine version {needed}; upgrade every node first"
+        ))),
+        _ => Ok(command),
+    }
+}
+
 /// Refuses requests that a member could not apply, with a reason that names it.
 pub(crate) async fn check(consensus: &Consensus, requests: &[Request]) -> Result<(), BrokerError> {
     for Request { command, .. } in requests {

@@ -28,7 +28,9 @@ pub(crate) fn weight(consensus: &Consensus, command: &Command) -> Result<usize, 
 pub(crate) fn estimate(consensus: &Consensus, command: &Command) -> usize {
     // The commonest commands need not wait for the state's lock.
     match command {
-        Command::Publish(publish) if matches!(publish.target, Target::Queue(_)) => 0,
+        Command::Publish(publish) | Command::Offer(publish) if matches!(publish.target, Target::Queue(_)) => {
+            0
+        }
         Command::Settle { .. } => 0,
         _ => consensus.with_state(|state| state.work(command, REQUEST_STEPS_MAX)) * BYTES_PER_STEP,
     }

@@ -7,8 +7,8 @@ use std::ops::RangeInclusive;
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
-    DELIVERIES_MAX, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis, Overflow, SPAN_MAX,
-    SettingsPatch, VhostName,
+    DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
+    Overflow, SPAN_MAX, Settings, SettingsPatch, VhostName,
 };
 
 use crate::exchanges;
@@ -16,11 +16,25 @@ use crate::table::{as_integer, as_str, field, text, typed_text};
 
 /// An argument of a queue or of a consumer.
 pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
+/// The header that has a message's key for RabbitMQ's deduplication plugin.
+pub const DEDUPLICATION_HEADER: &str = "x-deduplication-header";
+/// An exchange hashes a property as a header with this prefix and the property's name.
+pub const PROPERTY_PREFIX: &str = "x-hash-property-";
+/// The properties that an exchange can hash.
+pub const HASHED_PROPERTIES: [&str; 3] = ["correlation_id", "message_id", "timestamp"];
+pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
 
-/// The arguments of a queue that are accepted and have no effect.
-pub(crate) const WITHOUT_EFFECT: [&str; 2] = ["x-queue-type", "x-queue-mode"];
+/// The arguments of a queue that are read, but neither kept nor compared on a redeclare.
+pub(crate) const NOT_COMPARED: [&str; 6] = [
+    "x-queue-type",
+    "x-queue-mode",
+    "x-message-deduplication",
+    "x-delayed-retry-type",
+    "x-delayed-retry-min",
+    "x-delayed-retry-max",
+];
 
 /// Why a name or an argument is refused, in RabbitMQ's words where clients match on them.
 #[derive(Clone, Debug)]
@@ -38,12 +52,18 @@ struct Reader<'a> {
 /// The settings of a queue that is declared over AMQP. Where no argument says otherwise they are RabbitMQ's defaults.
 pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsPatch> {
     let mut arguments = Reader::new(table);
-    // Both are names for the one kind of queue there is, so they are not compared on a redeclare.
-    arguments.choice("x-queue-type", &[("classic", ()), ("quorum", ())])?;
+    let is_quorum = arguments.choice("x-queue-type", &[("classic", false), ("quorum", true)])?;
     arguments.choice("x-queue-mode", &[("default", ()), ("lazy", ())])?;
+    // The plugin also takes the text, which is what RabbitMQ's management page sends.
+    let deduplicates = field(table, "x-message-deduplication").is_some_and(|value| text(value) == "true");
+    let delayed_retry = arguments.delayed_retry()?;
     arguments.read.clear();
 
-    arguments.span(CONSUMER_TIMEOUT)?;
+    if let Some(timeout) = consumer_timeout(table) {
+        arguments
+            .read
+            .insert(CONSUMER_TIMEOUT.to_owned(), timeout.0.to_string());
+    }
     let dead_letter_exchange = arguments.string("x-dead-letter-exchange")?;
     let dead_letter_routing_key = arguments.string("x-dead-letter-routing-key")?;
     if dead_letter_routing_key.is_some() && dead_letter_exchange.is_none() {
@@ -53,14 +73,20 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         ));
     }
     let overflows = [
-        ("drop-head", Overflow::DropHead),
-        ("reject-publish", Overflow::Reject),
+        ("drop-head", (Overflow::DropHead, false)),
+        ("reject-publish", (Overflow::Reject, false)),
+        ("reject-publish-dlx", (Overflow::Reject, true)),
     ];
-    // The limit counts redeliveries, and -1 is none.
-    let redeliveries_max =
-        arguments.integer::<i32>("x-delivery-limit", -1..=i64::from(DELIVERIES_MAX) - 1)?;
+    let (overflow, dead_letter_overflow) = arguments
+        .choice("x-overflow", &overflows)?
+        .unwrap_or(overflows[0].1);
+    // The limit counts redeliveries. A negative one is none, and so is one that is higher than the broker counts.
+    let redeliveries_max = arguments.integer::<i64>(DELIVERY_LIMIT, i64::MIN..=i64::MAX)?;
+    let redeliveries_max = redeliveries_max
+        .and_then(|max| u32::try_from(max).ok())
+        .filter(|max| *max < DELIVERIES_MAX);
     Ok(SettingsPatch {
-        deliveries_max: Some(redeliveries_max.map_or(0, |max| (max + 1).unsigned_abs())),
+        deliveries_max: Some(redeliveries_max.map_or(0, |max| max + 1)),
         dead_letter_exchange: Some(
             dead_letter_exchange
                 .map(|name| exchanges::name(vhost, name))
@@ -71,11 +97,11 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         dead_letter_history: Some(true),
         ready_max: Some(arguments.integer("x-max-length", COUNTS)?),
         ready_bytes_max: Some(arguments.integer("x-max-length-bytes", COUNTS)?),
-        overflow: Some(
-            arguments
-                .choice("x-overflow", &overflows)?
-                .unwrap_or(Overflow::DropHead),
-        ),
+        overflow: Some(overflow),
+        dead_letter_overflow: dead_letter_overflow.then_some(true),
+        two_priorities: is_quorum.filter(|is_quorum| *is_quorum),
+        dedup_header: deduplicates.then(|| Some(DEDUPLICATION_HEADER.to_owned())),
+        delayed_retry: delayed_retry.map(Some),
         message_ttl: arguments.span("x-message-ttl")?.map(ttl),
         idle_ttl: arguments.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
         priority_max: Some(arguments.integer("x-max-priority", 0..=255)?.unwrap_or(0)),
@@ -89,6 +115,26 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
     })
 }
 
+/// The inverse of [`queue_settings`] for the arguments that are [not kept](NOT_COMPARED).
+pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, serde_json::Value)> {
+    let mut arguments = Vec::new();
+    // RabbitMQ refuses a delivery limit for a classic queue.
+    if settings.two_priorities || settings.arguments.contains_key(DELIVERY_LIMIT) {
+        arguments.push(("x-queue-type", "quorum".into()));
+    }
+    if settings.dedup_header.is_some() {
+        arguments.push(("x-message-deduplication", true.into()));
+    }
+    if let Some(DelayedRetry { of, min, max }) = settings.delayed_retry {
+        arguments.extend([
+            ("x-delayed-retry-type", of.name().into()),
+            ("x-delayed-retry-min", min.0.into()),
+            ("x-delayed-retry-max", max.0.into()),
+        ]);
+    }
+    arguments
+}
+
 /// A TTL of 0 lets a message go to a consumer that is waiting, and no later. To the broker 0 is no TTL.
 pub fn ttl(span: Millis) -> Millis {
     span.max(Millis(1))
@@ -96,12 +142,7 @@ pub fn ttl(span: Millis) -> Millis {
 
 /// The kind of an exchange of this type.
 pub fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKind> {
-    let kinds = [
-        ("direct", ExchangeKind::Direct),
-        ("fanout", ExchangeKind::Fanout),
-        ("topic", ExchangeKind::Topic),
-        ("headers", ExchangeKind::Headers),
-    ];
+    let kinds = ExchangeKind::ALL.map(|kind| (kind.name(), kind));
     // Every exchange honours `x-delay`, so this type is that of its argument.
     if kind == "x-delayed-message" {
         let routed_as = Reader::new(table).choice("x-delayed-type", &kinds)?;
@@ -112,8 +153,9 @@ pub fn exchange_kind(kind: &str, table: &FieldTable) -> Result<ExchangeKind> {
         .find(|(name, _)| *name == kind)
         .map(|(_, kind)| *kind);
     known.ok_or_else(|| {
+        let known = kinds.map(|(name, _)| name).join(", ");
         Invalid(format!(
-            "unknown exchange type '{kind}'; there are direct, fanout, topic, headers and x-delayed-message"
+            "unknown exchange type '{kind}'; there are {known} and x-delayed-message"
         ))
     })
 }
@@ -130,15 +172,27 @@ pub struct ExchangeFlags {
 /// The settings of an exchange that is declared over AMQP.
 pub fn exchange_settings(
     vhost: &VhostName,
+    kind: ExchangeKind,
     flags: ExchangeFlags,
     table: &FieldTable,
 ) -> Result<ExchangeSettingsPatch> {
-    let alternate = Reader::new(table).string("alternate-exchange")?;
+    let mut arguments = Reader::new(table);
+    let alternate = arguments.string("alternate-exchange")?;
+    let hash_header = if kind == ExchangeKind::ConsistentHash {
+        arguments.hash_header()?
+    } else {
+        None
+    };
     Ok(ExchangeSettingsPatch {
-        alternate: Some(alternate.map(|name| exchanges::name(vhost, name)).transpose()?),
+        alternate: match alternate {
+            // It means none. It is not compared, because 0.2.0 stored it as the default exchange.
+            Some("") => None,
+            name => Some(name.map(|name| exchanges::name(vhost, name)).transpose()?),
+        },
         transient: Some(!flags.durable),
         auto_delete: Some(flags.auto_delete),
         internal: Some(flags.internal),
+        hash_header: hash_header.map(Some),
         ..ExchangeSettingsPatch::default()
     })
 }
@@ -175,9 +229,26 @@ pub fn consumer(table: &FieldTable) -> Result<(i32, Option<Millis>)> {
     if table.contains_key("x-stream-offset") {
         return Err(invalid("x-stream-offset", "there are no streams"));
     }
-    let mut arguments = Reader::new(table);
-    let priority = arguments.integer("x-priority", i32::MIN.into()..=i32::MAX.into())?;
-    Ok((priority.unwrap_or(0), arguments.span(CONSUMER_TIMEOUT)?))
+    let priority = Reader::new(table)
+        .integer::<i64>("x-priority", i64::MIN..=i64::MAX)?
+        .unwrap_or(0);
+    let priority = i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
+    Ok((priority, consumer_timeout(table)))
+}
+
+/// RabbitMQ refuses no value of this argument.
+fn consumer_timeout(table: &FieldTable) -> Option<Millis> {
+    let timeout = field(table, CONSUMER_TIMEOUT).and_then(as_integer)?;
+    Some(Millis(timeout.try_into().ok()?).min(SPAN_MAX))
+}
+
+/// Changes a redeclare so that `x-consumer-timeout` does not conflict: as in RabbitMQ, the first value stays.
+pub fn keep_consumer_timeout(redeclare: &mut SettingsPatch, existing: &Settings) {
+    if let Some(arguments) = &mut redeclare.arguments {
+        arguments.remove(CONSUMER_TIMEOUT);
+        let kept = existing.arguments.get_key_value(CONSUMER_TIMEOUT);
+        arguments.extend(kept.map(|(name, value)| (name.clone(), value.clone())));
+    }
 }
 
 impl<'a> Reader<'a> {
@@ -185,6 +256,34 @@ impl<'a> Reader<'a> {
         Self {
             table,
             read: BTreeMap::new(),
+        }
+    }
+
+    /// As in RabbitMQ, a type without a minimum delays nothing, and the maximum defaults to the minimum.
+    fn delayed_retry(&mut self) -> Result<Option<DelayedRetry>> {
+        let types = DelayedReturns::NAMED.map(|(name, of)| (name, Some(of)));
+        let of = self.choice(
+            "x-delayed-retry-type",
+            &[&types[..], &[("disabled", None)]].concat(),
+        )?;
+        let [min, max] = [
+            self.span("x-delayed-retry-min")?,
+            self.span("x-delayed-retry-max")?,
+        ]
+        .map(|span| span.filter(|span| *span > Millis(0)));
+        Ok(of.flatten().zip(min).map(|(of, min)| DelayedRetry {
+            of,
+            min,
+            max: max.unwrap_or(min),
+        }))
+    }
+
+    fn hash_header(&mut self) -> Result<Option<String>> {
+        let property = self.choice("hash-property", &HASHED_PROPERTIES.map(|name| (name, name)))?;
+        match (self.string("hash-header")?, property) {
+            (Some(_), Some(_)) => Err(invalid("hash-property", "not together with hash-header")),
+            (None, Some(property)) => Ok(Some(format!("{PROPERTY_PREFIX}{property}"))),
+            (header, None) => Ok(header.map(str::to_owned)),
         }
     }
 
@@ -243,4 +342,145 @@ impl<'a> Reader<'a> {
 
 fn invalid(name: &str, problem: &str) -> Invalid {
     Invalid(format!("invalid arg '{name}': {problem}"))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::definitions::format::field_table;
+
+    fn table(json: &str) -> FieldTable {
+        field_table(&serde_json::from_str(json).unwrap())
+    }
+
+    /// The settings of a new queue with these arguments.
+    pub(crate) fn declared(json: &str) -> Result<Settings> {
+        queue_settings(&VhostName::default(), &table(json)).map(|patch| Settings::default().patched(&patch))
+    }
+
+    #[test]
+    fn a_delivery_limit_counts_redeliveries_and_any_integer_is_accepted() {
+        for (limit, attempts) in [
+            (0, 1),
+            (20, 21),
+            (999, 1_000),
+            (1_000, 0),
+            (i64::MAX, 0),
+            (-1, 0),
+            (-7, 0),
+        ] {
+            let settings = declared(&format!(r#"{{"x-delivery-limit": {limit}}}"#)).unwrap();
+            assert_eq!(settings.deliveries_max, attempts, "{limit}");
+        }
+    }
+
+    #[test]
+    fn arguments_that_the_last_release_ignored_are_not_compared_and_are_exported() {
+        let json = r#"{"x-queue-type": "quorum", "x-message-deduplication": true,
+            "x-delayed-retry-type": "all", "x-delayed-retry-min": 10, "x-delayed-retry-max": 30}"#;
+        let settings = declared(json).unwrap();
+        assert!(settings.arguments.is_empty());
+        let implied = implied(&settings)
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value));
+        assert_eq!(field_table(&implied.collect()), table(json));
+        assert_eq!(
+            super::implied(
+                &declared(r#"{"x-queue-type": "classic", "x-message-deduplication": false}"#).unwrap()
+            ),
+            []
+        );
+    }
+
+    #[test]
+    fn any_consumer_timeout_and_priority_are_accepted_and_a_redeclare_keeps_the_first_timeout() {
+        let of = |json| consumer(&table(json)).unwrap();
+        assert_eq!(
+            of(r#"{"x-priority": 4294967296, "x-consumer-timeout": "soon"}"#),
+            (i32::MAX, None)
+        );
+        assert_eq!(
+            of(r#"{"x-priority": -3, "x-consumer-timeout": 9223372036854775807}"#),
+            (-3, Some(SPAN_MAX))
+        );
+
+        let declares = [
+            "{}",
+            r#"{"x-consumer-timeout": 1000}"#,
+            r#"{"x-consumer-timeout": -1}"#,
+            r#"{"x-consumer-timeout": 5}"#,
+        ];
+        for (first, second) in declares.into_iter().zip(declares.into_iter().rev()) {
+            let existing = declared(first).unwrap();
+            let mut redeclare = queue_settings(&VhostName::default(), &table(second)).unwrap();
+            keep_consumer_timeout(&mut redeclare, &existing);
+            assert!(existing.conflicts(&redeclare).is_empty(), "{first}, {second}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_names_the_argument_and_what_it_takes() {
+        for (json, expected) in [
+            (
+                r#"{"x-overflow": "drop"}"#,
+                "'x-overflow': expected drop-head or reject-publish or reject-publish-dlx",
+            ),
+            (
+                r#"{"x-max-length": "5"}"#,
+                "'x-max-length': expected an integer from 0",
+            ),
+            (
+                r#"{"x-delayed-retry-type": "some"}"#,
+                "expected failed or returned or all or disabled",
+            ),
+            (
+                r#"{"x-dead-letter-routing-key": "a"}"#,
+                "it needs x-dead-letter-exchange",
+            ),
+        ] {
+            let Invalid(problem) = declared(json).unwrap_err();
+            assert!(problem.contains(expected), "{problem}");
+        }
+    }
+
+    fn exchange(kind: &str, json: &str) -> Result<ExchangeSettingsPatch> {
+        let flags = ExchangeFlags {
+            durable: true,
+            auto_delete: false,
+            internal: false,
+        };
+        exchange_settings(
+            &VhostName::default(),
+            exchange_kind(kind, &table(json))?,
+            flags,
+            &table(json),
+        )
+    }
+
+    #[test]
+    fn an_empty_alternate_exchange_is_none() {
+        assert_eq!(
+            exchange("direct", r#"{"alternate-exchange": ""}"#)
+                .unwrap()
+                .alternate,
+            None
+        );
+    }
+
+    #[test]
+    fn only_a_consistent_hash_exchange_hashes_a_header_or_a_property() {
+        let hashed = |kind, json| exchange(kind, json).map(|patch| patch.hash_header.flatten());
+        let of = |json| hashed("x-consistent-hash", json);
+        assert_eq!(of(r#"{"hash-header": "user"}"#).unwrap().unwrap(), "user");
+        assert_eq!(
+            of(r#"{"hash-property": "message_id"}"#).unwrap().unwrap(),
+            "x-hash-property-message_id"
+        );
+        assert!(of(r#"{"hash-property": "type"}"#).is_err());
+        assert!(of(r#"{"hash-property": "timestamp", "hash-header": "user"}"#).is_err());
+        assert_eq!(
+            hashed("x-modulus-hash", r#"{"hash-header": "user"}"#).unwrap(),
+            None
+        );
+    }
 }

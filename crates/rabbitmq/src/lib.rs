@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`arguments`] | `x-` arguments as settings |
 //! | [`exchanges`] | the default exchange and the other `amq.` exchanges |
+//! | [`requeue`] | what a requeue costs a message |
 //! | [`table`] | reading and building field tables |
 //! | [`definitions`] | import and export of RabbitMQ's definitions JSON |
 
@@ -17,4 +18,5 @@
 pub mod arguments;
 pub mod definitions;
 pub mod exchanges;
+pub mod requeue;
 pub mod table;

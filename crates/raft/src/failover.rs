@@ -117,7 +117,7 @@ async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, 
 }
 
 /// True only if the connection was actively refused.
-async fn is_refused(transport: &dyn Transport, address: &str, limit: Duration) -> bool {
+pub(crate) async fn is_refused(transport: &dyn Transport, address: &str, limit: Duration) -> bool {
     match tokio::time::timeout(limit, transport.connect(address)).await {
         Ok(Err(error)) => error.kind() == std::io::ErrorKind::ConnectionRefused,
         Ok(Ok(_)) | Err(_) => false,

@@ -84,6 +84,8 @@ pub struct State {
     pub failures: u32,
     /// Leases at all.
     pub leases: u32,
+    /// A broken connection has left it with two failures or on its last attempt, so it is delivered out of order.
+    pub may_be_isolated: bool,
     /// When its life is over.
     pub life: Life,
 }
@@ -261,7 +263,7 @@ impl<'a> Replay<'a> {
             }
         }
         let mut deleted: BTreeMap<usize, u64> = BTreeMap::new();
-        for change in &entry.events {
+        for change in entry.events.iter().filter(|change| change.change != "unroutable") {
             let step = self.step(entry, change, &mut settled);
             let purges = !self.purged.is_empty();
             if purges && change.change == "deleted" && !is_by_operator(entry, change.message) {
@@ -407,6 +409,12 @@ impl<'a> Replay<'a> {
             None => Place::Ready,
         };
         let to = |place| State { place, ..before };
+        let keeps_failing = |failures| {
+            let max = self.queues[queue]
+                .settings_in(entry.index)
+                .map(|settings| settings.max_deliveries);
+            failures >= 2 || max.is_none_or(|max| max > 0 && failures + 1 >= max)
+        };
         match change.change.as_str() {
             "published" => {
                 let asked = self.origin(change.message).map(|origin| origin.asked.ttl_ms);
@@ -443,7 +451,12 @@ impl<'a> Replay<'a> {
             "nacked" | "lease-expired" | "connection-broke" => State {
                 place: waiting(true),
                 failures: before.failures + 1,
+                may_be_isolated: change.change == "connection-broke" && keeps_failing(before.failures + 1),
                 ..before
+            },
+            "session-ended" if entry.does("abort-session") && keeps_failing(before.failures) => State {
+                may_be_isolated: true,
+                ..to(waiting(true))
             },
             "released" | "session-ended" => to(waiting(true)),
             "rescheduled" => State {

@@ -4,6 +4,9 @@
 //! window, and a queue does not accept its copy. If no queue is left, the message is reported as a duplicate. The state
 //! of the original message is known even after it has left, because every removal updates the windows. Only publishes
 //! are deduplicated: dead-lettered and moved messages keep their ids, but are not checked.
+//!
+//! A queue with a `dedup_header` does not use its window for messages with that header. Their ids are taken while a
+//! message with the same id is ready, delayed or leased.
 
 mod window;
 
@@ -19,7 +22,7 @@ use crate::exchange::{Exchange, ExchangeId, Exchanges};
 use crate::ids::{Millis, QueueId};
 use crate::outcome::{Duplicate, MessageState, RemovalReason};
 use crate::publish::Plan;
-use crate::queue::{Queue, Record};
+use crate::queue::{Queue, Record, State};
 
 use window::PendingWindow;
 pub(crate) use window::{DedupEntry, Original, Span, Window};
@@ -65,7 +68,8 @@ impl Broker {
         });
         let mut not_taken = BTreeSet::new();
         for (place, queues) in plan.queues_by_place() {
-            let Some(dedup_id) = plan.messages[place as usize].dedup_id() else {
+            let message = &plan.messages[place as usize];
+            let Some(dedup_id) = message.dedup_id() else {
                 continue;
             };
             let known = self.known_to_exchange(plan.dedup_hits.exchange, dedup_id, pending_ids);
@@ -77,7 +81,7 @@ impl Broker {
             }
             let knowing = queues
                 .iter()
-                .filter_map(|queue| Some((*queue, self.known_to_queue(*queue, dedup_id, pending_ids)?)));
+                .filter_map(|queue| Some((*queue, self.known_to_queue(*queue, message, pending_ids)?)));
             let knowing: BTreeMap<QueueId, Original> = knowing.collect();
             for (queue, known) in &knowing {
                 plan.dedup_hits.known_to_queues.push((place, *queue, *known));
@@ -144,10 +148,27 @@ impl Broker {
         self.known(&exchange.dedup, span, dedup_id, pending_ids.exchanges.get(&id))
     }
 
-    fn known_to_queue(&self, id: QueueId, dedup_id: &str, pending_ids: &PendingIds) -> Option<Original> {
-        let queue = self.held(id);
-        let span = queue.head.settings.dedup();
-        self.known(&queue.dedup, span, dedup_id, pending_ids.queues.get(&id))
+    fn known_to_queue(
+        &self,
+        id: QueueId,
+        message: &NewMessage,
+        pending_ids: &PendingIds,
+    ) -> Option<Original> {
+        let (queue, dedup_id) = (self.held(id), message.dedup_id()?);
+        let (span, pending) = (queue.head.settings.dedup(), pending_ids.queues.get(&id));
+        if queue.uses_window_for(message) {
+            return self.known(&queue.dedup, span, dedup_id, pending);
+        }
+        // The last is enough: while it was in the queue, no publish added another.
+        let last = queue.with_dedup_id(dedup_id).next_back();
+        let live = last.and_then(|position| queue.records.get(position));
+        let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
+        let queued = live.map(|record| Original {
+            first: record.id,
+            state: MessageState::of(&record.state),
+            queue: id,
+        });
+        queued.or_else(|| pending?.get(dedup_id, span))
     }
 
     /// The original message with this id, if the id is in the window once the pending ids are added.
@@ -192,8 +213,11 @@ impl Broker {
     }
 
     /// Adds a published message's dedup id to its queue's window.
-    pub(crate) fn remember_in_queue(&mut self, id: QueueId, record: &Record) {
-        let Some(dedup_id) = record.dedup_id() else {
+    pub(crate) fn remember_in_queue(&mut self, id: QueueId, record: &Record, message: &NewMessage) {
+        let Some(dedup_id) = record
+            .dedup_id()
+            .filter(|_| self.held(id).uses_window_for(message))
+        else {
             return;
         };
         let remembered = DedupEntry::new(dedup_id.clone(), record.id, id, self.now);
@@ -250,6 +274,18 @@ impl Broker {
                 exchange.dedup.remember(remembered, span);
             });
         }
+    }
+}
+
+impl Queue {
+    fn uses_window_for(&self, message: &NewMessage) -> bool {
+        let header = self
+            .head
+            .settings
+            .dedup_header
+            .as_ref()
+            .zip(message.routing_fields.as_ref());
+        header.is_none_or(|(name, fields)| !fields.headers.contains_key(name))
     }
 }
 

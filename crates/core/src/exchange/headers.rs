@@ -21,7 +21,11 @@ pub(crate) struct Headers<'a> {
     pub(crate) shortened: bool,
 }
 
-impl Headers<'_> {
+impl<'a> Headers<'a> {
+    /// What a hash exchange hashes of a header: the same for a message and for its dead letter, and empty if it is absent.
+    pub(super) fn hashed(self, name: &str) -> Cow<'a, str> {
+        shorten(self.values.get(name).map_or("", String::as_str))
+    }
     /// Whether the headers match. A binding without a header match accepts every message.
     pub(super) fn fit(self, wanted: Option<&HeaderMatch>) -> bool {
         let Some(HeaderMatch { any, headers: wanted }) = wanted else {

@@ -3,6 +3,7 @@
 //! A binding is removed when its source or its destination is deleted. Exchanges hold no messages; [`route`] finds a
 //! message's queues.
 
+mod hash;
 mod headers;
 mod route;
 mod router;
@@ -25,6 +26,7 @@ use crate::dedup::Window;
 use crate::ids::{ExchangeName, Millis, Timestamp};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::queue::invalid;
 
 /// One exchange, among all that ever had its name; made as a
 /// [`QueueId`](crate::ids::QueueId) is.
@@ -41,7 +43,7 @@ pub(crate) struct Exchanges {
     pub(crate) sources: BTreeMap<Node, BTreeSet<(ExchangeId, Arc<Binding>)>>,
     /// Index: how many bindings there are.
     pub(crate) bindings: usize,
-    /// Index: how many bindings ask for a header of each name.
+    /// Index: how many bindings and exchanges route by a header of each name.
     pub(crate) header_names: BTreeMap<String, usize>,
     /// The `auto_delete` exchanges that the current command has left without a binding.
     pub(crate) unused: Vec<ExchangeId>,
@@ -111,7 +113,10 @@ impl Exchanges {
 
     /// Takes a new exchange; false if there is one of its name or id.
     pub(crate) fn insert(&mut self, exchange: Exchange) -> bool {
-        let Head { name, id, .. } = &exchange.head;
+        let Head {
+            name, id, settings, ..
+        } = &exchange.head;
+        self.count_header_names(&settings.hash_header, 1);
         let named = self.names.insert(name.clone(), *id).is_none();
         named & self.by_id.insert(*id, exchange).is_none()
     }
@@ -124,9 +129,7 @@ impl Exchanges {
         }
         Arc::make_mut(&mut exchange.bindings).insert(binding.clone());
         exchange.router.insert((node, binding.clone()));
-        for name in headers::names_of(&binding) {
-            *self.header_names.entry(name.clone()).or_default() += 1;
-        }
+        self.count_header_names(headers::names_of(&binding), 1);
         self.sources.entry(node).or_default().insert((source, binding));
         self.bindings += 1;
         true
@@ -148,17 +151,20 @@ impl Exchanges {
                 self.sources.remove(&node);
             }
         }
-        for name in headers::names_of(binding) {
-            let count = self
-                .header_names
-                .get_mut(name)
-                .expect("it was counted when it was bound");
-            *count -= 1;
+        self.count_header_names(headers::names_of(binding), -1);
+        self.bindings -= 1;
+    }
+
+    fn count_header_names<'a>(&mut self, names: impl IntoIterator<Item = &'a String>, change: isize) {
+        for name in names {
+            let count = self.header_names.entry(name.clone()).or_default();
+            *count = count
+                .checked_add_signed(change)
+                .expect("a name is counted before it is removed");
             if *count == 0 {
                 self.header_names.remove(name);
             }
         }
-        self.bindings -= 1;
     }
 
     /// Removes all bindings to a queue or exchange that is being deleted.
@@ -214,6 +220,9 @@ impl Broker {
     pub(crate) fn update_exchange(&mut self, name: &ExchangeName, patch: &ExchangeSettingsPatch) -> Outcome {
         let id = self.exchanges.id(name)?;
         let settings = self.exchanges.held(id).head.settings.patched(patch);
+        if patch.hash_header.is_some() {
+            return Err(invalid("hash_header", "only a declare sets it".to_owned()));
+        }
         settings.check()?;
         self.check_scope(
             name.vhost(),
@@ -246,6 +255,11 @@ impl Broker {
         Ok(Reply::Done)
     }
 
+    pub(crate) fn delete_exchange_if_no_source(&mut self, name: &ExchangeName) -> Outcome {
+        let is_source = !self.exchanges.held(self.exchanges.id(name)?).bindings.is_empty();
+        self.delete_exchange(name, is_source)
+    }
+
     /// Removes an exchange with the bindings from and to it.
     pub(crate) fn remove_exchange(&mut self, id: ExchangeId) {
         let exchange = self.exchanges.held(id);
@@ -258,7 +272,9 @@ impl Broker {
         }
         self.exchanges.unbind_all_to(Node::Exchange(id));
         self.change_exchange_window(id, |exchange| exchange.dedup.clear());
-        self.exchanges.by_id.remove(&id);
+        let removed = self.exchanges.by_id.remove(&id).expect("it was held above");
+        self.exchanges
+            .count_header_names(&removed.head.settings.hash_header, -1);
         self.exchanges.names.remove(&name);
     }
 
@@ -273,6 +289,16 @@ impl Broker {
         let node = self.node(&binding.destination)?;
         if self.exchanges.held(source).bindings.contains(binding) {
             return Ok(Reply::Created(false));
+        }
+        if self.exchanges.held(source).head.kind == ExchangeKind::ConsistentHash
+            && hash::weight(binding).is_none()
+        {
+            let problem = format!(
+                "a consistent-hash exchange takes a weight from 1 to {}, not {:?}",
+                u32::MAX,
+                binding.routing_key
+            );
+            return Err(invalid("routing_key", problem));
         }
         if self.exchanges.bindings >= limits::BINDINGS_MAX {
             return Err(Rejection::LimitExceeded(format!(

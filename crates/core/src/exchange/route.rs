@@ -1,6 +1,7 @@
 //! Routing a message through exchanges to its queues.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use super::{ExchangeId, Headers, Node};
 use crate::broker::Broker;
@@ -65,7 +66,16 @@ impl Broker {
                 }
             };
             let mut searched = 0;
-            for key in std::iter::once(keys.own).chain(keys.extra.iter().map(String::as_str)) {
+            let hashed = exchange
+                .head
+                .settings
+                .hash_header
+                .as_ref()
+                .map(|name| headers.hashed(name));
+            let extra = if exchange.router.hashes() { &[] } else { keys.extra };
+            for key in
+                std::iter::once(hashed.as_deref().unwrap_or(keys.own)).chain(extra.iter().map(String::as_str))
+            {
                 searched += exchange.router.visit(key, headers, &mut follow);
                 if exchange.head.settings.by_queue_name
                     && let Ok(name) = QueueName::join(exchange.head.name.vhost(), key)
@@ -105,6 +115,14 @@ impl Broker {
             Headers { values, shortened },
             routed,
         );
+    }
+
+    /// Whether some binding or exchange routes by a header whose name starts with this.
+    #[must_use]
+    pub fn routes_by_header(&self, prefix: &str) -> bool {
+        let from = (Bound::Included(prefix), Bound::Unbounded);
+        let first = self.exchanges.header_names.range::<str, _>(from).next();
+        first.is_some_and(|(name, _)| name.starts_with(prefix))
     }
 
     /// Whether a message with this routing key and no headers would reach a queue, and the steps of routing it.

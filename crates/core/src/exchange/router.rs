@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::trie::Trie;
-use super::{ExchangeId, Headers};
+use super::{ExchangeId, Headers, hash};
 use crate::command::{Binding, ExchangeKind};
 use crate::ids::QueueId;
+use crate::work::STEPS_PER_BINDING;
 
 /// What a binding leads to, by id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +26,8 @@ pub(crate) enum Router {
     Fanout(BTreeSet<BindingTarget>),
     Topic(Trie<BindingTarget>),
     Headers(BTreeSet<BindingTarget>),
+    ConsistentHash(hash::Targets),
+    ModulusHash(hash::Targets),
 }
 
 impl Router {
@@ -34,6 +37,8 @@ impl Router {
             ExchangeKind::Fanout => Self::Fanout(BTreeSet::new()),
             ExchangeKind::Topic => Self::Topic(Trie::default()),
             ExchangeKind::Headers => Self::Headers(BTreeSet::new()),
+            ExchangeKind::ConsistentHash => Self::ConsistentHash(BTreeMap::new()),
+            ExchangeKind::ModulusHash => Self::ModulusHash(BTreeMap::new()),
         }
     }
 
@@ -45,6 +50,9 @@ impl Router {
             }
             Self::Fanout(targets) | Self::Headers(targets) => {
                 targets.insert(target);
+            }
+            Self::ConsistentHash(targets) | Self::ModulusHash(targets) => {
+                targets.insert(target.1, target.0);
             }
             Self::Topic(patterns) => {
                 let binding = target.1.clone();
@@ -67,8 +75,16 @@ impl Router {
             Self::Fanout(targets) | Self::Headers(targets) => {
                 targets.remove(target);
             }
+            Self::ConsistentHash(targets) | Self::ModulusHash(targets) => {
+                targets.remove(&target.1);
+            }
             Self::Topic(patterns) => patterns.remove(key, target),
         }
+    }
+
+    /// Whether it chooses one binding by a hash.
+    pub(crate) fn hashes(&self) -> bool {
+        matches!(self, Self::ConsistentHash(_) | Self::ModulusHash(_))
     }
 
     /// Visits the destinations of the matching bindings, possibly more than once. Returns the [steps](crate::work)
@@ -83,6 +99,14 @@ impl Router {
             Self::Fanout(targets) => {
                 targets.iter().for_each(|(node, _)| visit(*node));
                 0
+            }
+            Self::ConsistentHash(targets) => {
+                hash::by_weight(targets, key).into_iter().for_each(visit);
+                targets.len() * STEPS_PER_BINDING
+            }
+            Self::ModulusHash(targets) => {
+                hash::by_modulus(targets, key).into_iter().for_each(visit);
+                targets.len()
             }
             Self::Topic(patterns) => patterns.visit(key, &mut |(node, _): &BindingTarget| visit(*node)),
             Self::Headers(targets) => {

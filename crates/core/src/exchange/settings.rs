@@ -4,7 +4,7 @@ use crate::command::{Binding, ExchangeKind, ExchangeSettings, ExchangeSettingsPa
 use crate::dedup::Span;
 use crate::limits;
 use crate::outcome::Rejection;
-use crate::queue::invalid;
+use crate::queue::{check_label, invalid};
 
 impl ExchangeSettings {
     /// `name: is X, asked Y` for each difference between an exchange of `kind` with these settings and a declare.
@@ -24,6 +24,7 @@ impl ExchangeSettings {
 
     /// Every field is within its bounds.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
+        check_label("hash_header", self.hash_header.as_deref().unwrap_or_default())?;
         self.dedup().check()
     }
 
@@ -37,6 +38,15 @@ impl ExchangeSettings {
 }
 
 impl ExchangeKind {
+    /// Every one.
+    pub const ALL: [Self; 6] = [
+        Self::Direct,
+        Self::Fanout,
+        Self::Topic,
+        Self::Headers,
+        Self::ConsistentHash,
+        Self::ModulusHash,
+    ];
     /// As in the public API.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -45,6 +55,8 @@ impl ExchangeKind {
             Self::Fanout => "fanout",
             Self::Topic => "topic",
             Self::Headers => "headers",
+            Self::ConsistentHash => "x-consistent-hash",
+            Self::ModulusHash => "x-modulus-hash",
         }
     }
 }
@@ -63,7 +75,7 @@ impl Binding {
         let bytes =
             |(name, value): (&String, &Option<String>)| name.len() + value.as_ref().map_or(0, String::len);
         let bytes: usize = wanted.headers.iter().map(bytes).sum();
-        check_header_bytes(bytes)
+        check_header_bytes(bytes, limits::HEADER_BYTES_MAX)
     }
 }
 
@@ -77,9 +89,8 @@ pub(crate) fn check_routing_key(field: &str, key: &str) -> Result<(), Rejection>
 }
 
 /// Headers, names and values together, are within their bound.
-pub(crate) fn check_header_bytes(bytes: usize) -> Result<(), Rejection> {
-    if bytes > limits::HEADER_BYTES_MAX {
-        let max = limits::HEADER_BYTES_MAX;
+pub(crate) fn check_header_bytes(bytes: usize, max: usize) -> Result<(), Rejection> {
+    if bytes > max {
         return Err(invalid("headers", format!("at most {max} bytes, not {bytes}")));
     }
     Ok(())

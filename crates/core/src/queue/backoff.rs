@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::command::Settings;
+use crate::command::{DelayedReturns, Settings};
 use crate::ids::{MessageId, Millis};
 
 /// The delay after that many failures: `backoff_initial`, doubled for each
@@ -11,6 +11,12 @@ use crate::ids::{MessageId, Millis};
 /// The quarter spreads messages that failed together. It is derived from the
 /// message's id and the number of failures, so that all nodes find the same.
 pub(crate) fn backoff(settings: &Settings, message: MessageId, failures: u32) -> Millis {
+    if let Some(retry) = settings
+        .delayed_retry
+        .filter(|retry| retry.of != DelayedReturns::Returned)
+    {
+        return Millis(retry.min.0.saturating_mul(failures.into())).min(retry.max);
+    }
     let doublings = failures.saturating_sub(1);
     let factor = 1_u64.checked_shl(doublings).unwrap_or(u64::MAX);
     let delay = settings

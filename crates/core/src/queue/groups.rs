@@ -285,9 +285,9 @@ impl Groups {
 }
 
 impl Queue {
-    /// The next message to deliver, if any can be delivered.
-    pub(crate) fn next_ready(&self) -> Option<u64> {
-        let ungrouped = self.order.first_ready();
+    /// The next message to deliver that is no [suspect](crate::poison), if any can be delivered.
+    pub(crate) fn next_unsuspected(&self) -> Option<u64> {
+        let ungrouped = self.next_ungrouped();
         let Some(turn) = self.groups.open.first() else {
             return ungrouped.map(|place| place.position);
         };
@@ -316,7 +316,8 @@ impl Queue {
         if self.groups.is_empty() {
             return;
         }
-        let group = self.records.get(position).expect("the caller saw it").group;
+        let record = self.records.get(position).expect("the caller saw it");
+        let group = record.group;
         let Head {
             settings,
             virtual_time,
@@ -333,7 +334,9 @@ impl Queue {
         *virtual_time = (*virtual_time).max(*pass);
         *pass = virtual_time.saturating_add(stride);
         debug_assert!(
-            group == 0 || self.groups.indexes[&group].busy < self.head.settings.group_concurrency,
+            group == 0
+                || is_busy_with(record)
+                || self.groups.indexes[&group].busy < self.head.settings.group_concurrency,
             "group {group} is busy"
         );
     }
@@ -376,12 +379,13 @@ impl GroupIndex {
     }
 }
 
-/// It is leased, or was and waits for a retry.
+/// It is leased, or was and waits for a retry or for isolated delivery.
 fn is_busy_with(record: &Record) -> bool {
     match record.state {
         State::Leased(_) => true,
         State::Delayed { .. } => record.grants > 0,
-        State::Ready | State::Dead { .. } => false,
+        State::Ready => record.strikes().is_some(),
+        State::Dead { .. } => false,
     }
 }
 

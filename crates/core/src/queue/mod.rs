@@ -31,10 +31,11 @@ use crate::dead_letter::Retry;
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
 use crate::outcome::RemovalReason;
+use crate::poison::Period;
 use crate::quantum::Burst;
 
-/// A queue. `head`, `records`, `dedup`, `isolated` and the heads of groups are its state; the rest are indexes that are
-/// rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `dedup`, `isolated`, `suspects_wait` and the heads of groups are its state; the rest are
+/// indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
@@ -43,8 +44,10 @@ pub(crate) struct Queue {
     pub(crate) groups: Groups,
     /// The deduplication window.
     pub(crate) dedup: Window,
-    /// Positions of the messages that are [delivered alone](crate::poison). None is dead.
+    /// Under machine version 2: positions of the messages that are [delivered alone](crate::poison). None is dead.
     pub(crate) isolated: BTreeSet<u64>,
+    /// Since its last break that left a [suspect](crate::poison).
+    pub(crate) suspects_wait: Option<Period>,
     pub(crate) lookup: Lookup,
     /// Positions of the dead letters that wait for their target.
     pub(crate) backlog: BTreeSet<u64>,
@@ -140,6 +143,7 @@ impl Queue {
             groups: Groups::default(),
             dedup: Window::default(),
             isolated: BTreeSet::new(),
+            suspects_wait: None,
             lookup: Lookup::default(),
             backlog: BTreeSet::new(),
             tallies: Tallies::default(),

@@ -9,6 +9,11 @@
 //!
 //! With priority ageing, a message is ranked as if it had been published one ageing interval earlier for each priority
 //! level. Its rank never changes, yet it overtakes higher-priority messages that were published sufficiently later.
+//!
+//! With `two_priorities`, as in RabbitMQ's quorum queues, requeued messages go first. Then high priorities go before
+//! normal ones, except that every third delivery is that of the older message.
+//!
+//! Ready [suspects](crate::poison) are in an index of their own, so that other messages can pass them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +22,21 @@ use quorate_mutants::mutant;
 use super::{Head, Queue, Record, State, Tally};
 use crate::command::Settings;
 use crate::ids::{Millis, Timestamp};
-
+use crate::limits::{HIGH_PRIORITY_MIN, OLDEST_EVERY};
 use crate::positions::Positions;
+
+/// The ranks of a queue with two priorities.
+const REQUEUED: u64 = 0;
+const HIGH: u64 = 1;
+const NORMAL: u64 = 2;
 
 /// The messages of a queue by state and order. An index.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Order {
     /// The ready messages without a group, in the order in which they are leased: by the rank of their [`Place`].
     pub(crate) ready: Positions<u64>,
+    /// The ready suspects, also those of groups, by their strikes.
+    pub(super) suspects: BTreeSet<(u8, Place)>,
     /// The delayed messages, by when they are due.
     pub(crate) delayed: BTreeSet<(Timestamp, u64)>,
     /// Positions of the leased messages, by the number of the grant.
@@ -43,6 +55,11 @@ impl Place {
     pub(crate) fn of(record: &Record, position: u64, settings: &Settings) -> Self {
         let below = u64::from(settings.priority_max.saturating_sub(record.priority));
         let rank = match settings.priority_ageing {
+            _ if settings.has_two_priorities() => match (record.grants, record.priority) {
+                (1.., _) => REQUEUED,
+                (0, HIGH_PRIORITY_MIN..) => HIGH,
+                (0, _) => NORMAL,
+            },
             Millis(0) => below,
             Millis(ageing) => record.published_at.0.saturating_add(below.saturating_mul(ageing)),
         };
@@ -60,17 +77,20 @@ impl Place {
     }
 }
 
-impl Order {
-    /// The first ready message without a group.
-    pub(super) fn first_ready(&self) -> Option<Place> {
-        self.ready
-            .first()
-            .map(|(rank, position)| Place { rank, position })
+impl Settings {
+    fn has_two_priorities(&self) -> bool {
+        self.two_priorities && self.priority_max == 0
     }
+}
 
+impl Order {
     /// Enters a record among those of its state; ready ones of groups are not here.
     pub(crate) fn enlist(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
+            State::Ready if let Some(strikes) = record.strikes() => {
+                self.suspects
+                    .insert((strikes, Place::of(record, position, &head.settings)));
+            }
             State::Ready if record.group == 0 => {
                 self.ready
                     .insert(Place::of(record, position, &head.settings).rank, position);
@@ -88,6 +108,10 @@ impl Order {
     /// Takes a record out again.
     pub(crate) fn strike(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
+            State::Ready if let Some(strikes) = record.strikes() => {
+                self.suspects
+                    .remove(&(strikes, Place::of(record, position, &head.settings)));
+            }
             State::Ready if record.group == 0 => {
                 self.ready
                     .remove(Place::of(record, position, &head.settings).rank, position);
@@ -104,6 +128,32 @@ impl Order {
 }
 
 impl Queue {
+    /// The next message to deliver, if any can be delivered.
+    pub(crate) fn next_ready(&self) -> Option<u64> {
+        match self.order.suspects.first() {
+            Some((_, place)) => Some(place.position),
+            None => self.next_unsuspected(),
+        }
+    }
+
+    /// The next ready message that has no group and is no suspect.
+    pub(super) fn next_ungrouped(&self) -> Option<Place> {
+        let (rank, position) = self.order.ready.first()?;
+        let taken = || self.head.next_position - self.tallies.ready.count;
+        if rank == HIGH
+            && self.head.settings.has_two_priorities()
+            && (taken() + 1).is_multiple_of(OLDEST_EVERY)
+            && let Some(position) = self
+                .order
+                .ready
+                .first_of(NORMAL)
+                .filter(|normal| *normal < position)
+        {
+            return Some(Place { rank, position });
+        }
+        Some(Place { rank, position })
+    }
+
     /// Adds a record to the counters and indexes of its state.
     pub(crate) fn enlist(&mut self, position: u64) -> &Record {
         let record = self.records.get(position).expect("the caller saw it");
@@ -132,10 +182,15 @@ impl Queue {
     pub(crate) fn set_settings(&mut self, settings: Settings) {
         let before = std::mem::replace(&mut self.head.settings, settings.into());
         let settings = &self.head.settings;
-        let is_reranked = (settings.priority_ageing, settings.priority_max)
-            != (before.priority_ageing, before.priority_max);
+        let ranking = |of: &Settings| (of.priority_ageing, of.priority_max, of.two_priorities);
+        let is_reranked = ranking(settings) != ranking(&before);
         if is_reranked {
-            for (_, position) in std::mem::take(&mut self.order.ready).iter() {
+            let (ready, suspects) = (
+                std::mem::take(&mut self.order.ready),
+                std::mem::take(&mut self.order.suspects),
+            );
+            let suspects = suspects.into_iter().map(|(_, place)| place.position);
+            for position in ready.iter().map(|(_, position)| position).chain(suspects) {
                 let record = self.records.get(position).expect("ready messages are there");
                 self.order.enlist(position, record, &self.head);
             }

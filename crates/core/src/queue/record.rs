@@ -90,7 +90,7 @@ pub(crate) struct Extra {
     pub(crate) arrived: Option<u64>,
     /// Shared with the index of them.
     pub(crate) dedup_id: Option<Arc<str>>,
-    /// The exchange that remembers this dedup id, if it was published to one.
+    /// The exchange that it was published to, if that remembers its dedup id or if its queue has a dead-letter exchange.
     pub(crate) exchange: Option<ExchangeName>,
     /// Kept if its queue had a dead-letter exchange when it was published.
     pub(crate) routing_info: Option<Arc<RoutingInfo>>,
@@ -107,6 +107,9 @@ pub(crate) struct Extra {
     /// Persisted by itself, since machine version 1 has the shape without it.
     #[serde(skip)]
     pub(crate) history: Option<Box<History>>,
+    /// Set while it is a [suspect](crate::poison). Persisted by itself.
+    #[serde(skip)]
+    pub(crate) strikes: Option<u8>,
 }
 
 impl Lease {
@@ -137,6 +140,25 @@ impl Record {
         u32::from(self.failures) + 1
     }
 
+    /// The number of its current lease.
+    pub(crate) fn grant(&self) -> Option<u64> {
+        match self.state {
+            State::Leased(lease) => Some(lease.grant),
+            _ => None,
+        }
+    }
+
+    /// None unless it is a [suspect](crate::poison).
+    pub(crate) fn strikes(&self) -> Option<u8> {
+        self.extra.as_ref()?.strikes
+    }
+
+    pub(crate) fn clear_suspicion(&mut self) {
+        if let Some(extra) = &mut self.extra {
+            extra.strikes = None;
+        }
+    }
+
     pub(crate) fn extra_mut(&mut self) -> &mut Extra {
         self.extra.get_or_insert_default()
     }
@@ -157,6 +179,7 @@ impl Record {
         if self.last_error() != error {
             error.clone_into(&mut self.extra_mut().last_error);
         }
+        self.clear_suspicion();
         self.failures = self.failures.saturating_add(1);
     }
 

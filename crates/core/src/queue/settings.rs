@@ -41,6 +41,9 @@ impl Settings {
         }
         check_weights(&self.group_weights)?;
         check_span("idle_ttl_ms", self.idle_ttl)?;
+        check_label("dedup_header", self.dedup_header.as_deref().unwrap_or_default())?;
+        self.delayed_retry
+            .map_or(Ok(()), |retry| check_span("delayed_retry", retry.max))?;
         let bytes: usize = self
             .arguments
             .iter()
@@ -85,6 +88,18 @@ impl Settings {
             .collect()
     }
 
+    /// What a declare with `arguments` adds to an existing queue: the [adopted](SettingsPatch::adopted) settings that
+    /// the queue lacks.
+    pub(crate) fn adopting(&self, patch: &SettingsPatch) -> SettingsPatch {
+        let asked = patch.adopted();
+        SettingsPatch {
+            two_priorities: asked.two_priorities.filter(|_| !self.two_priorities),
+            dedup_header: asked.dedup_header.filter(|_| self.dedup_header.is_none()),
+            delayed_retry: asked.delayed_retry.filter(|_| self.delayed_retry.is_none()),
+            ..SettingsPatch::default()
+        }
+    }
+
     /// The vhosts of its dead-letter targets.
     pub(crate) fn target_vhosts(&self) -> [Option<&str>; 2] {
         [
@@ -98,6 +113,28 @@ impl Settings {
         Span {
             time: self.dedup_window,
             count_max: self.dedup_count_max,
+        }
+    }
+}
+
+impl SettingsPatch {
+    /// The settings for arguments that machine version 2 ignores. A queue may have been declared with those arguments
+    /// under that version, so a declare does not compare these settings, and adds them to a queue that lacks them.
+    pub(crate) fn adopted(&self) -> Self {
+        Self {
+            two_priorities: self.two_priorities,
+            dedup_header: self.dedup_header.clone(),
+            delayed_retry: self.delayed_retry,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn without_adopted(self) -> Self {
+        Self {
+            two_priorities: None,
+            dedup_header: None,
+            delayed_retry: None,
+            ..self
         }
     }
 }

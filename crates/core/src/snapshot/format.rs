@@ -15,6 +15,7 @@ use crate::history::History;
 use crate::ids::{ClientId, ConsumerId, Incarnation, NodeId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
+use crate::poison::{Period, Trial};
 use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Page, Record};
 use crate::requests::{ClientHead, Executed};
@@ -83,6 +84,14 @@ pub(super) enum Frame<'a> {
     History(u64, Cow<'a, History>),
     /// Behind its session: a group and its credit.
     SharedCredit(SessionId, u16, u32),
+    /// The position and the strikes of a suspect of the queue before it.
+    Suspect(u64, u8),
+    /// Of the queue before it.
+    SuspectsWait(Period),
+    /// Behind its session.
+    Trial(SessionId, ConsumerId, Trial),
+    /// Behind the session that cannot be resumed.
+    NotResumable(SessionId),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

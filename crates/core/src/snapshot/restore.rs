@@ -18,14 +18,15 @@ use crate::deadlines::Due;
 use crate::dirty_queues::DirtyQueues;
 use crate::exchange::{Exchange, ExchangeId};
 use crate::hash::RollingHash;
-use crate::ids::{ClientId, MessageId, QueueId};
+use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId};
 use crate::invariants;
 use crate::outcome::Rejection;
 use crate::pending_deletes::PendingDelete;
+use crate::poison::Period;
 use crate::quantum::Quantum;
 use crate::queue::{Holder, Lease, Page, Pages, Queue, Recipient, Record, State, Turn};
 use crate::requests::{Client, Requests};
-use crate::session::Session;
+use crate::session::{Consumer, Session};
 use crate::shared_credit::SharedCredit;
 use crate::version::{MachineVersion, UnsupportedVersion};
 
@@ -193,13 +194,9 @@ impl Restoring {
                 });
                 true
             }
-            Frame::Groups { number, page } => {
-                let home = match self.owner {
-                    Owner::Queue(id) => Some(&mut self.broker.held_mut(id).groups),
-                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
-                };
-                home.is_some_and(|groups| groups.heads.restore(number, page.into_owned()))
-            }
+            Frame::Groups { number, page } => self
+                .queue()
+                .is_some_and(|queue| queue.groups.heads.restore(number, page.into_owned())),
             Frame::Page { number, page } => {
                 let mut page = page.into_owned();
                 self.share_routing_info(&mut page);
@@ -230,13 +227,9 @@ impl Restoring {
                 self.broker.sessions.by_node.insert((head.node, id));
                 self.broker.sessions.by_id.insert(id, session).is_none()
             }
-            Frame::Quantum(session, id, quantum) => {
-                let session = self.broker.sessions.by_id.get_mut(&session);
-                let consumer = session.and_then(|session| session.consumers.get_mut(&id));
-                consumer.is_some_and(|consumer| {
-                    std::mem::replace(&mut consumer.quantum, quantum) == Quantum::default()
-                })
-            }
+            Frame::Quantum(session, id, quantum) => self.consumer(session, id).is_some_and(|consumer| {
+                std::mem::replace(&mut consumer.quantum, quantum) == Quantum::default()
+            }),
             Frame::Exchange(head) => {
                 self.owner = Owner::Exchange(head.id);
                 self.broker.exchanges.insert(Exchange::new(head.into_owned()))
@@ -263,19 +256,28 @@ impl Restoring {
                     client.remember(sequence, executed.into_owned())
                 })
             }
-            Frame::Isolated(position) => match self.owner {
-                Owner::Queue(id) => self.broker.held_mut(id).isolated.insert(position),
-                Owner::PendingDelete | Owner::Exchange(_) | Owner::None => false,
-            },
+            Frame::Isolated(position) => self.queue().is_some_and(|queue| queue.isolated.insert(position)),
+            Frame::Suspect(position, strikes) => {
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
+                record.is_some_and(|record| record.extra_mut().strikes.replace(strikes).is_none())
+            }
+            Frame::SuspectsWait(wait) => self
+                .queue()
+                .is_some_and(|queue| queue.suspects_wait.replace(wait).is_none()),
+            Frame::Trial(session, id, trial) => {
+                let consumer = self.consumer(session, id);
+                consumer.is_some_and(|consumer| consumer.trial.replace(trial).is_none())
+            }
+            Frame::NotResumable(session) => {
+                let session = self.broker.sessions.by_id.get_mut(&session);
+                session.is_some_and(|session| std::mem::take(&mut session.is_resumable))
+            }
             Frame::Access(access) => {
                 self.broker.access = access.into_owned();
                 true
             }
             Frame::History(position, history) => {
-                let record = match self.owner {
-                    Owner::Queue(id) => self.broker.held_mut(id).records.get_mut(position),
-                    Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
-                };
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
                 let history = Box::new(history.into_owned());
                 record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
             }
@@ -296,6 +298,23 @@ impl Restoring {
         Err(RestoreError::Inconsistent(
             "something comes twice, or out of order".to_owned(),
         ))
+    }
+
+    /// The queue that owns the frames that follow, if a queue does.
+    fn queue(&mut self) -> Option<&mut Queue> {
+        match self.owner {
+            Owner::Queue(id) => Some(self.broker.held_mut(id)),
+            Owner::PendingDelete | Owner::Exchange(_) | Owner::None => None,
+        }
+    }
+
+    fn consumer(&mut self, session: SessionId, id: ConsumerId) -> Option<&mut Consumer> {
+        self.broker
+            .sessions
+            .by_id
+            .get_mut(&session)?
+            .consumers
+            .get_mut(&id)
     }
 
     /// Each copy of a message was written with its own routing information; this shares it again.
@@ -409,8 +428,17 @@ fn build_indexes(broker: &mut Broker) {
         let consumers = session
             .consumers
             .iter()
-            .map(|(consumer, held)| (*consumer, held.queue));
-        for (consumer, queue) in consumers.collect::<Vec<_>>() {
+            .map(|(consumer, held)| (*consumer, held.queue, held.trial));
+        for (consumer, queue, trial) in consumers.collect::<Vec<_>>() {
+            let trial_end = trial.and_then(|trial| trial.period.end());
+            broker.deadlines.change(
+                Due::Trial {
+                    session: id,
+                    consumer,
+                },
+                None,
+                trial_end,
+            );
             broker.held_mut(queue).consumers.insert((id, consumer));
             broker.refresh_recipient(id, consumer);
         }
@@ -419,6 +447,10 @@ fn build_indexes(broker: &mut Broker) {
         if let Some(retry) = broker.held(id).head.retry {
             broker.deadlines.insert(retry.at, Due::Backlog { queue: id });
         }
+        let wait_end = broker.held(id).suspects_wait.and_then(Period::end);
+        broker
+            .deadlines
+            .change(Due::Suspects { queue: id }, None, wait_end);
         let head = &broker.queues[&id].head;
         broker
             .deadlines

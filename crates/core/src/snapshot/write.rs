@@ -37,6 +37,7 @@ impl Snapshot {
             records,
             dedup,
             isolated,
+            suspects_wait,
         } in &self.queues
         {
             writer.frame(&match self.version {
@@ -56,10 +57,16 @@ impl Snapshot {
                     if let Some(history) = record.history() {
                         writer.frame(&Frame::History(position, Cow::Borrowed(history)))?;
                     }
+                    if let Some(strikes) = record.strikes() {
+                        writer.frame(&Frame::Suspect(position, strikes))?;
+                    }
                 }
             }
             for position in isolated {
                 writer.frame(&Frame::Isolated(*position))?;
+            }
+            if let Some(wait) = suspects_wait {
+                writer.frame(&Frame::SuspectsWait(*wait))?;
             }
         }
         for PendingDelete { head, records } in &self.pending_deletes.queue {
@@ -85,6 +92,7 @@ impl Snapshot {
             head,
             consumers,
             shared_credits,
+            is_resumable,
         } in &self.sessions
         {
             writer.frame(&Frame::Session {
@@ -92,10 +100,16 @@ impl Snapshot {
                 head: *head,
                 consumers: Cow::Borrowed(consumers),
             })?;
+            if !is_resumable {
+                writer.frame(&Frame::NotResumable(*id))?;
+            }
             for (group, shared) in shared_credits {
                 writer.frame(&Frame::SharedCredit(*id, *group, shared.credit))?;
             }
-            for (consumer, Consumer { quantum, .. }) in consumers {
+            for (consumer, Consumer { quantum, trial, .. }) in consumers {
+                if let Some(trial) = trial {
+                    writer.frame(&Frame::Trial(*id, *consumer, *trial))?;
+                }
                 if *quantum != Quantum::default() {
                     writer.frame(&Frame::Quantum(*id, *consumer, *quantum))?;
                 }

@@ -26,7 +26,7 @@ impl Journal {
         let (from, to): (&[MessageState], _) = match &event.change {
             Change::Published { delayed_until, .. } => return self.enter(event, due(*delayed_until)),
             Change::Arrived { .. } => return self.enter(event, Ready),
-            Change::Duplicate { .. } => return Ok(()),
+            Change::Duplicate { .. } | Change::Unroutable { .. } => return Ok(()),
             Change::Due => (&[Delayed], Ready),
             Change::Leased { .. } => (&[Ready], Leased),
             Change::Extended { .. } => (&[Leased], Leased),

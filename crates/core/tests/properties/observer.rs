@@ -49,6 +49,8 @@ struct Copy {
     /// Leases that ended in failure; None if an undone redrive brought some back.
     failures: Option<u32>,
     ready: bool,
+    /// A session ended while it was leased, so isolation may change its place. The model knows how.
+    may_be_isolated: bool,
     grant: Option<u64>,
 }
 
@@ -260,11 +262,12 @@ impl Observer {
                     failures: (!undone).then_some(0),
                     ready: true,
                     grant: None,
+                    may_be_isolated: false,
                 };
                 self.enter(place, copy);
                 return Ok(());
             }
-            Change::Duplicate { .. } => return Ok(()),
+            Change::Duplicate { .. } | Change::Unroutable { .. } => return Ok(()),
             Change::Leased {
                 grant,
                 attempt,
@@ -323,6 +326,7 @@ impl Observer {
                 }
             }
             Change::Returned { reason, error, until } => {
+                copy.may_be_isolated |= *reason == Returned::SessionEnded;
                 let lease = self.end_lease(copy);
                 let ran_out = lease.is_none_or(|lease| lease.until <= now);
                 let is_failure =
@@ -367,7 +371,10 @@ impl Observer {
                 }
                 return Ok(true);
             }
-            Change::Published { .. } | Change::Arrived { .. } | Change::Duplicate { .. } => {}
+            Change::Published { .. }
+            | Change::Arrived { .. }
+            | Change::Duplicate { .. }
+            | Change::Unroutable { .. } => {}
         }
         Ok(false)
     }
@@ -408,13 +415,13 @@ impl Observer {
             .settings
             .get(&event.queue)
             .is_none_or(|s| s.priority_ageing != Millis(0));
-        let Some(priority) = plain(&event.message).filter(|_| !ages) else {
+        let Some(priority) = plain(&event.message).filter(|_| !ages && !copy.may_be_isolated) else {
             return Ok(());
         };
         let of_queue = (event.queue, FIRST)..=(event.queue, LAST);
         let before = self.copies.range(of_queue).find(|((_, message), other)| {
             let stands = |of| (9 - of, other.entered) < (9 - priority, copy.entered);
-            other.ready && plain(message).is_some_and(stands)
+            other.ready && !other.may_be_isolated && plain(message).is_some_and(stands)
         });
         ensure(before.is_none(), || {
             format!("I6: {before:?} stands before {event:?}")
@@ -458,6 +465,7 @@ impl Observer {
             failures: Some(0),
             ready: due.is_none(),
             grant: None,
+            may_be_isolated: false,
         })
     }
 
@@ -637,7 +645,7 @@ fn check_moves(events: &[Event]) -> Result<(), String> {
 fn comes_of_a_command(change: &Change) -> bool {
     match change {
         Change::Published { .. } | Change::Extended { .. } | Change::Rescheduled { .. } => true,
-        Change::Redriven | Change::RedriveUndone => true,
+        Change::Redriven | Change::RedriveUndone | Change::Unroutable { .. } => true,
         Change::Returned { reason, .. } => matches!(reason, Returned::Nacked | Returned::Released),
         Change::Left { removal, .. } => matches!(removal, RemovalReason::Acked | RemovalReason::Moved),
         Change::Arrived { .. } | Change::Duplicate { .. } | Change::Due => false,

@@ -247,7 +247,7 @@ fn command() -> impl Strategy<Value = Command> {
         4 => (session(), 1..4_u64).prop_map(|(session, epoch)| Command::AbortSession { session, epoch }),
         1 => Just(Command::BeginLeadership),
         1 => Just(Command::Tick),
-        1 => Just(Command::Upgrade { to: MachineVersion::NEWEST }),
+        3 => select(vec![MachineVersion::V2, MachineVersion::V3, MachineVersion::V3]).prop_map(|to| Command::Upgrade { to }),
         1 => (queue(), any::<bool>()).prop_map(|(name, paused)| Command::PauseQueue { name, paused }),
         1 => (exchange(), kind(), exchange_patch())
             .prop_map(|(name, kind, settings)| Command::DeclareExchange { name, kind, settings }),

@@ -1,8 +1,8 @@
-//! A test broker at machine version 2 with one session, and helpers that build commands.
+//! A test broker with one session, and helpers that build commands.
 
 use quorate_core::command::{
     Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, RoutingFields,
-    SettingsPatch,
+    SettingsPatch, Settlement, Verdict,
 };
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, ExchangeName, Incarnation, NodeId, QueueName, SessionId};
@@ -21,13 +21,15 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn new() -> Self {
+        Self::at(MachineVersion::NEWEST)
+    }
+
+    pub(crate) fn at(to: MachineVersion) -> Self {
         let mut log = Self {
             broker: Broker::new(),
             now: 1_000,
         };
-        log.run(Command::Upgrade {
-            to: MachineVersion::V2,
-        });
+        log.run(Command::Upgrade { to });
         log.run(attach());
         log
     }
@@ -62,6 +64,22 @@ impl Log {
             Ok(Reply::Leased(mut leased)) => leased.pop(),
             other => panic!("{other:?}"),
         }
+    }
+
+    /// Returns the deliveries that follow.
+    pub(crate) fn settle(&mut self, leases: &[Leased], verdict: &Verdict) -> Vec<Leased> {
+        let settlement = |leased: &Leased| Settlement {
+            token: leased.token,
+            verdict: verdict.clone(),
+        };
+        match leases.iter().map(settlement).collect::<Vec<_>>() {
+            settlements if settlements.is_empty() => Vec::new(),
+            settlements => self.run(Command::Settle { settlements }),
+        }
+    }
+
+    pub(crate) fn end_session(&mut self, command: fn(SessionId, u64) -> Command) {
+        self.run(command(SESSION, self.broker.session(SESSION).unwrap().epoch));
     }
 
     pub(crate) fn counts(&self, name: &str) -> QueueCounts {

@@ -1,8 +1,11 @@
-//! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules of machine version 2 that AMQP
-//! uses.
+//! Vhosts, users, automatic deletion, shared credit and dead-letter history: the rules that AMQP uses. Those
+//! in this file are of machine version 2, and hold under version 3 too.
 
+mod isolation;
 mod log;
+mod outages;
 mod quotas;
+mod rabbitmq;
 mod random;
 
 use quorate_core::MachineVersion;

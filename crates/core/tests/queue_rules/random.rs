@@ -28,7 +28,7 @@ fn random_logs_keep_the_invariants_through_snapshots() {
         let (mut kept, mut restored, mut now) = (Log::new().broker, Log::new().broker, 1_000);
         let mut held: Vec<Leased> = Vec::new();
         for _ in 0..ENTRIES {
-            now += random.pick(&[0, 0, 1, 10]);
+            now += random.pick(&[0, 0, 0, 0, 0, 1, 1, 10, 10, 10, 10, 1_000]);
             let epoch = kept.session(SESSION).map(|session| session.epoch);
             let command = random.command(epoch, &mut held);
             let applied = support::apply(&mut kept, now, command.clone());
@@ -100,7 +100,10 @@ impl Random {
             15 => self.pick(&[
                 Command::CloseSession { session, epoch },
                 Command::AbortSession { session, epoch },
+                Command::AbortSession { session, epoch },
+                Command::InterruptSession { session, epoch },
                 Command::DetachSession { session, epoch },
+                Command::BeginLeadership,
                 attach(),
             ]),
             16 if self.rarely() => Command::DeleteQueue {
@@ -139,7 +142,7 @@ impl Random {
                     extra_keys: vec![self.name().to_owned()],
                 };
                 let targets = [Target::Queue(queue(self.name())), with_keys];
-                Command::Publish(Publish {
+                self.pick::<fn(Publish) -> Command>(&[Command::Publish, Command::Offer])(Publish {
                     target: self.pick(&targets),
                     messages: vec![message(self.name(), self.pick(&[0, 3, 200]))],
                 })
@@ -168,6 +171,8 @@ impl Random {
             message_ttl: Some(Millis(self.pick(&[0, 0, 5]))),
             idle_ttl: Some(Millis(self.pick(&[0, 0, 0, 50]))),
             priority_max: Some(self.pick(&[0, 5])),
+            two_priorities: self.rarely().then_some(true),
+            dead_letter_overflow: Some(self.rarely()),
             single_active_consumer: Some(self.rarely()),
             auto_delete: Some(self.rarely()),
             owner: Some(self.rarely().then_some(SESSION)),

@@ -19,9 +19,11 @@ pub(crate) fn exchange_kind(kind: i32) -> Result<ExchangeKind, BrokerError> {
         Ok(v1::ExchangeKind::Fanout) => Ok(ExchangeKind::Fanout),
         Ok(v1::ExchangeKind::Topic) => Ok(ExchangeKind::Topic),
         Ok(v1::ExchangeKind::Headers) => Ok(ExchangeKind::Headers),
+        Ok(v1::ExchangeKind::ConsistentHash) => Ok(ExchangeKind::ConsistentHash),
+        Ok(v1::ExchangeKind::ModulusHash) => Ok(ExchangeKind::ModulusHash),
         Ok(v1::ExchangeKind::Unspecified) | Err(_) => Err(invalid(
             "kind",
-            "must be one of direct, fanout, topic and headers",
+            "must be one of direct, fanout, topic, headers, x-consistent-hash and x-modulus-hash",
         )),
     }
 }
@@ -86,6 +88,8 @@ pub(crate) fn exchange_info(view: ExchangeView) -> v1::ExchangeInfo {
         ExchangeKind::Fanout => v1::ExchangeKind::Fanout,
         ExchangeKind::Topic => v1::ExchangeKind::Topic,
         ExchangeKind::Headers => v1::ExchangeKind::Headers,
+        ExchangeKind::ConsistentHash => v1::ExchangeKind::ConsistentHash,
+        ExchangeKind::ModulusHash => v1::ExchangeKind::ModulusHash,
     };
     v1::ExchangeInfo {
         name: view.name.to_string(),

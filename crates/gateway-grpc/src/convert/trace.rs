@@ -61,6 +61,16 @@ fn described(change: Change) -> v1::TraceEvent {
             dedup_id,
             ..named
         },
+        Change::Unroutable {
+            routing_key,
+            dedup_id,
+        } => v1::TraceEvent {
+            reason: format!("no queue for the routing key {routing_key:?}"),
+            exchange: named.queue.clone(),
+            queue: String::new(),
+            dedup_id,
+            ..named
+        },
         Change::Arrived { from, removal } => v1::TraceEvent {
             reason: MessageState::Gone(removal).as_str().to_owned(),
             queues: vec![from.to_string()],

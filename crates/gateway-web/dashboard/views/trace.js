@@ -14,6 +14,7 @@ import { alert, filters, link, note, section } from "../widgets.js";
 /** @type {Record<string, [title: string, tone: string]>} By the `change` of an event. */
 const CHANGES = {
   published: ["Published", "info"],
+  unroutable: ["Dropped as unroutable", "danger"],
   arrived: ["Arrived", "info"],
   duplicate: ["Duplicate publish ignored", ""],
   due: ["Became ready", "info"],

@@ -19,7 +19,8 @@ use crate::problem::{Problem, Result};
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ExchangeInput {
-    /// `direct`, `fanout`, `topic` or `headers`. A new exchange needs it, and it cannot be changed.
+    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash` or `x-modulus-hash`. A new exchange needs it, and it
+    /// cannot be changed.
     kind: Option<String>,
     alternate_exchange: Option<String>,
     dedup_window_ms: Option<u64>,

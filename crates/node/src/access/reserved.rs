@@ -32,6 +32,7 @@ impl Rights<'_> {
             Command::DeclareQueue { name: queue, .. }
             | Command::UpdateQueue { name: queue, .. }
             | Command::DeleteQueue { name: queue, .. }
+            | Command::DeleteQueueIgnoringLeases { name: queue, .. }
             | Command::PauseQueue { name: queue, .. }
             | Command::PurgeQueue { name: queue, .. }
             | Command::Lease { queue, .. }
@@ -43,7 +44,8 @@ impl Rights<'_> {
             Command::DeclareExchange { settings, .. } if settings.by_queue_name == Some(true) => Ok(()),
             Command::DeclareExchange { name, .. }
             | Command::UpdateExchange { name, .. }
-            | Command::DeleteExchange { name, .. } => not_default(name),
+            | Command::DeleteExchange { name, .. }
+            | Command::DeleteExchangeIfNoSource { name } => not_default(name),
             // Stored data may hold a binding of the default exchange, which must be removable.
             Command::Unbind(binding) if ends_not_default(binding).is_err() && self.exists(binding) => Ok(()),
             Command::Bind(binding) | Command::Unbind(binding) => {
@@ -53,12 +55,14 @@ impl Rights<'_> {
                     Destination::Exchange(_) => Ok(()),
                 }
             }
-            Command::Publish(publish) => self.not_internal(publish),
-            Command::Transact { publishes, .. } => publishes
+            Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => command
+                .publishes()
                 .iter()
                 .try_for_each(|publish| self.not_internal(publish)),
             Command::Settle { .. }
             | Command::AttachSession { .. }
+            | Command::AttachConnection { .. }
+            | Command::InterruptSession { .. }
             | Command::CloseSession { .. }
             | Command::DetachSession { .. }
             | Command::AbortSession { .. }
@@ -72,6 +76,7 @@ impl Rights<'_> {
             | Command::NodeUp { .. }
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }
+            | Command::NodeGone { .. }
             | Command::Upgrade { .. }
             | Command::BeginLeadership => Ok(()),
         }

@@ -7,6 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Permissions, Role, User};
+/// Write permission on it allows writing to every queue of its vhost.
+pub use quorate_core::command::DEFAULT_EXCHANGE;
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
 };
@@ -18,8 +20,6 @@ use super::Caller;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// The exchange that routes by queue name. Write permission on it allows writing to every queue of its vhost.
-pub const DEFAULT_EXCHANGE: &str = "amq.default";
 /// The queues of direct replies have this name, a dot and a random suffix. They need no permission.
 pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// How often a stream rechecks its caller's permissions.
@@ -121,7 +121,10 @@ impl Rights<'_> {
     /// Authorizes a command and builds the request that goes into the log.
     pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
         self.command(&command)?;
-        let command = self.broker.with_declarer(command);
+        let command = match self.broker.with_declarer(command) {
+            declare @ Command::DeclareQueue { .. } => declare.under(self.look(State::machine_version)),
+            other => other,
+        };
         Ok(Request {
             id: id.map(|id| self.broker.scoped_request(id)),
             command,
@@ -201,9 +204,9 @@ impl Rights<'_> {
                 self.check(Configure, name)?;
                 self.dead_letter_targets(name, settings)
             }
-            Command::DeleteQueue { name, .. } | Command::PauseQueue { name, .. } => {
-                self.check(Configure, name)
-            }
+            Command::DeleteQueue { name, .. }
+            | Command::DeleteQueueIgnoringLeases { name, .. }
+            | Command::PauseQueue { name, .. } => self.check(Configure, name),
             Command::DeclareExchange { name, settings, .. } | Command::UpdateExchange { name, settings } => {
                 self.check(Configure, name)?;
                 settings.alternate.iter().flatten().try_for_each(|alternate| {
@@ -211,9 +214,11 @@ impl Rights<'_> {
                     self.check(Write, alternate)
                 })
             }
-            Command::DeleteExchange { name, .. } => self.check(Configure, name),
+            Command::DeleteExchange { name, .. } | Command::DeleteExchangeIfNoSource { name } => {
+                self.check(Configure, name)
+            }
             Command::Bind(binding) | Command::Unbind(binding) => self.binding(binding),
-            Command::Publish(publish) => self.publish(publish),
+            Command::Publish(publish) | Command::Offer(publish) => self.publish(publish),
             Command::PurgeQueue { name: queue, .. }
             | Command::Lease { queue, .. }
             | Command::Consume { queue, .. }
@@ -234,6 +239,8 @@ impl Rights<'_> {
             } => self.operation(queue, messages, operation),
             // A caller can name no session but its own.
             Command::AttachSession { .. }
+            | Command::AttachConnection { .. }
+            | Command::InterruptSession { .. }
             | Command::CloseSession { .. }
             | Command::DetachSession { .. }
             | Command::AbortSession { .. }
@@ -247,6 +254,7 @@ impl Rights<'_> {
             | Command::NodeUp { .. }
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }
+            | Command::NodeGone { .. }
             | Command::Upgrade { .. }
             | Command::BeginLeadership => self.role(Role::Admin),
         }

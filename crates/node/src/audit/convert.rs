@@ -86,10 +86,10 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         _ => false,
     };
     match command {
-        Command::Publish(asked) => AuditCommand::Publish(publish(
+        Command::Publish(asked) | Command::Offer(asked) => AuditCommand::Publish(publish(
             asked,
             match reply {
-                Some(Reply::Published(published)) => Some(published),
+                Some(Reply::Published(published) | Reply::Overflowed(published)) => Some(published),
                 _ => None,
             },
         )),
@@ -161,13 +161,15 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             queue: name.to_string(),
             paused: *paused,
         },
-        Command::DeleteQueue { name, .. } => AuditCommand::DeleteQueue {
-            queue: name.to_string(),
-            deleted: match reply {
-                Some(Reply::Deleted { count }) => *count,
-                _ => 0,
-            },
-        },
+        Command::DeleteQueue { name, .. } | Command::DeleteQueueIgnoringLeases { name, .. } => {
+            AuditCommand::DeleteQueue {
+                queue: name.to_string(),
+                deleted: match reply {
+                    Some(Reply::Deleted { count }) => *count,
+                    _ => 0,
+                },
+            }
+        }
         Command::DeclareExchange { name, .. } => AuditCommand::DeclareExchange {
             exchange: name.to_string(),
             created,
@@ -175,12 +177,19 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         Command::UpdateExchange { name, .. } => AuditCommand::UpdateExchange {
             exchange: name.to_string(),
         },
-        Command::DeleteExchange { name, .. } => AuditCommand::DeleteExchange {
-            exchange: name.to_string(),
-        },
+        Command::DeleteExchange { name, .. } | Command::DeleteExchangeIfNoSource { name } => {
+            AuditCommand::DeleteExchange {
+                exchange: name.to_string(),
+            }
+        }
         Command::Bind(asked) => AuditCommand::Bind(binding(asked)),
         Command::Unbind(asked) => AuditCommand::Unbind(binding(asked)),
         Command::AttachSession {
+            session,
+            node,
+            incarnation,
+        }
+        | Command::AttachConnection {
             session,
             node,
             incarnation,
@@ -206,10 +215,12 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             epoch: *epoch,
         },
         Command::BeginLeadership => AuditCommand::BeginLeadership,
-        Command::CloseSession { session, epoch } => AuditCommand::CloseSession {
-            session: session.0.to_string(),
-            epoch: *epoch,
-        },
+        Command::CloseSession { session, epoch } | Command::InterruptSession { session, epoch } => {
+            AuditCommand::CloseSession {
+                session: session.0.to_string(),
+                epoch: *epoch,
+            }
+        }
         Command::Consume {
             session,
             consumer,
@@ -254,6 +265,10 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             incarnation: incarnation.0,
         },
         Command::NodeSilent { node, incarnation } => AuditCommand::NodeSilent {
+            node: node.0.to_string(),
+            incarnation: incarnation.0,
+        },
+        Command::NodeGone { node, incarnation } => AuditCommand::NodeGone {
             node: node.0.to_string(),
             incarnation: incarnation.0,
         },
@@ -477,6 +492,7 @@ fn change(change: &event::Change) -> Change {
         Core::Duplicate { refused } => Change::Duplicate {
             refused: refused.to_string(),
         },
+        Core::Unroutable { .. } => Change::Unroutable,
         Core::Due => Change::Due,
         Core::Leased {
             grant,

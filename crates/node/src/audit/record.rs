@@ -224,6 +224,10 @@ pub enum Command {
         node: String,
         incarnation: u64,
     },
+    NodeGone {
+        node: String,
+        incarnation: u64,
+    },
     /// Only advances cluster time.
     Tick,
     /// The machine version is raised.
@@ -423,6 +427,8 @@ pub enum Change {
         /// The id that the duplicate would have had.
         refused: String,
     },
+    /// It reached no queue. `queue` and `queue_id` are those of its exchange.
+    Unroutable,
     /// Its delay has passed.
     Due,
     /// A lease began.

@@ -55,6 +55,7 @@ fn kind(obstacle: &Obstacle) -> &'static str {
         Obstacle::Empty => "empty",
         Obstacle::NoConsumer { .. } => "no-consumer",
         Obstacle::NoCredit { .. } => "no-credit",
+        Obstacle::Isolation { .. } => "isolation",
         Obstacle::GroupsBusy { .. } => "groups-busy",
         Obstacle::SingleActiveBusy { .. } => "single-active-busy",
         Obstacle::Delayed { .. } => "delayed",
@@ -69,6 +70,7 @@ fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
     match *obstacle {
         Obstacle::Paused | Obstacle::Empty | Obstacle::NoCredit { .. } | Obstacle::Full => (0, None),
         Obstacle::NoConsumer { ready } => (ready, None),
+        Obstacle::Isolation { ready, until } => (ready, until),
         Obstacle::GroupsBusy { messages, .. } | Obstacle::DeadLetterBacklog { messages } => (messages, None),
         Obstacle::SingleActiveBusy { leases, until } => (leases, Some(until)),
         Obstacle::Delayed { messages, until } | Obstacle::AllLeased { messages, until } => {
@@ -96,6 +98,14 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             "all credit is in use, with {} in flight to {}: settle some, raise the credit, or add consumers",
             messages_of(in_flight),
             count(consumers, "consumer")
+        ),
+        Obstacle::Isolation { ready, until } => format!(
+            "{} ready, but isolation holds them back: messages whose consumers' connections broke repeatedly are \
+             delivered alone, to find the one that crashes them; delivery goes on {}",
+            messages_of(ready),
+            until.map_or("when a consumer has settled its messages".to_owned(), |until| {
+                time_left(now, until)
+            })
         ),
         Obstacle::GroupsBusy { groups, messages } => format!(
             "in {}, {} must wait for others of the same group that are leased or wait for a retry: settle \

@@ -15,7 +15,7 @@ use crate::content::Content;
 use crate::error::BrokerError;
 use crate::work;
 
-/// Maximum bytes of bodies and headers in one command, equal to the largest message.
+/// Maximum bytes of bodies and headers in a command with several messages.
 const COMMAND_BYTES_MAX: usize = BODY_BYTES_MAX + HEADERS_BYTES_MAX;
 
 /// One message of a publish.
@@ -30,7 +30,7 @@ pub struct Publication {
     pub deliver_at: Timestamp,
     /// Time to live. Zero = the queue's TTL.
     pub ttl: Millis,
-    /// For headers that are not strings: the values that a headers exchange matches instead of their text.
+    /// The values that exchanges route by instead of, or beside, the text of the headers.
     pub typed_headers: BTreeMap<String, String>,
 }
 
@@ -127,7 +127,7 @@ impl Broker {
         Ok(SubmittedPublishes { submitted, refused })
     }
 
-    /// The target queues that have a dead-letter exchange, which may route by headers. Reads the state only
+    /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
     /// if a message has headers.
     pub(crate) fn queues_that_route(&self, publishes: &[Publish]) -> BTreeSet<QueueName> {
         let with_headers = publishes.iter().filter_map(|publish| match &publish.target {
@@ -140,7 +140,9 @@ impl Broker {
                 queues.retain(|name| {
                     let settings = state.settings(name);
                     // A follower may not have applied its declare yet.
-                    settings.is_none_or(|settings| settings.dead_letter_exchange.is_some())
+                    settings.is_none_or(|settings| {
+                        settings.dead_letter_exchange.is_some() || settings.dedup_header.is_some()
+                    })
                 });
             });
         }
@@ -245,13 +247,16 @@ impl<'a> Encoder<'a> {
 
     fn message(&mut self, publication: Publication, with_headers: bool) -> Result<NewMessage, BrokerError> {
         let mut routing_fields = publication.content.routing_fields(with_headers);
-        if with_headers && let Some(routing_fields) = &mut routing_fields {
-            routing_fields.headers.extend(publication.typed_headers);
+        if with_headers && !publication.typed_headers.is_empty() {
+            routing_fields
+                .get_or_insert_default()
+                .headers
+                .extend(publication.typed_headers);
         }
         let priority = publication.content.priority;
         self.bytes += publication.content.body.len() + publication.content.headers_bytes();
         self.contents.push(publication.content.encode()?);
-        if self.bytes > COMMAND_BYTES_MAX {
+        if self.bytes > COMMAND_BYTES_MAX && self.contents.len() > 1 {
             let problem = format!(
                 "bodies and headers together have at most {COMMAND_BYTES_MAX} bytes, not {} or more",
                 self.bytes
@@ -288,7 +293,7 @@ impl Publication {
     }
 
     fn has_headers(&self) -> bool {
-        !self.content.headers.is_empty()
+        !self.content.headers.is_empty() || !self.typed_headers.is_empty()
     }
 }
 

@@ -10,9 +10,6 @@ use crate::broker::unexpected;
 use crate::error::BrokerError;
 use crate::session::{Event, Session, Subscription};
 
-/// The consumer id for leases from `get`. No real consumer has it.
-const GET: ConsumerId = ConsumerId(0);
-
 impl Connection {
     /// Its session, which this opens if there is none.
     pub async fn open_session(&mut self) -> Result<SessionId, BrokerError> {
@@ -20,6 +17,7 @@ impl Connection {
     }
 
     async fn session(&mut self) -> Result<&mut Session, BrokerError> {
+        self.end_sessions_of_gone_nodes().await;
         let session = match self.session.take() {
             Some(session) => session,
             None => self.broker.attach(self.session_id).await?.1,
@@ -116,7 +114,7 @@ impl Connection {
 
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
-        let (session, consumer) = (self.open_session().await?, GET);
+        let (session, consumer) = (self.open_session().await?, ConsumerId::GET);
         match self
             .execute(Command::Get {
                 session,

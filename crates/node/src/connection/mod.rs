@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_core::command::{
-    Command, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch, Settlement,
+    self, Command, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
 use quorate_core::ids::{ExchangeName, QueueName, SessionId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 pub use self::registry::{Availability, Client, ConnectionInfo};
 pub(crate) use self::registry::{Registration, Registry, supervise};
@@ -34,8 +34,8 @@ use crate::broker::{Broker, Encoder, Publish, Route};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::content::Content;
 use crate::error::BrokerError;
-use crate::forward;
 use crate::session::Session;
+use crate::{forward, liveness};
 
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
@@ -46,6 +46,8 @@ pub struct Connection {
     /// Opened by the first consumer, lease or exclusive queue.
     session: Option<Session>,
     session_id: SessionId,
+    /// Set once it has looked for nodes that are gone.
+    has_checked_nodes: OnceCell<()>,
 }
 
 impl Broker {
@@ -68,6 +70,7 @@ impl Broker {
                 broker,
                 session: None,
                 session_id,
+                has_checked_nodes: OnceCell::new(),
             })
         })
     }
@@ -142,7 +145,20 @@ impl Connection {
 
     /// Runs a command that publishes nothing, and waits until this node has applied it.
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
+        self.end_sessions_of_gone_nodes().await;
         Ok(self.broker.one(None, command).await?.1)
+    }
+
+    /// Once, before the first command that an earlier connection of the same client could refuse or undo: ends the
+    /// sessions of nodes that are gone.
+    #[inline(never)]
+    fn end_sessions_of_gone_nodes(&self) -> BoxFuture<'_, &()> {
+        Box::pin(self.has_checked_nodes.get_or_init(async || {
+            for command in liveness::gone_nodes(self.broker.shard()).await {
+                // If this fails, so does the command that follows.
+                let _ = self.execute_own(Some(command)).await;
+            }
+        }))
     }
 
     /// Declares an exchange that the protocol promises to every client. It needs no permission.
@@ -156,7 +172,7 @@ impl Connection {
             .await
     }
 
-    /// Declares a queue. If it is exclusive to a connection whose node has failed, this waits until that connection's
+    /// Declares a queue. If it is exclusive to a connection whose node is silent, this waits until that connection's
     /// session has ended: the caller is most likely the same client, which has connected again.
     #[inline(never)]
     pub fn declare_queue(
@@ -182,7 +198,7 @@ impl Connection {
         }
         let owner = |state: &State| state.session(state.settings(&name)?.owner?);
         while let Some(owner) = self.look(owner)
-            && !forward::holds_session(&self.broker, owner.node, owner.id).await
+            && !forward::holds_session(self.broker.shard(), owner.node, owner.id).await
         {
             tokio::time::sleep(ASK_OWNER_EVERY).await;
         }
@@ -219,9 +235,22 @@ impl Connection {
     /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
     /// is [blocked](Availability::Blocked).
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
+        self.submit(Command::Publish, publish).await
+    }
+
+    /// Like [`publish`](Self::publish), as an [offer](Command::Offer).
+    pub async fn offer(&self, publish: Publish) -> Result<Pending, BrokerError> {
+        self.submit(Command::Offer, publish).await
+    }
+
+    async fn submit(
+        &self,
+        command: fn(command::Publish) -> Command,
+        publish: Publish,
+    ) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed);
-        let command = Command::Publish(encoder.publish(publish)?);
+        let command = command(encoder.publish(publish)?);
         self.broker.enqueue(command, encoder.contents).await
     }
 
@@ -276,6 +305,17 @@ impl Connection {
         self.look(|state| state.settings(name).map(read))
     }
 
+    /// Reads the settings of a lease's queue from this node's state.
+    pub fn settings_of_lease<T>(&self, token: Token, read: impl FnOnce(&Settings) -> T) -> Option<T> {
+        self.look(|state| state.settings(state.name_of_queue(token.queue)?).map(read))
+    }
+
+    /// Whether something in this node's state routes by a header whose name starts with this.
+    #[must_use]
+    pub fn routes_by_header(&self, prefix: &str) -> bool {
+        self.look(|state| state.routes_by_header(prefix))
+    }
+
     /// A queue's message counts in this node's state.
     #[must_use]
     pub fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
@@ -315,6 +355,8 @@ impl Connection {
             Some(BrokerError::ClientGone)
         ) {
             session.connection_broke();
+        } else if self.entry.0.is_interrupted() {
+            session.interrupt();
         }
         let queues: Vec<_> = session.queues().cloned().collect();
         if let Some(closed) = session.end() {
@@ -331,7 +373,13 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.session.iter_mut().for_each(Session::connection_broke);
+        let is_interrupted = self.entry.0.is_interrupted();
+        let end = if is_interrupted {
+            Session::interrupt
+        } else {
+            Session::connection_broke
+        };
+        self.session.iter_mut().for_each(end);
     }
 }
 

@@ -229,6 +229,14 @@ impl Entry {
         matches!(*self.availability.borrow(), Availability::Closed(..))
     }
 
+    /// Whether it was closed because this node stops or has lost the cluster.
+    pub(super) fn is_interrupted(&self) -> bool {
+        matches!(
+            *self.availability.borrow(),
+            Availability::Closed(Reason::ShuttingDown | Reason::NoLeader, _)
+        )
+    }
+
     fn set(&self, now: &Availability) {
         self.availability.send_if_modified(|before| {
             let is_changed = before != now && !matches!(before, Availability::Closed(..));

@@ -34,6 +34,7 @@ use crate::batcher::{Committed, Proposal};
 use crate::broker::{Answered, Broker};
 use crate::error::BrokerError;
 use crate::mutant_replies;
+use crate::shard::Shard;
 
 /// Maximum bytes of a forwarded call. Batches are bounded well below this.
 const CALL_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -203,10 +204,10 @@ pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError
 }
 
 /// Whether a node has the connection of a session. False also if it does not answer.
-pub(crate) async fn holds_session(broker: &Broker, node: NodeId, session: SessionId) -> bool {
-    let consensus = broker.consensus();
+pub(crate) async fn holds_session(shard: &Shard, node: NodeId, session: SessionId) -> bool {
+    let consensus = &shard.consensus;
     if node == consensus.node_id() {
-        return broker.dispatch().holds(session);
+        return shard.dispatch().holds(session);
     }
     let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
         return false;

@@ -274,6 +274,14 @@ impl Writer {
             }
             Change::Redriven => 9,
             Change::RedriveUndone => 10,
+            Change::Unroutable {
+                routing_key,
+                dedup_id,
+            } => {
+                self.text(routing_key);
+                self.text(dedup_id);
+                12
+            }
             Change::Left {
                 removal,
                 reason,
@@ -553,6 +561,10 @@ impl<'a> Reader<'a> {
             },
             9 => Change::Redriven,
             10 => Change::RedriveUndone,
+            12 => Change::Unroutable {
+                routing_key: self.text()?,
+                dedup_id: self.text()?,
+            },
             11 => {
                 let held = optional(a, || self.number().map(Millis))?;
                 if b {

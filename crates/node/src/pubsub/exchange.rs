@@ -77,7 +77,7 @@ impl PubSub {
             }],
         };
         self.connection.wait_until_open().await?;
-        self.connection.publish(publish).await.map(drop)
+        self.connection.offer(publish).await.map(drop)
     }
 }
 
@@ -89,12 +89,7 @@ impl Subscriptions {
             return;
         }
         for ((ordinal, request), outcome) in (0..).zip(requests).zip(&applied.outcomes) {
-            let publishes = match &request.command {
-                Command::Publish(publish) => std::slice::from_ref(publish),
-                Command::Transact { publishes, .. } => publishes,
-                _ => continue,
-            };
-            for publish in publishes {
+            for publish in request.command.publishes() {
                 let own = contents.split_off(..publish.messages.len()).unwrap_or_default();
                 if let Some(exchange) = publish.target.exchange()
                     && exchange.as_str() == EXCHANGE

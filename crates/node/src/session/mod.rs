@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, Timestamp};
@@ -122,6 +121,7 @@ struct Attachment {
 #[derive(Clone, Copy, Debug)]
 enum Ending {
     Close,
+    Interrupt,
     Detach,
     Abort,
 }
@@ -162,10 +162,18 @@ impl Broker {
     fn attach_outbox(&self, session: SessionId) -> BoxFuture<'_, Answered<Attachment>> {
         Box::pin(async move {
             let outbox = self.dispatch().register(session);
-            let command = Command::AttachSession {
-                session,
-                node: self.consensus().node_id(),
-                incarnation: self.shard().incarnation(),
+            let (node, incarnation) = (self.consensus().node_id(), self.shard().incarnation());
+            let command = match self.route() {
+                Route::Pipeline => Command::AttachConnection {
+                    session,
+                    node,
+                    incarnation,
+                },
+                Route::Redirect | Route::Forward => Command::AttachSession {
+                    session,
+                    node,
+                    incarnation,
+                },
             };
             match self.one(None, command).await? {
                 (position, Reply::Attached { epoch, resumed }) => {
@@ -245,6 +253,11 @@ impl Session {
         self.ending = self.ending.and(Some(Ending::Abort));
     }
 
+    /// Records that this node ends the session, because it stops or has lost the cluster.
+    pub(crate) fn interrupt(&mut self) {
+        self.ending = self.ending.and(Some(Ending::Interrupt));
+    }
+
     /// Stops passing on the events of a consumer, and returns its queue.
     pub(crate) fn forget(&mut self, consumer: ConsumerId) -> Option<QueueName> {
         self.consumers.remove(&consumer)
@@ -266,7 +279,7 @@ impl Session {
         self.attachment.outbox.unregister();
         let (broker, session, epoch) = (&self.broker, self.id, self.attachment.epoch);
         let abort = Command::AbortSession { session, epoch };
-        let can_abort = || abort.machine_version() <= broker.consensus().with_state(State::machine_version);
+        let can_abort = || abort.machine_version() <= broker.shard().machine_version();
         let is_resumable = !self.reattaches();
         let has_stalled = || broker.stalls().is_recent();
         let was_evicted = || {
@@ -280,7 +293,8 @@ impl Session {
             Ending::Detach => Command::DetachSession { session, epoch },
             Ending::Abort if is_resumable && has_stalled() => Command::DetachSession { session, epoch },
             Ending::Abort if can_abort() && !has_stalled() && !was_evicted() => abort,
-            Ending::Abort | Ending::Close => Command::CloseSession { session, epoch },
+            Ending::Abort | Ending::Interrupt => Command::InterruptSession { session, epoch },
+            Ending::Close => Command::CloseSession { session, epoch },
         };
         if !is_resumable {
             return Some(broker.pipeline().submit(Some(command)));

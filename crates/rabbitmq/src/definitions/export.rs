@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::format::{self, Arguments, DestinationType, File, Tags, field_table};
 use super::topology::Topology;
-use crate::arguments::queue_settings;
+use crate::arguments::{PROPERTY_PREFIX, implied, queue_settings};
 use crate::exchanges::{self, shown};
 
 /// RabbitMQ reads this field to choose the default password hash.
@@ -141,6 +141,13 @@ fn exchange(
         .alternate
         .iter()
         .map(|name| ("alternate-exchange".to_owned(), shown(name.as_str()).into()));
+    let hashed = settings
+        .hash_header
+        .iter()
+        .map(|header| match header.strip_prefix(PROPERTY_PREFIX) {
+            Some(property) => ("hash-property".to_owned(), property.into()),
+            None => ("hash-header".to_owned(), header.as_str().into()),
+        });
     format::Exchange {
         name: name.to_string(),
         vhost: Some(name.vhost().to_owned()),
@@ -148,7 +155,7 @@ fn exchange(
         durable: !settings.transient,
         auto_delete: settings.auto_delete,
         internal: settings.internal,
-        arguments: alternate.collect(),
+        arguments: alternate.chain(hashed).collect(),
     }
 }
 
@@ -162,10 +169,11 @@ fn queue(name: &QueueName, settings: &Settings, notes: &mut Vec<String>) -> form
         (name.clone(), parsed.unwrap_or_else(|| text.as_str().into()))
     };
     let mut arguments: Arguments = settings.arguments.iter().map(typed).collect();
-    if arguments.contains_key("x-delivery-limit") {
-        // RabbitMQ refuses that argument for a classic queue, and the type is not stored here.
-        arguments.insert("x-queue-type".to_owned(), "quorum".into());
-    }
+    arguments.extend(
+        implied(settings)
+            .into_iter()
+            .map(|(name, value)| (name.to_owned(), value)),
+    );
     let native = Settings {
         transient: settings.transient,
         auto_delete: settings.auto_delete,

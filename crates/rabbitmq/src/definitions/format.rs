@@ -165,7 +165,7 @@ impl Tags {
 }
 
 /// The table that an AMQP client would send.
-pub(super) fn field_table(arguments: &Arguments) -> FieldTable {
+pub(crate) fn field_table(arguments: &Arguments) -> FieldTable {
     table(
         arguments
             .iter()

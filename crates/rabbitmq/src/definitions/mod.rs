@@ -12,7 +12,7 @@
 //! | `export` | writes the topology as a file |
 
 mod export;
-mod format;
+pub(crate) mod format;
 mod import;
 mod plan;
 mod topology;

@@ -11,7 +11,7 @@ use quorate_node::types::{
 
 use super::format::{self, Arguments, DestinationType, field_table, is_empty};
 use super::topology::Topology;
-use crate::arguments::{self, ExchangeFlags, Invalid, WITHOUT_EFFECT};
+use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 
 pub(super) enum Change {
@@ -148,9 +148,10 @@ impl Planner {
             auto_delete: exchange.auto_delete,
             internal: exchange.internal,
         };
-        let patch = arguments::exchange_settings(&vhost, flags, &table)?;
+        let patch = arguments::exchange_settings(&vhost, kind, flags, &table)?;
         self.ignore_arguments(&exchange.arguments, |name| {
             ["alternate-exchange", "x-delayed-type"].contains(&name)
+                || patch.hash_header.is_some() && name.starts_with("hash-")
         });
         match self.topology.exchanges.get(&name) {
             Some((known, settings)) => equivalent(&settings.conflicts(*known, kind, &patch)),
@@ -179,7 +180,7 @@ impl Planner {
                 .is_some_and(|read| read.contains_key(name))
         };
         self.ignore_arguments(&queue.arguments, |name| {
-            is_read(name) || WITHOUT_EFFECT.contains(&name)
+            is_read(name) || NOT_COMPARED.contains(&name)
         });
         if let Some(known) = self.topology.queues.get(&name) {
             check_shared(&name, known)?;

@@ -271,19 +271,27 @@ impl Consensus {
     /// given as `extra` there.
     #[must_use]
     pub fn peer_channel(&self, node: NodeId) -> Option<Channel> {
-        let address = {
-            let metrics = self.inner.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            metrics
-                .membership_config
-                .membership()
-                .get_node(&node.0)?
-                .peer_address
-                .clone()
-        };
+        let address = self.peer_address(node)?;
         self.inner
             .pool
             .channel(Some(node.0), &address, ChannelKind::Forward)
+    }
+
+    /// Dials another member's peer port. True only if that refuses the connection, which means that its process has
+    /// ended.
+    pub async fn is_process_gone(&self, node: NodeId) -> bool {
+        let (Some(address), config) = (self.peer_address(node), &self.inner.config) else {
+            return false;
+        };
+        let address = self.inner.pool.dial(Some(node.0), &address);
+        crate::failover::is_refused(&*config.transport, &address, config.heartbeat).await
+    }
+
+    fn peer_address(&self, node: NodeId) -> Option<String> {
+        let metrics = self.inner.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let member = metrics.membership_config.membership().get_node(&node.0)?;
+        Some(member.peer_address.clone())
     }
 
     /// Suspends batching of replication to a follower briefly, because one of its clients waits for it to

@@ -77,7 +77,7 @@ fn next(stay: QueueTrace, change: &str) -> Option<QueueTrace> {
     let QueueTrace { place, failures } = stay;
     let (place, failures) = match (change, place) {
         ("published" | "arrived", Absent) => (Waiting, 0),
-        ("duplicate", _) => (place, failures),
+        ("duplicate", _) | ("unroutable", Absent) => (place, failures),
         ("due" | "rescheduled", Waiting) => (Waiting, failures),
         ("leased", Waiting) => (Leased, failures),
         ("extended", Leased) => (Leased, failures),

@@ -9,6 +9,7 @@ mod dead_letter;
 mod dedup;
 mod operate;
 mod order;
+mod poison;
 mod publish;
 mod routing;
 
@@ -26,7 +27,7 @@ use quorate_core::ids::{
     RequestId, SessionId, Timestamp, Token,
 };
 use quorate_core::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
-use quorate_core::{Applied, QueueCounts, Repeated};
+use quorate_core::{Applied, MachineVersion, QueueCounts, Repeated};
 
 const SESSION_GRACE: u64 = 10_000;
 const CLIENT_TTL: u64 = 600_000;
@@ -35,6 +36,7 @@ const CLIENT_SWEEP: u64 = 10_000;
 #[derive(Default)]
 pub(crate) struct Model {
     index: u64,
+    version: MachineVersion,
     now: u64,
     grants: u64,
     epochs: u64,
@@ -66,6 +68,7 @@ pub(crate) struct Queue {
     remembered: Vec<DedupEntry>,
     gone: QueueCounts,
     retry: Option<dead_letter::Retry>,
+    suspected_at: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -78,6 +81,7 @@ pub(crate) struct Message {
     group: String,
     failures: u32,
     isolated: bool,
+    strikes: Option<u8>,
     grants: u32,
     published_at: u64,
     expires_at: u64,
@@ -99,7 +103,7 @@ impl Message {
         }
         error.clone_into(&mut self.last_error);
         self.failures += 1;
-        self.isolated = false;
+        (self.isolated, self.strikes) = (false, None);
     }
 }
 
@@ -134,6 +138,8 @@ struct Consumer {
     lease: Option<Millis>,
     priority: i32,
     turn: u64,
+    /// When it began, and the grant of the last suspect.
+    trial: Option<(u64, u64)>,
 }
 
 struct Waiter {
@@ -215,6 +221,15 @@ impl Model {
             outcomes.push(self.request(request, ordinal, first, &contents[first..taken]));
             self.assign();
         }
+        for request in requests {
+            if let Command::Upgrade { to } = request.command {
+                self.version = self.version.max(to);
+            }
+        }
+        if self.version >= MachineVersion::V3 {
+            self.convert_isolated();
+            self.assign();
+        }
         Applied {
             outcomes,
             effects: std::mem::take(&mut self.effects),
@@ -229,6 +244,7 @@ impl Model {
             .into_iter()
             .map(|(at, _)| at)
             .chain(clients)
+            .chain(self.isolation_deadlines())
             .min()
     }
 
@@ -489,6 +505,7 @@ impl Model {
                     lease,
                     priority: *priority,
                     turn,
+                    trial: None,
                 });
                 Ok(Reply::Done)
             }
@@ -543,6 +560,12 @@ impl Model {
             | Command::SetSharedCredit { .. }
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
+            | Command::Offer(_)
+            | Command::AttachConnection { .. }
+            | Command::InterruptSession { .. }
+            | Command::NodeGone { .. }
+            | Command::DeleteQueueIgnoringLeases { .. }
+            | Command::DeleteExchangeIfNoSource { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
@@ -586,6 +609,7 @@ impl Model {
             remembered: Vec::new(),
             gone: QueueCounts::default(),
             retry: None,
+            suspected_at: None,
         });
         Ok(Reply::Declared { created: true })
     }
@@ -663,6 +687,7 @@ impl Model {
                 group: group(message).to_owned(),
                 failures: 0,
                 isolated: false,
+                strikes: None,
                 grants: 0,
                 published_at: self.now,
                 expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
@@ -685,7 +710,7 @@ impl Model {
     fn enter(&mut self, queue: QueueId, mut message: Message) {
         let q = self.by_id(queue);
         message.queue = queue;
-        message.isolated = false;
+        (message.isolated, message.strikes) = (false, None);
         message.position = self.queues[q].entered;
         self.queues[q].entered += 1;
         self.join_group(queue, &message.group);
@@ -905,7 +930,9 @@ impl Model {
                     Err(c) => {
                         let (session, consumer) = (self.consumers[c].session, self.consumers[c].id);
                         self.consumers[c].turn = turn;
+                        let i = self.next_for(&self.consumers[c]).unwrap();
                         let leased = self.grant(i, self.consumers[c].lease, Some((session, consumer)));
+                        self.follow_trial(c, i);
                         let s = &self.sessions[self.session(session).unwrap()];
                         let (node, epoch) = (s.node, s.epoch);
                         self.effects.push(Effect::Deliver {
@@ -955,7 +982,7 @@ impl Model {
         {
             let session = &self.sessions[self.session(consumer.session).unwrap()];
             let can_take = self.in_flight(consumer) < consumer.credit && self.may_take(queue, Some(consumer));
-            if session.orphaned_until.is_none() && can_take && self.isolation_allows(consumer) {
+            if session.orphaned_until.is_none() && can_take && self.next_for(consumer).is_some() {
                 recipients.push((-i64::from(consumer.priority), consumer.turn, Err(c)));
             }
         }
@@ -1110,37 +1137,6 @@ impl Model {
         self.remove_session(id, false);
     }
 
-    fn connection_broke(&mut self, queue: QueueId, position: u64, alone: bool) {
-        let max = self.queues[self.by_id(queue)].settings.deliveries_max;
-        let is_at_last = |m: &Message| max > 0 && m.failures + 1 >= max;
-        let i = self.find(queue, position);
-        if is_at_last(&self.messages[i]) && !alone {
-            self.put_back(i, 0);
-        } else {
-            self.fail(i, "the consumer's connection broke", None);
-        }
-        for m in &mut self.messages {
-            if (m.queue, m.position) == (queue, position) && !matches!(m.state, State::Dead { .. }) {
-                m.isolated |= m.failures >= 2 || is_at_last(m);
-            }
-        }
-    }
-
-    /// An isolated message goes to a consumer that holds nothing, and nothing joins it there.
-    fn isolation_allows(&self, consumer: &Consumer) -> bool {
-        let next_is_isolated = self
-            .first_ready(consumer.queue)
-            .is_some_and(|i| self.messages[i].isolated);
-        let is_its = |m: &&Message| {
-            let its = Some((consumer.session, consumer.id));
-            m.queue == consumer.queue && matches!(m.state, State::Leased { holder, .. } if holder == its)
-        };
-        self.messages
-            .iter()
-            .filter(is_its)
-            .all(|held| !held.isolated && !next_is_isolated)
-    }
-
     fn remove_session(&mut self, id: SessionId, broke: bool) {
         let s = self.session(id).unwrap();
         let Session { node, epoch, .. } = self.sessions.remove(s);
@@ -1156,14 +1152,12 @@ impl Model {
             }
         }
         held.sort();
-        for &(consumer, queue, position) in &held {
+        for together in held.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
+            let (queue, positions) = (together[0].1, together.iter().map(|held| held.2));
             if broke {
-                let together = held
-                    .iter()
-                    .filter(|other| (other.0, other.1) == (consumer, queue));
-                self.connection_broke(queue, position, together.count() == 1);
+                self.connection_broke(queue, &positions.collect::<Vec<_>>());
             } else {
-                self.put_back(self.find(queue, position), 0);
+                positions.for_each(|position| self.put_back(self.find(queue, position), 0));
             }
         }
         self.effects.push(Effect::SessionLost {

@@ -196,6 +196,7 @@ impl Model {
             deaths: found.deaths,
             redrive: None,
             isolated: false,
+            strikes: None,
             ..message
         };
         match &found.from {

@@ -75,18 +75,29 @@ impl Model {
         let busy = its.filter(|(_, message)| match message.state {
             State::Leased { .. } => true,
             State::Delayed(_) => message.grants > 0,
-            _ => false,
+            _ => message.strikes.is_some(),
         });
         !group.is_empty() && busy.count() >= queue.settings.group_concurrency as usize
     }
 
     /// The message that is given out next.
     pub(super) fn first_ready(&self, queue: QueueId) -> Option<usize> {
+        let settings = &self.queues[self.by_id(queue)].settings;
+        let suspects = self.ready(queue).filter(|(_, m)| m.strikes.is_some());
+        let first = suspects.min_by_key(|(_, m)| (m.strikes, rank(m, settings), m.position));
+        first.map(|(i, _)| i).or_else(|| self.first_unsuspected(queue))
+    }
+
+    fn unsuspected(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
+        self.ready(queue).filter(|(_, message)| message.strikes.is_none())
+    }
+
+    pub(super) fn first_unsuspected(&self, queue: QueueId) -> Option<usize> {
         let queue = &self.queues[self.by_id(queue)];
         let settings = &queue.settings;
         let is_first = |message: &Message| {
             let mut others = self
-                .ready(queue.id)
+                .unsuspected(queue.id)
                 .filter(|(_, other)| other.group == message.group);
             let key = |m: &Message| match m.group.as_str() {
                 "" => (rank(m, settings), m.position),
@@ -94,7 +105,9 @@ impl Model {
             };
             others.all(|(_, other)| key(message) <= key(other))
         };
-        let firsts = self.ready(queue.id).filter(|(_, message)| is_first(message));
+        let firsts = self
+            .unsuspected(queue.id)
+            .filter(|(_, message)| is_first(message));
         let open = firsts.filter(|(_, message)| !self.is_busy(queue, &message.group));
         open.min_by_key(|(_, message)| (level(message, settings), queue.turns.of(&message.group)))
             .map(|(i, _)| i)
@@ -343,9 +356,20 @@ impl Model {
             let (leases, until) = (foreign.len() as u64, Timestamp(*until));
             return Some(Obstacle::SingleActiveBusy { leases, until });
         }
-        let has_credit = |c: &&Consumer| self.in_flight(c) < c.credit && self.isolation_allows(c);
-        if asking.iter().any(has_credit) || self.waiters.iter().any(|w| w.queue == queue.id) {
+        let able: Vec<_> = asking.iter().filter(|c| self.in_flight(c) < c.credit).collect();
+        if self.waiters.iter().any(|w| w.queue == queue.id) || able.iter().any(|c| self.next_for(c).is_some())
+        {
             return None;
+        }
+        if !able.is_empty() {
+            let until = able
+                .iter()
+                .filter_map(|c| self.isolation_end(c))
+                .min()
+                .map(Timestamp);
+            return self
+                .first_ready(queue.id)
+                .map(|_| Obstacle::Isolation { ready, until });
         }
         let in_flight = asking.iter().map(|c| u64::from(self.in_flight(c))).sum();
         let consumers = asking.len() as u64;
@@ -354,7 +378,7 @@ impl Model {
 
     fn busy_groups(&self, queue: &Queue) -> Option<Obstacle> {
         let waiting = self
-            .ready(queue.id)
+            .unsuspected(queue.id)
             .filter(|(_, m)| self.is_busy(queue, &m.group));
         let mut names: Vec<&str> = waiting.map(|(_, message)| message.group.as_str()).collect();
         let messages = names.len() as u64;

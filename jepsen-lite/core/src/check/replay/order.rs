@@ -21,7 +21,8 @@ struct Group {
 /// `group_concurrency`.
 ///
 /// Between groups turns decide, and they are not replayed. Where priorities grow with age, only messages of one
-/// priority that were published to the queue are compared.
+/// priority that were published to the queue are compared. Isolated messages pass others and are passed, so they are
+/// not compared either.
 #[must_use]
 pub fn queues_are_in_order(replay: &Replay<'_>, _: &History) -> Looked {
     let mut looked = Looked::default();
@@ -60,7 +61,7 @@ impl Group {
         if before.place == Place::Ready {
             self.ready.remove(&key);
         }
-        if after.place == Place::Ready {
+        if after.place == Place::Ready && !after.may_be_isolated {
             self.ready.insert(key);
         }
         self.busy = (self.busy + u64::from(is_busy(after))).saturating_sub(u64::from(is_busy(before)));
@@ -79,7 +80,7 @@ fn is_next(
     rank: u8,
     name: &str,
 ) -> Option<Option<String>> {
-    if !replay.is_sure(step) {
+    if !replay.is_sure(step) || step.before.may_be_isolated {
         return None;
     }
     let settings = replay.settings(step)?;

@@ -1,0 +1,268 @@
+//! The encoded properties of a message.
+//!
+//! Clients put any bytes into short strings, such as a binary UUID as the correlation id, and `amq-protocol` reads only
+//! UTF-8. So the list is split here, and what the broker does not change is passed on byte for byte.
+
+use std::borrow::Cow;
+
+use amq_protocol::types::generation::gen_value;
+use amq_protocol::types::parsing::parse_value;
+use amq_protocol::types::{AMQPValue, FieldTable};
+use bytes::{Buf as _, BufMut as _, Bytes};
+use quorate_rabbitmq::table::short;
+
+use crate::error::{Code, Fault, Result};
+use crate::frame::{self, NESTING_MAX};
+
+/// The properties that the broker reads or writes, by their places in the list.
+#[derive(Clone, Copy)]
+pub(crate) enum Property {
+    Headers = 2,
+    DeliveryMode = 3,
+    Priority = 4,
+    CorrelationId = 5,
+    ReplyTo = 6,
+    Expiration = 7,
+    MessageId = 8,
+    Timestamp = 9,
+    UserId = 11,
+}
+
+#[derive(Clone, Copy)]
+enum Size {
+    Fixed(usize),
+    /// After a length of this many bytes.
+    Prefixed(usize),
+}
+
+const SHORT: Size = Size::Prefixed(1);
+const LONG: Size = Size::Prefixed(4);
+#[rustfmt::skip]
+const SIZES: [Size; 14] = [
+    SHORT, SHORT, LONG, Size::Fixed(1), Size::Fixed(1), SHORT, SHORT,
+    SHORT, SHORT, Size::Fixed(8), SHORT, SHORT, SHORT, SHORT,
+];
+
+/// The value of each property, without its length.
+#[derive(Default)]
+pub(crate) struct PropertyList<'a>([Option<Cow<'a, [u8]>>; SIZES.len()]);
+
+/// One field of a table.
+struct Field<'a> {
+    name: &'a [u8],
+    value: AMQPValue,
+    encoded: &'a [u8],
+}
+
+impl<'a> PropertyList<'a> {
+    /// Does not look into the headers.
+    pub(crate) fn parse(mut encoded: &'a [u8]) -> Result<Self> {
+        let flags = encoded.try_get_u16().map_err(|_| malformed())?;
+        let mut list = Self::default();
+        for (place, size) in SIZES.into_iter().enumerate() {
+            if flags & flag(place) != 0 {
+                list.0[place] = Some(take(&mut encoded, size)?.into());
+            }
+        }
+        encoded.is_empty().then_some(list).ok_or_else(malformed)
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let (mut flags, mut encoded) = (0, vec![0; 2]);
+        for (place, value) in self.0.iter().enumerate() {
+            let Some(value) = value else { continue };
+            flags |= flag(place);
+            if let Size::Prefixed(bytes) = SIZES[place] {
+                encoded.put_uint(value.len() as u64, bytes);
+            }
+            encoded.put_slice(value);
+        }
+        encoded[..2].copy_from_slice(&flags.to_be_bytes());
+        encoded.into()
+    }
+
+    pub(crate) fn get(&self, property: Property) -> Option<&[u8]> {
+        self.0[property as usize].as_deref()
+    }
+
+    /// The value must have the property's size, or fit its length.
+    pub(crate) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
+        self.0[property as usize] = value.map(Cow::Owned);
+    }
+
+    /// The headers. Bytes of a name that are not UTF-8 are replaced.
+    pub(crate) fn headers(&self) -> Result<FieldTable> {
+        table(self.get(Property::Headers).unwrap_or_default(), 0)
+    }
+
+    /// Removes the headers of some names, and adds or replaces others.
+    pub(crate) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
+        let is_changed = |name: &str| removed.contains(&name) || set.contains_key(name);
+        let mut encoded = Vec::new();
+        for field in fields(self.get(Property::Headers).unwrap_or_default(), 0)? {
+            if !str::from_utf8(field.name).is_ok_and(is_changed) {
+                encoded.put_slice(field.encoded);
+            }
+        }
+        for (name, value) in set {
+            encoded.put_uint(name.as_str().len() as u64, 1);
+            encoded.put_slice(name.as_str().as_bytes());
+            encoded = frame::generate(encoded, gen_value(value));
+        }
+        self.set(Property::Headers, Some(encoded));
+        Ok(())
+    }
+}
+
+fn flag(place: usize) -> u16 {
+    0x8000 >> place
+}
+
+fn take<'a>(input: &mut &'a [u8], size: Size) -> Result<&'a [u8]> {
+    let length = match size {
+        Size::Fixed(bytes) => bytes,
+        Size::Prefixed(bytes) => input.try_get_uint(bytes).map_err(|_| malformed())? as usize,
+    };
+    input.split_off(..length).ok_or_else(malformed)
+}
+
+/// `encoded` is a table without its length.
+pub(crate) fn table(encoded: &[u8], depth: usize) -> Result<FieldTable> {
+    let mut table = FieldTable::default();
+    for Field { name, value, .. } in fields(encoded, depth)? {
+        table.insert(short(&String::from_utf8_lossy(name)), value);
+    }
+    Ok(table)
+}
+
+fn fields(mut input: &[u8], depth: usize) -> Result<Vec<Field<'_>>> {
+    let mut fields = Vec::new();
+    while !input.is_empty() {
+        let before = input;
+        let (name, value) = (take(&mut input, SHORT)?, value(&mut input, depth)?);
+        let encoded = &before[..before.len() - input.len()];
+        fields.push(Field { name, value, encoded });
+    }
+    Ok(fields)
+}
+
+fn value(input: &mut &[u8], depth: usize) -> Result<AMQPValue> {
+    let Some(kind @ (b'F' | b'A')) = input.first().copied() else {
+        let (rest, value) = parse_value(*input).map_err(|_| malformed())?;
+        *input = rest;
+        return Ok(value);
+    };
+    if depth == NESTING_MAX {
+        return Err(frame::nested_too_deeply());
+    }
+    input.advance(1);
+    let mut inner = take(input, LONG)?;
+    if kind == b'F' {
+        return table(inner, depth + 1).map(AMQPValue::FieldTable);
+    }
+    let mut values = Vec::new();
+    while !inner.is_empty() {
+        values.push(value(&mut inner, depth + 1)?);
+    }
+    Ok(AMQPValue::FieldArray(values.into()))
+}
+
+fn malformed() -> Fault {
+    Code::FrameError.because("the message properties are malformed")
+}
+
+#[cfg(test)]
+mod tests {
+    use amq_protocol::protocol::basic::{AMQPProperties, gen_properties};
+    use quorate_rabbitmq::table::{field, string, table};
+    use rand::rngs::StdRng;
+    use rand::{RngExt as _, SeedableRng as _};
+
+    use super::*;
+
+    fn of_the_library() -> Vec<u8> {
+        let nested = table([(
+            "list",
+            AMQPValue::FieldArray(vec![AMQPValue::Void, string("b")].into()),
+        )]);
+        let properties = AMQPProperties::default()
+            .with_content_type("text".into())
+            .with_headers(table([
+                ("a", AMQPValue::LongInt(-1)),
+                ("t", AMQPValue::FieldTable(nested)),
+            ]))
+            .with_delivery_mode(2)
+            .with_priority(7)
+            .with_correlation_id("call".into())
+            .with_reply_to("me".into())
+            .with_expiration("50".into())
+            .with_message_id("one".into())
+            .with_timestamp(258)
+            .with_user_id("guest".into())
+            .with_cluster_id("last".into());
+        frame::generate(Vec::new(), gen_properties(&properties))
+    }
+
+    #[test]
+    fn it_reads_and_writes_what_the_library_writes() {
+        use Property::{
+            CorrelationId, DeliveryMode, Expiration, MessageId, Priority, ReplyTo, Timestamp, UserId,
+        };
+        let encoded = of_the_library();
+        let list = PropertyList::parse(&encoded).unwrap();
+        let read = [
+            DeliveryMode,
+            Priority,
+            CorrelationId,
+            ReplyTo,
+            Expiration,
+            MessageId,
+            Timestamp,
+            UserId,
+        ];
+        let read = read.map(|property| list.get(property).unwrap()).join(&b'|');
+        assert_eq!(read, b"\x02|\x07|call|me|50|one|\0\0\0\0\0\0\x01\x02|guest");
+        let headers = AMQPValue::FieldTable(list.headers().unwrap());
+        assert_eq!(
+            quorate_rabbitmq::table::text(&headers),
+            "{a: -1, t: {list: [, b]}}"
+        );
+        assert_eq!(list.encode(), encoded);
+    }
+
+    #[test]
+    fn bytes_that_are_not_utf8_survive_a_change_of_the_headers() {
+        let encoded = b"\x24\0\0\0\0\x0a\x01\xffV\x01aV\x01bt\x01\x02\xf0\xf1";
+        let mut list = PropertyList::parse(encoded).unwrap();
+        assert!(field(&list.headers().unwrap(), "\u{fffd}").is_some());
+        list.change_headers(&["a"], &table([("b", AMQPValue::Void)]))
+            .unwrap();
+        assert_eq!(&list.encode()[..], b"\x24\0\0\0\0\x06\x01\xffV\x01bV\x02\xf0\xf1");
+    }
+
+    #[test]
+    fn nesting_is_limited() {
+        let nested = |depth| {
+            let wrap =
+                |inner: Vec<u8>, _| [&b"\0F"[..], &(inner.len() as u32).to_be_bytes(), &inner].concat();
+            super::table(&(0..depth).fold(Vec::new(), wrap), 0)
+        };
+        assert!(nested(NESTING_MAX).is_ok());
+        assert!(nested(NESTING_MAX + 1).is_err());
+    }
+
+    #[test]
+    fn damaged_properties_are_refused_or_passed_on_whole() {
+        let sound = of_the_library();
+        assert!((0..sound.len()).all(|end| PropertyList::parse(&sound[..end]).is_err()));
+        for seed in 0..2_000 {
+            let (mut random, mut damaged) = (StdRng::seed_from_u64(seed), sound.clone());
+            damaged[random.random_range(2..sound.len())] = random.random();
+            if let Ok(mut list) = PropertyList::parse(&damaged)
+                && list.change_headers(&[], &FieldTable::default()).is_ok()
+            {
+                assert_eq!(list.encode(), damaged, "seed {seed}");
+            }
+        }
+    }
+}
