@@ -4,6 +4,8 @@ mod access;
 mod extensions;
 mod failover;
 pub(crate) mod frames;
+mod like_rabbitmq;
+mod outages;
 
 use std::time::Duration;
 
