@@ -19,7 +19,7 @@ use tempfile::TempDir;
 
 use crate::amqp::{self, AmqpCluster, table, text};
 
-const NEWEST: u32 = 2;
+const NEWEST: u32 = 3;
 const HOLD: &str = "machine-version-max";
 
 #[tokio::test(flavor = "multi_thread")]
