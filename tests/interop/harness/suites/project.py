@@ -28,7 +28,7 @@ def _suite(
 
     def run(context: Context) -> Iterator[Result]:
         env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs)}
-        return run_pytest(context, [f"project/test_{name}.py"], env, test_timeout_s=600)
+        return run_pytest(context, [f"project/test_{name.replace('-', '_')}.py"], env, test_timeout_s=600)
 
     return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
 
@@ -40,6 +40,7 @@ GRPC = _suite("grpc", 2)
 OPENAPI = _suite("openapi", 1)
 PAGES = _suite("pages", 4, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 ZEROMQ = _suite("zeromq", 3)
+CELERY_CRASHES = _suite("celery-crashes", 2)
 EXAMPLES = _suite("examples", 2)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)
