@@ -71,6 +71,11 @@ storage-long:
 faults ROUNDS="20":
     QUORATE_ROUNDS={{ROUNDS}} cargo test --workspace faults::
 
+# Runs generated AMQP programs on RabbitMQ and on three nodes, and compares the results
+differential SEEDS="0..2000":
+    cargo build --release
+    tests/interop/run --suite differential --seeds {{SEEDS}}
+
 # A rolling upgrade from each release, and its commands against this build
 upgrade:
     cargo test --workspace --no-run

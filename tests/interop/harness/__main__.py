@@ -21,17 +21,22 @@ from .suites.suite import Context, Suite
 
 def main() -> int:
     options = parse()
+    if options.write_differences:
+        docs.write_differences()
+        return 0
     if options.write_docs:
-        docs.split_page()
+        # Now, so that a missing marker does not waste the run.
+        docs.page_with("interop", "")
     fetch.require("ip", "iproute2")
     sources = {suite.name: suite.prepare() for suite in options.suites}
     namespace.enter()
 
     logs = _new_log_directory()
+    own_clusters = {suite.name for suite in PROJECT}
     runs = [
         _run(suite, sources[suite.name], target, options, logs / f"{suite.name}-{target}")
         for suite in options.suites
-        for target in (["cluster"] if suite in PROJECT else options.targets)
+        for target in (["cluster"] if suite.name in own_clusters else options.targets)
     ]
     print(f"\nlogs: {logs}")
     report.print_total(runs)
@@ -40,7 +45,7 @@ def main() -> int:
     if options.write_docs:
         if any(run.errors for run in runs):
             raise HarnessError("the table is not written, because a suite did not complete")
-        docs.write(runs)
+        docs.write_results(runs)
     return 1 if any(report.unexpected_count(run) for run in runs) else 0
 
 
@@ -64,9 +69,9 @@ def _run(suite: Suite, source: Path, target: str, options: Options, logs: Path) 
 
 
 def _running_broker(target: str, options: Options, logs: Path) -> AbstractContextManager[Broker | None]:
-    if options.rabbitmq:
-        return running_rabbitmq(options.rabbitmq, logs)
-    return nullcontext() if target == "cluster" else running_quorate(target, logs)
+    if target == "cluster":
+        return nullcontext()
+    return running_rabbitmq(options.rabbitmq, logs) if options.rabbitmq else running_quorate(target, logs)
 
 
 def _new_log_directory() -> Path:

@@ -1,28 +1,31 @@
-"""Writes the table of results into docs/amqp.md."""
+"""Writes the generated tables of docs/amqp.md: the results, and the differences from RabbitMQ."""
 
 from . import known_failures
+from .differential import allowed
 from .paths import ROOT
 from .process import HarnessError
 from .results import Outcome, Run
 from .suites import THIRD_PARTY
 
 PAGE = ROOT / "docs" / "amqp.md"
-BEGIN = "<!-- interop:begin -->\n"
-END = "<!-- interop:end -->"
 
 
-def split_page() -> tuple[str, str]:
-    """The text before and after the table, with the markers."""
-    before, _, rest = (PAGE.read_text() if PAGE.exists() else "").partition(BEGIN)
-    _, end, after = rest.partition(END)
-    if not end:
-        raise HarnessError(f"{PAGE} needs the lines {BEGIN.strip()} and {END}")
-    return before + BEGIN, END + after
+def page_with(marker: str, table: str) -> str:
+    """The page, with `table` between the two lines of a marker."""
+    begin, end = f"<!-- {marker}:begin -->", f"<!-- {marker}:end -->"
+    before, _, rest = (PAGE.read_text() if PAGE.exists() else "").partition(begin)
+    _, has_end, after = rest.partition(end)
+    if not has_end:
+        raise HarnessError(f"{PAGE} needs the lines {begin} and {end}")
+    return f"{before}{begin}\n\n{table}\n\n{end}{after}"
 
 
-def write(runs: list[Run]) -> None:
-    before, after = split_page()
-    PAGE.write_text(f"{before}\n{_tables(runs)}\n\n{after}")
+def write_differences() -> None:
+    PAGE.write_text(page_with("differences", allowed.table()))
+
+
+def write_results(runs: list[Run]) -> None:
+    PAGE.write_text(page_with("interop", _tables(runs)))
 
 
 def _tables(runs: list[Run]) -> str:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from .cluster import binary
 from .suites import PROJECT, REDIS, THIRD_PARTY
+from .suites.differential import DIFFERENTIAL, SEEDS, differential
 from .suites.suite import Suite
 
 
@@ -18,6 +19,7 @@ class Options:
     test_filter: str
     timeout_s: float | None
     write_docs: bool
+    write_differences: bool
     rabbitmq: Path | None
 
 
@@ -37,9 +39,23 @@ def parse() -> Options:
     )
     parser.add_argument("--filter", metavar="TEXT", default="", help="only tests whose name contains this")
     parser.add_argument("--timeout", metavar="SECONDS", type=float, help="replaces each suite's own limit")
-    parser.add_argument("--write-docs", action="store_true", help="rewrite the table in docs/amqp.md")
-    parser.add_argument("--rabbitmq", metavar="DIR", type=Path, help="test the RabbitMQ installed in DIR")
+    parser.add_argument("--write-docs", action="store_true", help="rewrite the results in docs/amqp.md")
+    parser.add_argument(
+        "--write-differences", action="store_true", help="only rewrite the differences in docs/amqp.md"
+    )
+    parser.add_argument(
+        "--seeds",
+        metavar="A..B",
+        type=_seeds,
+        default=SEEDS,
+        help="of the differential suite, without B (default: 0..100)",
+    )
+    parser.add_argument(
+        "--rabbitmq", metavar="DIR", type=Path, help="test, or compare with, the RabbitMQ installed in DIR"
+    )
     given = parser.parse_args()
+    rabbitmq = given.rabbitmq.resolve() if given.rabbitmq else None
+    comparison = by_name[DIFFERENTIAL.name] = differential(given.seeds, rabbitmq)
 
     default = THIRD_PARTY if given.rabbitmq or given.write_docs else (*THIRD_PARTY, *REDIS, *PROJECT)
     names = given.suite.split(",") if given.suite else [suite.name for suite in default]
@@ -50,15 +66,22 @@ def parse() -> Options:
 
     if given.rabbitmq:
         targets = ["rabbitmq"]
-        if any(suite not in THIRD_PARTY for suite in suites):
-            parser.error("--rabbitmq runs third-party AMQP suites only")
+        if any(suite not in (*THIRD_PARTY, comparison) for suite in suites):
+            parser.error("--rabbitmq is for the third-party AMQP suites and the differential suite")
         if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
             parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
-    elif not os.access(binary(), os.X_OK):
+    needs_quorate = (not rabbitmq or comparison in suites) and not given.write_differences
+    if needs_quorate and not os.access(binary(), os.X_OK):
         parser.error(f"cannot execute {binary()}: run `cargo build --release`, or set QUORATE_BIN")
     is_complete = len(targets) == 2 and not given.filter and all(suite in suites for suite in THIRD_PARTY)
     if given.write_docs and not is_complete:
         parser.error("--write-docs needs all third-party suites on both nodes of Quorate, without a filter")
 
-    rabbitmq = given.rabbitmq.resolve() if given.rabbitmq else None
-    return Options(suites, targets, given.filter, given.timeout, given.write_docs, rabbitmq)
+    return Options(
+        suites, targets, given.filter, given.timeout, given.write_docs, given.write_differences, rabbitmq
+    )
+
+
+def _seeds(text: str) -> range:
+    first, _, end = text.partition("..")
+    return range(int(first), int(end))

@@ -1,29 +1,35 @@
-"""One RabbitMQ node with default settings, to see which tests it passes."""
+"""One RabbitMQ node with default settings, to compare Quorate with."""
 
 import os
 import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from . import fetch
 from .broker import PORT, is_listening
 from .paths import CACHE
 from .process import HarnessError, Process, call, wait_for
 
 EPMD_PORT = 4369
+VERSION = "4.2.5"
 
 
 class RabbitMq:
-    def __init__(self, prefix: Path, data: Path, logs: Path) -> None:
+    def __init__(self, prefix: Path, data: Path, logs: Path, port: int, plugins: Sequence[str]) -> None:
         self._logs = logs
+        self._port = port
         self._server: Process | None = None
-        (data / "plugins").write_text("[].\n")
+        (data / "plugins").write_text(f"[{','.join(plugins)}].\n")
         self.env = {
             "PATH": f"{prefix / 'bin'}:{os.environ['PATH']}",
             "HOME": str(data),
             "LANG": "C.UTF-8",
             "RABBITMQ_NODENAME": "rabbit@localhost",
+            "RABBITMQ_NODE_PORT": str(port),
+            # One scheduler that does not spin leaves the processor to the tests.
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none +S 1",
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(data / "plugins"),
             "RABBITMQ_MNESIA_BASE": str(data),
             "RABBITMQ_LOG_BASE": str(logs),
@@ -31,14 +37,14 @@ class RabbitMq:
 
     def start(self) -> None:
         server = self._server = Process(["rabbitmq-server"], self._logs / "rabbitmq.log", self.env)
-        wait_for("RabbitMQ to listen", lambda: is_listening(PORT) or server.status() is not None)
+        wait_for("RabbitMQ to listen", lambda: is_listening(self._port) or server.status() is not None)
         if server.status() is not None:
             raise HarnessError(f"RabbitMQ did not start:\n{server.output()}")
 
     def kill(self) -> None:
         if self._server:
             self._server.kill()
-        wait_for("RabbitMQ to exit", lambda: not is_listening(PORT))
+        wait_for("RabbitMQ to exit", lambda: not is_listening(self._port))
 
     def restart(self) -> None:
         assert self._server, "the node runs"
@@ -50,10 +56,12 @@ class RabbitMq:
 
 
 @contextmanager
-def running_rabbitmq(prefix: Path, logs: Path) -> Iterator[RabbitMq]:
+def running_rabbitmq(
+    prefix: Path, logs: Path, port: int = PORT, plugins: Sequence[str] = ()
+) -> Iterator[RabbitMq]:
     """`prefix` is an installation with bin/rabbitmq-server, such as a conda environment."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
-        broker = RabbitMq(prefix, Path(data), logs)
+        broker = RabbitMq(prefix, Path(data), logs, port, plugins)
         # Erlang would otherwise start its port mapper as a daemon that outlives the run.
         with Process(["epmd"], logs / "epmd.log", broker.env):
             wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))
@@ -62,3 +70,13 @@ def running_rabbitmq(prefix: Path, logs: Path) -> Iterator[RabbitMq]:
                 yield broker
             finally:
                 broker.kill()
+
+
+def install() -> Path:
+    """An installation from conda-forge. It needs micromamba."""
+
+    def create(directory: Path) -> None:
+        options = ["--yes", "--quiet", "--channel=conda-forge", f"--prefix={directory / 'env'}"]
+        call(["micromamba", "create", *options, f"rabbitmq-server={VERSION}"])
+
+    return fetch.cached(f"rabbitmq-{VERSION}", create) / "env"

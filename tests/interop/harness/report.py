@@ -6,7 +6,7 @@ from . import known_failures
 from .results import Outcome, Run
 
 # The rest of a message is in the suite's log.
-MESSAGE_LINES_MAX = 12
+MESSAGE_LINES_MAX = 40
 
 
 def print_run(run: Run, seconds: float) -> None:

@@ -1,5 +1,6 @@
 """All suites, in the order in which they run."""
 
+from .differential import DIFFERENTIAL
 from .go import AMQP091_GO
 from .java import JAVA_FUNCTIONAL, JAVA_SERVER
 from .project import (
@@ -21,6 +22,7 @@ from .python import CELERY_INSPECT, CELERY_TASKS, KOMBU, PY_AMQP, REDIS_PY_RESP2
 THIRD_PARTY = (PY_AMQP, KOMBU, AMQP091_GO, JAVA_FUNCTIONAL, JAVA_SERVER, CELERY_INSPECT, CELERY_TASKS)
 REDIS = (REDIS_PY_RESP2, REDIS_PY_RESP3)
 PROJECT = (
+    DIFFERENTIAL,
     CELERY_CRASHES,
     EXAMPLES,
     FAILOVER,

@@ -1,0 +1,129 @@
+"""The deliberate differences from RabbitMQ. They are the table in docs/amqp.md.
+
+`tests/interop/run --write-differences` writes that table.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+from . import matchers
+from .difference import Difference
+from .runner import Path
+
+
+@dataclass(frozen=True)
+class Row:
+    """A row without matchers is a difference that no program shows."""
+
+    subject: str
+    text: str
+    # Why a step differs. The brokers' states may differ from there on.
+    explains: Sequence[Callable[[Difference], bool]] = ()
+    # Why one fact differs. Later steps are not affected.
+    ignores: Sequence[Callable[[Difference, Path], bool]] = ()
+
+
+ALLOWED = (
+    Row(
+        "Errors",
+        "Some methods that RabbitMQ refuses work, such as a redeclare with another `x-queue-type`. A method "
+        "with two faults may get the other one's code. Unbinding another connection's exclusive queue gets "
+        "405.",
+        [matchers.more_lenient, matchers.other_code, matchers.unbind_of_locked_queue],
+    ),
+    Row(
+        "Durability",
+        "Every queue is replicated and synced. Transient queues and messages survive restarts.",
+    ),
+    Row(
+        "Quorum queues",
+        "Length limits, exclusive consumers, consumer counts, the order of requeued messages and "
+        "`redelivered` on dead letters are those of classic queues.",
+        [
+            matchers.exclusive_consumer_of_quorum_queue,
+            matchers.quorum_queue_over_its_limit,
+            matchers.requeued_to_quorum_queue,
+        ],
+        [matchers.consumers_of_quorum_queue, matchers.dead_letter_in_quorum_queue],
+    ),
+    Row(
+        "Transactions",
+        "They are routed and checked at the commit, and are atomic over all queues.",
+        [matchers.refused_at_commit, matchers.routed_at_commit, matchers.refused_transaction],
+    ),
+    Row(
+        "TTL",
+        "A message expires anywhere in its queue, not only at the head. A TTL of 0 is 1 ms.",
+        [matchers.expired_behind_the_head, matchers.expired_in_other_order],
+    ),
+    Row("`x-max-length-bytes`", "It counts properties as well as bodies.", [matchers.bytes_of_properties]),
+    Row(
+        "`x-delivery-limit`",
+        "There is no default, and 1,000 or more is no limit. Without a dead-letter exchange, a message past "
+        "it stays for `quorate redrive`. With a limit, a message whose connections keep breaking is "
+        "[isolated](semantics.md#broken-connections). Every durable queue sets `x-delivery-count`.",
+        ignores=[matchers.delivery_count_of_classic_queue],
+    ),
+    Row(
+        "`x-consumer-timeout`",
+        "There is no default. When it passes, the message is delivered again, the channel stays open, and a "
+        "late ack is ignored.",
+    ),
+    Row(
+        "Dead letters",
+        "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`.",
+        ignores=[matchers.death_headers],
+    ),
+    Row(
+        "Routing",
+        "Hash exchanges choose other queues, and equal consumers take turns in another order. Headers that "
+        "are not strings match by their text. A `mandatory` direct reply to a client that is gone is "
+        "returned.",
+        [matchers.other_hash, matchers.other_consumer, matchers.loosely_equal_header],
+        [matchers.returned_reply],
+    ),
+    Row(
+        "Names and sizes",
+        "Names and routing keys are UTF-8. Names have no control characters and no white space at either "
+        "end. [Limits](limits.md) differ.",
+        [matchers.refused_name, matchers.too_many_keys],
+    ),
+    Row(
+        "Native use",
+        "A queue that was declared natively can be redeclared without arguments only. The CLI calls the "
+        "default exchange `amq.default`. The `amq.` exchanges appear with a vhost's first AMQP connection.",
+    ),
+    Row(
+        "Permissions",
+        "They apply from `quorate auth enable` on. An administrator needs none. Write on a queue allows a "
+        "publish to it through the default exchange. A passive declare needs any one of the three.",
+    ),
+    Row(
+        "Server properties",
+        "`product` is `Quorate`. Celery then expects `basic.qos` to change running consumers, so for "
+        "py-amqp it does.",
+    ),
+    Row(
+        "Not supported",
+        "AMQP 1.0, streams, `channel.flow` off, other exchange types, policies, the `impersonator` tag, "
+        "`rabbitmqctl`, and most of the [management API](rabbitmq.md#the-management-api). "
+        "`connection.update-secret` has no effect.",
+        [matchers.unsupported],
+    ),
+)
+
+
+def explaining(difference: Difference) -> Row | None:
+    return next((row for row in ALLOWED if any(matcher(difference) for matcher in row.explains)), None)
+
+
+def without_ignored(difference: Difference) -> Difference:
+    ignores = [matcher for row in ALLOWED for matcher in row.ignores]
+    paths = [path for path in difference.paths if not any(matcher(difference, path) for matcher in ignores)]
+    return replace(difference, paths=paths)
+
+
+def table() -> str:
+    return "\n".join(
+        ["| subject | here |", "| --- | --- |", *(f"| {row.subject} | {row.text} |" for row in ALLOWED)]
+    )

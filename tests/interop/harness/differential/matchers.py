@@ -1,0 +1,258 @@
+"""Recognizes the deliberate differences. A matcher needs a cause in the program, and a fitting effect."""
+
+from collections import defaultdict
+from typing import Any
+
+from .difference import Difference
+from .program import LAST_REPLY_TO
+from .runner import Facts, Path
+from .wire import Typed
+
+_NAMES = ("queue", "exchange", "source", "destination")
+_NAME_ARGUMENTS = ("x-dead-letter-exchange", "x-dead-letter-routing-key", "alternate-exchange")
+_VALIDATED = (
+    "queue.declare",
+    "exchange.declare",
+    "queue.bind",
+    "exchange.bind",
+    "basic.consume",
+    "basic.publish",
+)
+_LENGTH_LIMITS = ("x-max-length", "x-max-length-bytes")
+
+
+def more_lenient(case: Difference) -> bool:
+    """RabbitMQ refuses a value or a feature. A missing, locked or busy queue is neither."""
+    theirs, ours = case.errors
+    if ours or not theirs:
+        return False
+    if theirs in (403, 405):
+        return case.step.method in ("basic.consume", "basic.get") and True in case.declared(
+            "x-single-active-consumer"
+        )
+    return bool(theirs == "lost" or theirs >= 500 or (theirs == 406 and case.step.method in _VALIDATED))
+
+
+def other_code(case: Difference) -> bool:
+    theirs, ours = case.errors
+    return bool(theirs and ours and theirs != ours and ours not in (541, "lost"))
+
+
+def refused_at_commit(case: Difference) -> bool:
+    return (
+        case.errors == [403, None] and case.step.method == "basic.publish" and bool(case.steps("tx.select"))
+    )
+
+
+def exclusive_consumer_of_quorum_queue(case: Difference) -> bool:
+    is_exclusive = any(step.fields.get("exclusive") for step in case.steps("basic.consume"))
+    return case.errors == [None, 403] and is_exclusive and _has_quorum_queue(case)
+
+
+def consumers_of_quorum_queue(case: Difference, path: Path) -> bool:
+    if (
+        path[-1] != "consumers"
+        or path not in case.theirs
+        or path not in case.ours
+        or not _has_quorum_queue(case)
+    ):
+        return False
+    if case.theirs[path] > case.ours[path]:
+        return bool(case.steps("basic.get"))
+    return True in case.declared("x-single-active-consumer")
+
+
+def quorum_queue_over_its_limit(case: Difference) -> bool:
+    rejects = any(
+        step.arguments.get("x-queue-type") == "quorum"
+        and str(step.arguments.get("x-overflow")).startswith("reject-publish")
+        for step in case.program
+    )
+    return rejects and _has_length_limit(case) and _only_messages_differ(case)
+
+
+def requeued_to_quorum_queue(case: Difference) -> bool:
+    bodies = [path for path in case.paths if path[-1] == "body"]
+    are_requeued = all(
+        facts.get((*path[:-1], "redelivered")) for path in bodies for facts in (case.theirs, case.ours)
+    )
+    return _has_quorum_queue(case) and bool(bodies) and are_requeued
+
+
+def dead_letter_in_quorum_queue(case: Difference, path: Path) -> bool:
+    is_dead_letter = (*path[:4], "properties", "headers", "x-last-death-queue") in case.theirs
+    return path[-1] in ("redelivered", "x-delivery-count") and is_dead_letter and _has_quorum_queue(case)
+
+
+def routed_at_commit(case: Difference) -> bool:
+    """The topology changed after the first publish of a transaction."""
+    step = case.step
+    changes_topology = has_published = False
+    for each in case.program[:-1]:
+        if (each.connection, each.channel) == (step.connection, step.channel):
+            has_published = each.method == "basic.publish" or (has_published and each.method != "tx.commit")
+        changes = each.method.startswith(("queue.", "exchange.")) or each.method.endswith(
+            (".close", ".break", ".cancel")
+        )
+        changes_topology = has_published and (changes_topology or changes)
+    return step.method == "tx.commit" and changes_topology
+
+
+def refused_transaction(case: Difference) -> bool:
+    rejects = any(str(overflow).startswith("reject-publish") for overflow in case.declared("x-overflow"))
+    return case.step.method == "tx.commit" and rejects and _has_length_limit(case)
+
+
+def expired_behind_the_head(case: Difference) -> bool:
+    expires = any(step.starts_timer and "expiration" in step.properties for step in case.program)
+    return expires and _only_messages_differ(case) and _holds_more(case.theirs, case.ours)
+
+
+def expired_in_other_order(case: Difference) -> bool:
+    """Messages that expire together, or that are also over a limit."""
+    is_expired = any("expired" in facts.values() for facts in (case.theirs, case.ours))
+    has_cause = _has_length_limit(case) or any("priority" in step.properties for step in case.program)
+    return is_expired and has_cause and all(path[1] == "deliver" for path in case.paths)
+
+
+def bytes_of_properties(case: Difference) -> bool:
+    """Only where properties are a large part of the limit."""
+    has_large_headers = any(len(repr(step.properties)) > 10_000 for step in case.steps("basic.publish"))
+    limits = [
+        limit.value if isinstance(limit, Typed) else limit for limit in case.declared("x-max-length-bytes")
+    ]
+    is_near = any(isinstance(limit, int) and (limit <= 1000 or has_large_headers) for limit in limits)
+    return is_near and _only_messages_differ(case)
+
+
+def delivery_count_of_classic_queue(case: Difference, path: Path) -> bool:
+    if path[-1] != "x-delivery-count" or not case.ours.get((*path[:4], "redelivered")):
+        return False
+    return path not in case.theirs or _has_header(case, "x-delivery-count")
+
+
+def death_headers(case: Difference, path: Path) -> bool:
+    header = str(path[6]) if path[4:6] == ("properties", "headers") and len(path) > 6 else ""
+    if header == "CC":
+        return path not in case.ours and bool(case.declared("x-dead-letter-routing-key"))
+    return "-death" in header and (_has_header(case, "x-death") or _has_header(case, "x-first-death-queue"))
+
+
+def other_hash(case: Difference) -> bool:
+    """An exchange chose another of its destinations. If all of them keep messages, the totals must agree."""
+    declares = case.steps("exchange.declare")
+    hashing = {step.fields["exchange"] for step in declares if step.fields["type"].endswith("-hash")}
+    destinations = defaultdict(set)
+    for index, step in enumerate(case.steps("queue.bind") + case.steps("exchange.bind")):
+        source = step.fields.get("source", step.fields.get("exchange"))
+        destinations[source].add(step.fields.get("queue") or step.fields.get("destination") or index)
+    if not any(len(destinations[name]) > 1 for name in hashing) or case.errors[0] != case.errors[1]:
+        return False
+    may_drop = _has_length_limit(case) or any(
+        step.starts_timer or step.fields.get("queue") == "" for step in case.program
+    )
+    has_copies = case.steps("exchange.bind") or _has_header(case, "CC") or _has_header(case, "BCC")
+    return bool(may_drop or has_copies) or _total(case.theirs) == _total(case.ours)
+
+
+def other_consumer(case: Difference) -> bool:
+    """The same messages went to other consumers of the same priority."""
+    tags = {path[2] for path in case.paths if path[1] == "deliver"}
+    consumers = [step for step in case.steps("basic.consume") if step.fields["consumer_tag"] in tags]
+    are_equal = len(consumers) > 1 and len(
+        {(step.fields["queue"], repr(step.arguments.get("x-priority", 0))) for step in consumers}
+    ) < len(consumers)
+    is_single = any(
+        step.arguments.get("x-single-active-consumer") is True
+        and all(step.fields["queue"] == each.fields["queue"] for each in consumers)
+        for step in case.steps("queue.declare")
+    )
+    return are_equal and not is_single and _bodies(case.theirs) == _bodies(case.ours)
+
+
+def loosely_equal_header(case: Difference) -> bool:
+    def is_loose(value: object) -> bool:
+        return (
+            value.kind in "fdTDx"
+            if isinstance(value, Typed)
+            else not repr(value).isascii() or "\\udc" in repr(value) or isinstance(value, list | dict)
+        )
+
+    tables = [step.arguments for step in case.program if step.method.endswith("bind")]
+    tables += [step.properties.get("headers", {}) for step in case.program]
+    has_cause = any(is_loose(table.get(name)) for table in tables for name in ("h", "i", "x-h"))
+    has_exchange = any(step.fields["type"] == "headers" for step in case.steps("exchange.declare"))
+    return has_cause and has_exchange and _only_messages_differ(case)
+
+
+def returned_reply(case: Difference, path: Path) -> bool:
+    is_reply = any(step.fields.get("routing_key") == LAST_REPLY_TO for step in case.program)
+    return path[1] == "return" and is_reply and case.ours.get((*path[:4], "body")) == "reply"
+
+
+def refused_name(case: Difference) -> bool:
+    step = case.step
+    names = [step.fields.get(name) for name in _NAMES] + [
+        step.arguments.get(name) for name in _NAME_ARGUMENTS
+    ]
+    is_odd = any(
+        isinstance(name, str) and (len(name) > 255 or not name.isprintable() or name != name.strip())
+        for name in names
+    )
+    return (case.errors[1] == 406 and is_odd) or (
+        case.errors[1] == 501 and "\udcff" in step.fields.get("routing_key", "")
+    )
+
+
+def too_many_keys(case: Difference) -> bool:
+    headers = [step.properties.get("headers", {}) for step in case.steps("basic.publish")]
+    lists = [keys for each in headers for name in ("CC", "BCC") if isinstance(keys := each.get(name), list)]
+    is_over = any(len(keys) > 64 or any(len(str(key)) > 255 for key in keys) for keys in lists)
+    return case.errors == [None, 406] and case.step.method in ("basic.publish", "tx.commit") and is_over
+
+
+def unbind_of_locked_queue(case: Difference) -> bool:
+    return case.errors == [None, 405] and case.step.method == "queue.unbind"
+
+
+def unsupported(case: Difference) -> bool:
+    step = case.step
+    is_unsupported = (
+        step.arguments.get("x-queue-type") == "stream" or step.fields.get("type") == "x-local-random"
+    )
+    return case.errors == [None, 406] and is_unsupported
+
+
+def _has_quorum_queue(case: Difference) -> bool:
+    return "quorum" in case.declared("x-queue-type")
+
+
+def _has_length_limit(case: Difference) -> bool:
+    return any(map(case.declared, _LENGTH_LIMITS))
+
+
+def _has_header(case: Difference, name: str) -> bool:
+    return any(name in step.properties.get("headers", {}) for step in case.program)
+
+
+def _only_messages_differ(case: Difference) -> bool:
+    return all(
+        path[1] in ("deliver", "confirm", "return", "basic.get-empty") or path[-1] == "messages"
+        for path in case.paths
+    )
+
+
+def _ready(facts: Facts) -> dict[Path, int]:
+    return {path: count for path, count in facts.items() if path[0] == "queue" and path[-1] == "messages"}
+
+
+def _holds_more(one: Facts, other: Facts) -> bool:
+    return any(count > other.get(path, 0) for path, count in _ready(one).items())
+
+
+def _bodies(facts: Facts) -> list[Any]:
+    return sorted(body for path, body in facts.items() if path[1] == "deliver" and path[4:] == ("body",))
+
+
+def _total(facts: Facts) -> int:
+    return sum(_ready(facts).values()) + len(_bodies(facts))

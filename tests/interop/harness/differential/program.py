@@ -1,0 +1,61 @@
+"""A program is a list of steps. Any part of a program is a program too, so that it can be shrunk."""
+
+import re
+from dataclasses import dataclass, field
+
+from .wire import Fields, Typed
+
+# Part of every name. On the wire it is replaced by the number of the run, so that runs share a broker.
+RUN = "~~~~~~"
+REPLY_TO = "amq.rabbitmq.reply-to"
+# As a routing key, it stands for the `reply_to` of the last message that had one.
+LAST_REPLY_TO = "<last reply_to>"
+# A time to live is at most this, and has passed by the next step, or it outlasts the program.
+SHORT_TTL_MS = 10
+
+
+@dataclass(frozen=True)
+class Step:
+    """An AMQP method, or `connection.break`. Its connection and channel are opened if they are not open.
+
+    An ack, nack or reject without a `delivery_tag` settles the channel's `nth` unacked delivery, if any.
+    """
+
+    connection: int
+    channel: int
+    method: str
+    fields: Fields = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        fields = " ".join(
+            name if value is True else f"{name}={shown(value)}" for name, value in self.fields.items()
+        )
+        return f"{self.connection}.{self.channel} {self.method} {fields}".strip()
+
+    @property
+    def arguments(self) -> Fields:
+        return dict(self.fields.get("arguments", {}))
+
+    @property
+    def properties(self) -> Fields:
+        return dict(self.fields.get("properties", {}))
+
+    @property
+    def starts_timer(self) -> bool:
+        """Whether it sets a time to live that passes during the program."""
+        ttls = [
+            self.arguments.get("x-message-ttl"),
+            self.arguments.get("x-expires"),
+            self.properties.get("expiration"),
+        ]
+        texts = [str(ttl.value if isinstance(ttl, Typed) else ttl) for ttl in ttls]
+        return any(text.isdecimal() and int(text) <= SHORT_TTL_MS for text in texts)
+
+
+Program = list[Step]
+
+
+def shown(value: object) -> str:
+    """Without the mark of the run, with `\\xff` for a byte that is not UTF-8, and with repeats counted."""
+    text = repr(value).replace(RUN, "").replace("\\udc", "\\x")
+    return re.sub(r"(.)\1{30,}", lambda repeat: f"<{len(repeat[0])} times {repeat[1]}>", text)
