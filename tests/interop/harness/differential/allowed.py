@@ -56,7 +56,12 @@ ALLOWED = (
         "A message expires anywhere in its queue, not only at the head. A TTL of 0 is 1 ms.",
         [matchers.expired_behind_the_head, matchers.expired_in_other_order],
     ),
-    Row("`x-max-length-bytes`", "It counts properties as well as bodies.", [matchers.bytes_of_properties]),
+    Row(
+        "Length limits",
+        "`x-max-length-bytes` counts properties too. Requeued messages go to waiting consumers before a "
+        "limit drops any.",
+        [matchers.bytes_of_properties, matchers.requeued_over_the_limit],
+    ),
     Row(
         "`x-delivery-limit`",
         "There is no default, and 1,000 or more is no limit. Without a dead-letter exchange, a message past "

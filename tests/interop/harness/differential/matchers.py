@@ -125,6 +125,13 @@ def bytes_of_properties(case: Difference) -> bool:
     return is_near and _only_messages_differ(case)
 
 
+def requeued_over_the_limit(case: Difference) -> bool:
+    def redelivered(facts: Facts) -> int:
+        return sum(value is True for path, value in facts.items() if path[4:] == ("redelivered",))
+
+    return _has_length_limit(case) and redelivered(case.ours) > redelivered(case.theirs)
+
+
 def delivery_count_of_classic_queue(case: Difference, path: Path) -> bool:
     if path[-1] != "x-delivery-count" or not case.ours.get((*path[:4], "redelivered")):
         return False
