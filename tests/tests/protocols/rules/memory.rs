@@ -99,12 +99,15 @@ async fn unread_deliveries_stop_nobody_else<D: Driver>(nodes: &Semaphore) -> Res
         D::consumer(&caller).await
     });
     let mut greedy = try_join_all(consumers).await?;
-    cluster.send(&caller, DELIVERY_BYTES).await?;
-    // A node closes none just after a stall, and on a busy machine each of these deliveries stalls a debug build.
-    while !has_closed_a_slow_connection(&cluster) {
-        join_all(greedy.iter_mut().map(D::keep_alive)).await;
-        sleep(Duration::from_millis(200)).await;
-    }
+    // On a busy machine, encoding these deliveries stalls a debug build for longer than a client may be silent.
+    let stay = async {
+        while !has_closed_a_slow_connection(&cluster) {
+            join_all(greedy.iter_mut().map(D::keep_alive)).await;
+            sleep(Duration::from_millis(200)).await;
+        }
+        Ok(())
+    };
+    tokio::try_join!(cluster.send(&caller, DELIVERY_BYTES), stay)?;
     is_served::<D>(&cluster, &other).await
 }
 
