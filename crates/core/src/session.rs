@@ -320,7 +320,7 @@ impl Broker {
 
     pub(crate) fn node_down(&mut self, node: NodeId, incarnation: Incarnation) -> Outcome {
         self.end_life(node, incarnation, |broker, id| {
-            broker.end_session(id, Ending::Interrupted)
+            broker.end_session(id, Ending::Interrupted);
         })
     }
 

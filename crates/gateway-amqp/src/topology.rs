@@ -259,7 +259,7 @@ impl Connection {
             }
             let mut settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
             self.handle.queue_settings(&name, |existing| {
-                arguments::keep_consumer_timeout(&mut settings, existing)
+                arguments::keep_consumer_timeout(&mut settings, existing);
             });
             self.ensure_queue(&name, declare, settings).await?;
             let counts = self.handle.queue_counts(&name).unwrap_or_default();

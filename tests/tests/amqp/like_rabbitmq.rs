@@ -45,7 +45,7 @@ async fn a_close_a_channel_error_and_a_recover_count_towards_the_delivery_limit(
                 "recover" => {
                     channel
                         .basic_recover(BasicRecoverOptions { requeue: true })
-                        .await?
+                        .await?;
                 }
                 _ => {}
             }

@@ -7,7 +7,8 @@ use crate::outcome::Rejection;
 use crate::queue::{check_label, invalid};
 
 impl ExchangeSettings {
-    /// `name: is X, asked Y` for each difference between an exchange of `kind` with these settings and a declare.
+    /// `name: is X, asked Y` for each difference between an exchange of `kind` with these settings and a declare. As in
+    /// RabbitMQ, `hash_header` is not compared.
     #[must_use]
     pub fn conflicts(
         &self,
@@ -15,7 +16,11 @@ impl ExchangeSettings {
         asked: ExchangeKind,
         patch: &ExchangeSettingsPatch,
     ) -> Vec<String> {
-        let mut differing = self.differing(&self.patched(patch));
+        let hash_header = self.hash_header.clone();
+        let mut differing = self.differing(&Self {
+            hash_header,
+            ..self.patched(patch)
+        });
         if asked != kind {
             differing.insert(0, format!("kind: is {}, asked {}", kind.name(), asked.name()));
         }

@@ -87,7 +87,7 @@ impl Broker {
     /// Makes a message a suspect, and lets the queue's suspects wait for an idle consumer from now.
     fn suspect(&mut self, queue: QueueId, position: u64, strikes: u8) {
         self.change(queue, position, |record| {
-            record.extra_mut().strikes = Some(strikes)
+            record.extra_mut().strikes = Some(strikes);
         });
         let wait = Period::from(self.now);
         let before = self.held_mut(queue).suspects_wait.replace(wait);

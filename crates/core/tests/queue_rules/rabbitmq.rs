@@ -274,6 +274,11 @@ fn a_hash_exchange_gives_each_message_to_one_queue_by_its_key_or_its_header() {
     ] {
         let mut log = log();
         declare_kind(&mut log, "spread", kind, settings);
+        let redeclared = ExchangeSettingsPatch {
+            hash_header: Some(Some("ignored".to_owned())),
+            ..Default::default()
+        };
+        declare_kind(&mut log, "spread", kind, redeclared);
         for name in ["a", "b", "c"] {
             log.declare(name, SettingsPatch::default());
             log.run(Command::Bind(binding("spread", name, "1")));
