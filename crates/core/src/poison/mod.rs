@@ -6,8 +6,8 @@
 //!
 //! 1. Suspects are delivered before other messages, to consumers that hold nothing. Other consumers get the messages
 //!    behind them. [`ISOLATION`] after the break, any consumer may take a suspect.
-//! 2. A consumer's first suspect starts its *trial*, which lasts for [`ISOLATION`]. During the trial it gets no further
-//!    message while it holds a suspect. After the trial it has its full credit, for suspects too, until the next break.
+//! 2. A suspect starts a *trial* of its consumer, which gets no further message until it settles the suspect or
+//!    [`ISOLATION`] has passed. After a whole trial it has its full credit, for suspects too, until the next break.
 //! 3. A break uses a message's last attempt if the consumer held no other message. Otherwise the message that the
 //!    consumer had held longest among its suspects gets a *strike*, and goes behind suspects with fewer.
 //!    The last of [`STRIKES_MAX`] strikes uses its last attempt, so a message that crashes its consumer only after the
@@ -124,7 +124,7 @@ impl Broker {
         }
     }
 
-    /// A consumer was given the message at this position. If that is a suspect, this starts or continues its trial.
+    /// A consumer was given the message at this position. If that is a suspect, a trial starts, unless it has passed one.
     pub(crate) fn follow_trial(&mut self, queue: QueueId, position: u64, session: SessionId, id: ConsumerId) {
         let (Some(wait), record) = (self.held(queue).isolation(), self.record(queue, position)) else {
             return;
@@ -133,9 +133,9 @@ impl Broker {
             return;
         };
         let current = self.sessions.by_id[&session].consumers[&id].trial;
-        let current = current.filter(|trial| trial.counts_after(wait));
+        let passed = current.filter(|trial| trial.counts_after(wait) && !trial.period.is_running);
         let trial = Trial {
-            period: current.map_or(Period::from(self.now), |trial| trial.period),
+            period: passed.map_or(Period::from(self.now), |trial| trial.period),
             suspect: (position, grant),
         };
         self.set_trial(session, id, |_| Some(trial));

@@ -68,6 +68,19 @@ fn a_consumer_that_survives_its_suspect_gets_its_full_prefetch_and_explain_says_
     assert_eq!(positions(&log.survive()), [1, 2, 3, 4]);
 }
 
+/// Otherwise a poison message behind them would come with neighbours, and one of those would be blamed.
+#[test]
+fn a_consumer_that_acks_each_suspect_within_its_trial_gets_them_one_at_a_time() {
+    let mut log = Log::after_two_crashes(MachineVersion::V3, 5, 6);
+    let mut held = log.start_worker();
+    for position in 0..6 {
+        assert_eq!(positions(&held), [position]);
+        log.now += ISOLATION.0 - 1;
+        assert_eq!(log.run(Command::Tick), []);
+        held = log.settle(&held, &Verdict::Ack);
+    }
+}
+
 #[test]
 fn other_messages_pass_a_suspect_that_waits_and_it_does_not_wait_for_long() {
     let mut log = Log::after_two_crashes(MachineVersion::V3, 5, 2);

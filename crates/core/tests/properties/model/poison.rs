@@ -80,9 +80,10 @@ impl Model {
     /// A consumer was given a message.
     pub(super) fn follow_trial(&mut self, c: usize, i: usize) {
         if self.messages[i].strikes.is_some() && self.suspected_at(self.messages[i].queue).is_some() {
-            let since = self
+            let passed = self
                 .trial(&self.consumers[c])
-                .map_or(self.now, |(since, _)| since);
+                .filter(|(since, _)| !self.runs(*since));
+            let since = passed.map_or(self.now, |(since, _)| since);
             self.consumers[c].trial = Some((since, grant(&self.messages[i])));
         }
     }
