@@ -56,7 +56,8 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
     arguments.choice("x-queue-mode", &[("default", ()), ("lazy", ())])?;
     // The plugin also takes the text, which is what RabbitMQ's management page sends.
     let deduplicates = field(table, "x-message-deduplication").is_some_and(|value| text(value) == "true");
-    let delayed_retry = arguments.delayed_retry()?;
+    // RabbitMQ and release 0.2.0 accept any value of these.
+    let delayed_retry = arguments.delayed_retry().ok().flatten();
     arguments.read.clear();
 
     if let Some(timeout) = consumer_timeout(table) {
@@ -428,10 +429,6 @@ pub(crate) mod tests {
             (
                 r#"{"x-max-length": "5"}"#,
                 "'x-max-length': expected an integer from 0",
-            ),
-            (
-                r#"{"x-delayed-retry-type": "some"}"#,
-                "expected failed or returned or all or disabled",
             ),
             (
                 r#"{"x-dead-letter-routing-key": "a"}"#,

@@ -88,5 +88,6 @@ mod tests {
         assert_eq!(of("returned"), ["0", "50", "50", "released"]);
         assert_eq!(of("all"), ["backoff", "50", "50", "backoff"]);
         assert_eq!(of("disabled"), costs("{}"));
+        assert_eq!(of("unknown"), costs("{}"));
     }
 }
