@@ -131,7 +131,7 @@ settings! {
         28 declared_by "declared_by": Option<UserName> = None,
         /// A message that it refuses in an [offer](crate::command::Command::Offer) is dead-lettered.
         29 dead_letter_overflow "dead_letter_overflow": bool = false,
-        /// While `priority_max` is zero, it has [two priorities](crate::queue::Order) that share the deliveries.
+        /// While `priority_max` is zero, it has two priorities that share the deliveries.
         30 two_priorities "two_priorities": bool = false,
         /// The dedup id of a message with this header is taken only while the message is in the queue.
         31 dedup_header "dedup_header": Option<String> = None,

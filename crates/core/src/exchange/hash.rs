@@ -89,7 +89,7 @@ mod tests {
         for (queue, expected) in expected.iter().enumerate() {
             let share = choices.iter().filter(|choice| **choice == queue).count();
             assert!(
-                share.abs_diff(*expected) < 200,
+                share.abs_diff(*expected) < VALUES / 40,
                 "q{queue} got {share}, not {expected}"
             );
         }
