@@ -111,7 +111,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
     let file = json!({
         "users": [{ "name": "old", "password_hash": "AAAA", "hashing_algorithm": "rabbit_password_hashing_md5", "tags": ["impersonator"] }],
         "permissions": [{ "user": "old", "vhost": "/", "configure": "(", "write": "", "read": "" }],
-        "exchanges": [{ "name": "shards", "type": "x-consistent-hash" }],
+        "exchanges": [{ "name": "shards", "type": "x-recent-history" }],
         "queues": [
             { "name": "log", "arguments": { "x-queue-type": "stream" } },
             { "name": "native", "arguments": { "x-max-length": 1 } },
@@ -134,7 +134,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
         "md5",
         "impersonator",
         "regular expression",
-        "x-consistent-hash",
+        "x-recent-history",
         "x-queue-type",
         "x-max-length: is none",
         "leader-locator",
@@ -162,7 +162,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
     assert!(
         run(1, &["definitions", "import", &path])?
             .output
-            .contains("x-consistent-hash")
+            .contains("x-recent-history")
     );
     assert!(
         run(0, &["definitions", "export", &path])?
