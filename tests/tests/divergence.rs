@@ -112,6 +112,7 @@ async fn forge_next_entry(cluster: &Cluster, followers: &[usize], machine_versio
     for &follower in followers {
         let request = wire::AppendRequest {
             leaderships: Vec::new(),
+            lacks_quorum: false,
             envelope: Some(wire::Envelope {
                 cluster_id: u128::from_str_radix(&leader.cluster_id, 16)?
                     .to_be_bytes()

@@ -7,6 +7,7 @@
 //! is still detected by the election timeout.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
@@ -22,6 +23,8 @@ use crate::types::Raft;
 /// When this node last heard from a leader, and whether its stream ended.
 pub(crate) struct Contact {
     last: Mutex<Option<(u64, Instant)>>,
+    /// The last request came from a leader that no majority answers.
+    lacks_quorum: AtomicBool,
     ended: Mutex<Option<(u64, Instant)>>,
     wake: Notify,
 }
@@ -30,14 +33,16 @@ impl Contact {
     pub(crate) fn new() -> Self {
         Self {
             last: Mutex::default(),
+            lacks_quorum: AtomicBool::new(false),
             ended: Mutex::default(),
             wake: Notify::new(),
         }
     }
 
     /// A request of a leader arrived.
-    pub(crate) fn heard(&self, leader: u64) {
+    pub(crate) fn heard(&self, leader: u64, lacks_quorum: bool) {
         *self.last.lock() = Some((leader, Instant::now()));
+        self.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
     }
 
     /// An append stream of a leader ended or broke.
@@ -49,6 +54,11 @@ impl Contact {
     /// Whether no leader has been heard of for that long.
     pub(crate) fn silent_for(&self, span: Duration) -> bool {
         self.last.lock().is_none_or(|(_, at)| at.elapsed() >= span)
+    }
+
+    /// Whether a leader that a majority answers was heard within that span.
+    pub(crate) fn is_led_within(&self, span: Duration) -> bool {
+        !self.silent_for(span) && !self.lacks_quorum.load(Ordering::Relaxed)
     }
 
     fn heard_at(&self, leader: u64) -> Option<Instant> {

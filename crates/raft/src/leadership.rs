@@ -11,6 +11,7 @@ use openraft::ServerState;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use quorate_core::ids::NodeId;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::epoch::{Epoch, LeaderInfo};
 use crate::state_machine::Shared;
@@ -86,9 +87,14 @@ pub(crate) async fn run(
 ) {
     let mut server = raft.server_metrics();
     let mut data = raft.data_metrics();
+    let mut unconfirmed_since = None;
     loop {
         let now = observe(&raft, &state, lease);
         let (leads, leading) = (server.borrow_watched().state == ServerState::Leader, now.leading);
+        // A new leader is unconfirmed for a round trip, which its followers need not notice.
+        unconfirmed_since = (leads && !leading).then(|| unconfirmed_since.unwrap_or_else(Instant::now));
+        let lacks_quorum = unconfirmed_since.is_some_and(|since| since.elapsed() >= lease / 2);
+        state.lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
         leadership.send_if_modified(|last| {
             let changed = *last != now;
             let leader = |known: &Leadership| known.leader.as_ref().map(|leader| leader.node_id);

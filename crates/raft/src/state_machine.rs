@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt as _};
@@ -142,6 +142,8 @@ pub(crate) struct Shared {
     pub(crate) committed_at_start: OnceLock<u64>,
     /// Set while this node is past a watermark.
     pub(crate) alarm: Mutex<Option<Alarm>>,
+    /// Set while this node is elected, but no majority answers it.
+    pub(crate) lacks_quorum: AtomicBool,
     /// Woken when the log has grown.
     pub(crate) grown: Notify,
     /// True once a membership without this node was applied.
@@ -176,6 +178,7 @@ impl StateMachine {
             applying: Applying::default(),
             committed_at_start: OnceLock::new(),
             alarm: Mutex::default(),
+            lacks_quorum: AtomicBool::new(false),
             grown: Notify::new(),
             removed: watch::Sender::new(false),
         };

@@ -7,16 +7,19 @@ use quorate_test_cluster::wait_until;
 use super::{Nodes, Socket, resp, subscribe};
 use crate::amqp::PATIENCE;
 
+/// The old leader survives, so the publisher's node still gets heartbeats.
 #[tokio::test(flavor = "multi_thread")]
-async fn pubsub_crosses_nodes_without_a_leader() -> Result<()> {
+async fn pubsub_crosses_nodes_without_a_majority() -> Result<()> {
     let mut nodes = Nodes::start(5).await?;
-    let mut subscriber = nodes.connect(0, "redis").await?;
+    let leader = nodes.cluster().leader().await?;
+    let followers: Vec<usize> = (0..5).filter(|node| *node != leader).collect();
+    let mut subscriber = nodes.connect(leader, "redis").await?;
     subscribe(&mut subscriber, "news").await?;
     subscriber
         .ask("PUBLISH news a", "-ERR Can't execute 'publish'")
         .await?;
-    nodes.amqp.nodes.kill_together(&[2, 3, 4]).await?;
-    let mut publisher = nodes.connect(1, "redis").await?;
+    nodes.amqp.nodes.kill_together(&followers[1..]).await?;
+    let mut publisher = nodes.connect(followers[0], "redis").await?;
     publisher
         .ask(
             "GET news",

@@ -65,7 +65,7 @@ impl Broker {
         if !self.consensus().hears_leader() {
             return Err(match status.role {
                 quorate_raft::Role::Leader => "is elected, but no majority of the voters answers it",
-                _ => "does not hear from a leader",
+                _ => "does not hear from a leader that has a majority",
             }
             .to_owned());
         }

@@ -104,12 +104,12 @@ impl Consensus {
         self.inner.appended.clone()
     }
 
-    /// Whether this node leads or has heard from a leader within one lease. By contrast,
+    /// Whether this node leads, or has heard within one lease from a leader that a majority answers. By contrast,
     /// [`leadership`](Self::leadership) names the last known leader until there is a new one.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
         let lease = self.inner.config.election_timeout_max;
-        self.inner.leadership.borrow().leading || !self.inner.contact.silent_for(lease)
+        self.inner.leadership.borrow().leading || self.inner.contact.is_led_within(lease)
     }
 
     /// Proposes one entry. The future resolves when the entry is applied on this node.

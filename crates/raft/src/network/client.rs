@@ -205,7 +205,8 @@ impl Peer {
     ) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let leaderships = self.network.state.history.lock().starts();
-        let request = convert::append(request, self.envelope(), leaderships);
+        let lacks_quorum = self.network.state.lacks_quorum.load(Ordering::Relaxed);
+        let request = convert::append(request, self.envelope(), leaderships, lacks_quorum);
         let response = self
             .call(RPCTypes::AppendEntries, limit, client.heartbeat(request))
             .await?;
@@ -333,14 +334,11 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let (state, mut sent) = (Arc::downgrade(&self.network.state), 0);
             let requests = requests.map(move |request| {
                 noted.lock().push_back(Instant::now());
-                let leaderships = state
-                    .upgrade()
-                    .map(|state| state.history.lock().starts_after(&mut sent));
-                convert::append(
-                    request,
-                    identity.envelope(target),
-                    leaderships.unwrap_or_default(),
-                )
+                let (leaderships, lacks_quorum) = state.upgrade().map_or_else(Default::default, |state| {
+                    let leaderships = state.history.lock().starts_after(&mut sent);
+                    (leaderships, state.lacks_quorum.load(Ordering::Relaxed))
+                });
+                convert::append(request, identity.envelope(target), leaderships, lacks_quorum)
             });
             let limit = self.network.connect;
             let mut client = self.client()?;

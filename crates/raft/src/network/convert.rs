@@ -67,9 +67,11 @@ pub(crate) fn append(
     request: AppendEntriesRequest<TypeConfig>,
     envelope: wire::Envelope,
     leaderships: Vec<wire::LeadershipStart>,
+    lacks_quorum: bool,
 ) -> wire::AppendRequest {
     wire::AppendRequest {
         leaderships,
+        lacks_quorum,
         envelope: Some(envelope),
         vote: Some(vote(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id),

@@ -73,9 +73,9 @@ impl PeerService {
         found.filter(|address| *address != member.peer_address)
     }
 
-    fn note(&self, from: u64, vote: &Vote) {
+    fn note(&self, from: u64, vote: &Vote, lacks_quorum: bool) {
         if vote.committed && vote.leader_id.node_id == from {
-            self.contact.heard(from);
+            self.contact.heard(from, lacks_quorum);
         }
     }
 }
@@ -320,12 +320,12 @@ impl PeerService {
         Status,
     > {
         let from = self.identity.admit(frame.envelope.as_ref()).await?;
-        let leaderships = std::mem::take(&mut frame.leaderships);
+        let (leaderships, lacks_quorum) = (std::mem::take(&mut frame.leaderships), frame.lacks_quorum);
         let request = convert::append_back(frame)?;
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let log_ids = request.prev_log_id.into_iter().chain(entries);
         history::check(&self.state, &leaderships, &request.vote, log_ids)?;
-        self.note(from, &request.vote);
+        self.note(from, &request.vote, lacks_quorum);
         if let Some(committed) = request.leader_commit {
             self.state.committed_at_start.get_or_init(|| committed.index);
         }
