@@ -8,7 +8,7 @@
 //!
 //! A node whose peer port refuses connections is known to be gone. `NodeGone` then ends its sessions that no client can
 //! resume, without that wait. The leader looks for such nodes, and so does each new connection before its first
-//! command, because its client may be back sooner than the leader notices.
+//! command, because its client may be back sooner than the leader notices. The leader verifies a follower's finding.
 //!
 //! Each node also ends its own sessions that have lost their connection: either the client did not reconnect
 //! after a leader change, or an attach or a close got no response.

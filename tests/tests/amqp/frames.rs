@@ -153,7 +153,7 @@ async fn exchange(port: u16, bytes: &[u8]) -> Result<String> {
 }
 
 /// The handshake, and the opening of channel 1.
-fn opening() -> Vec<u8> {
+pub(super) fn opening() -> Vec<u8> {
     let login = [
         sized(b""),
         short("PLAIN"),

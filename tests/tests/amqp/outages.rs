@@ -7,7 +7,10 @@ use lapin::options::{BasicConsumeOptions, ExchangeDeclareOptions, QueueDeclareOp
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{Channel, Consumer, ExchangeKind};
 use quorate_test_cluster::Cluster;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 
+use super::frames::{method, opening};
 use super::{AmqpCluster, consume, declare, next, publish, table};
 
 /// Silence alone would end no session while the test runs.
@@ -82,20 +85,29 @@ async fn no_outage_deletes_a_durable_queue() -> Result<()> {
     let mut cluster = start().await?;
     let (client, leader) = (cluster.nodes.client().await?, cluster.nodes.leader().await?);
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let auto_delete = QueueDeclareOptions {
+        auto_delete: true,
+        ..QueueDeclareOptions::durable()
+    };
     let mut held = Vec::new();
     for node in followers {
         let ((connection, channel), name) = (cluster.channel(node).await?, format!("auto-{node}"));
-        let auto_delete = QueueDeclareOptions {
-            auto_delete: true,
-            ..QueueDeclareOptions::durable()
-        };
         channel
             .queue_declare(name.as_str().into(), auto_delete, table([]))
             .await?;
         held.push((connection, consume(&channel, &name).await?));
         publish(&channel, &name, "kept", FieldTable::default()).await?;
     }
-    let (_connection, channel) = cluster.channel(leader).await?;
+    let (connection, channel) = cluster.channel(leader).await?;
+    channel
+        .queue_declare("left".into(), auto_delete, table([]))
+        .await?;
+    publish(&channel, "left", "kept", FieldTable::default()).await?;
+    let mut impatient = TcpStream::connect(("127.0.0.1", cluster.ports[leader])).await?;
+    let basic_consume = method(1, (60, 20), b"\0\0\x04left\0\0\0\0\0\0");
+    impatient.write_all(&[opening(), basic_consume].concat()).await?;
+    let is_held = async || (client.describe_queue("left").await.ok()?.counts.leased == 1).then_some(());
+    cluster.nodes.wait_until("the delivery", is_held).await?;
     let expires = AMQPValue::LongLongInt(EXPIRES.as_millis().try_into()?);
     cluster.nodes.terminate(followers[0]).await?;
     declare(&channel, "idle", table([("x-expires", expires)])).await?;
@@ -103,10 +115,14 @@ async fn no_outage_deletes_a_durable_queue() -> Result<()> {
 
     // The leader keeps running, without a majority.
     cluster.nodes.kill(followers[1]).await?;
+    let is_blocked = async || connection.status().blocked().then_some(());
+    cluster.nodes.wait_until("connection.blocked", is_blocked).await?;
+    drop(impatient);
     tokio::time::sleep(EXPIRES).await;
     cluster.nodes.restart(followers[1]).await?;
     for queue in [
         "idle".to_owned(),
+        "left".to_owned(),
         format!("auto-{}", followers[0]),
         format!("auto-{}", followers[1]),
     ] {

@@ -1,6 +1,7 @@
 //! Serves the calls that other nodes make on the peer port.
 
 use futures_util::stream::BoxStream;
+use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
@@ -48,8 +49,16 @@ impl Forward for Service {
         if request.batch.len() <= PROMPT_BYTES_MAX {
             broker.consensus().replicate_promptly_to(sender);
         }
-        let submission = wire::submission(request)
+        let mut submission = wire::submission(request)
             .map_err(|error| Status::invalid_argument(format!("the batch is malformed: {error}")))?;
+        for request in &mut submission.proposal.requests {
+            // A firewall between two followers also refuses connections.
+            if let Command::NodeGone { node, .. } = request.command
+                && !broker.consensus().is_process_gone(node).await
+            {
+                request.command = Command::Tick;
+            }
+        }
         let result = match broker.check_serving() {
             Ok(()) => broker.decide(submission, broker.deadline()).await,
             Err(error) => Err(error),

@@ -292,6 +292,10 @@ impl Session {
             _ if is_resumable && broker.is_draining() => Command::DetachSession { session, epoch },
             Ending::Detach => Command::DetachSession { session, epoch },
             Ending::Abort if is_resumable && has_stalled() => Command::DetachSession { session, epoch },
+            // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
+            Ending::Abort if !is_resumable && !broker.consensus().hears_leader() => {
+                Command::InterruptSession { session, epoch }
+            }
             Ending::Abort if can_abort() && !has_stalled() && !was_evicted() => abort,
             Ending::Abort | Ending::Interrupt => Command::InterruptSession { session, epoch },
             Ending::Close => Command::CloseSession { session, epoch },
