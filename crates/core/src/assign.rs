@@ -199,9 +199,12 @@ impl Broker {
         while let Some(recipient) = self.next_recipient(id) {
             let queue = self.held(id);
             let position = if queue.may_isolate() {
-                let position = self.first_ready(id, self.allowed(queue, recipient));
-                // Messages that expired just now may have left a suspect first, or only suspects.
-                if self.next_recipient(id) != Some(recipient) {
+                let allowed = self.allowed(queue, recipient);
+                let position = self.first_ready(id, allowed);
+                // Messages that expired just now may have left another suspect first, or only suspects.
+                if self.next_recipient(id) != Some(recipient)
+                    || self.allowed(self.held(id), recipient) != allowed
+                {
                     continue;
                 }
                 position

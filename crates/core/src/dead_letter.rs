@@ -216,7 +216,9 @@ impl Broker {
         letter.seal(queue, from.clone(), reason, self.index, self.now);
         let settings = &self.held(queue).head.settings;
         if settings.dead_letter_history {
-            letter.history_mut().add_death(&from, settings, reason, self.now);
+            letter
+                .history_mut()
+                .add_death(&from, settings, reason, self.now, self.version);
         }
         if settings.allows_cycle(reason) {
             letter.extra_mut().deaths.clear();

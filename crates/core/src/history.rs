@@ -24,6 +24,10 @@ pub struct History {
     pub deaths: Vec<Death>,
     /// How it came into its queue.
     pub route: Route,
+    /// The exchange through which it came to its last death, if that repeats an earlier death with another exchange.
+    /// Persisted by itself, since machine version 2 has the shape without it.
+    #[serde(skip)]
+    pub last_exchange: Option<ExchangeName>,
 }
 
 /// What dead-lettering has changed of a message's exchange and routing key. None = as it was published.
@@ -135,6 +139,7 @@ impl History {
         settings: &Settings,
         reason: DeadReason,
         at: Timestamp,
+        version: MachineVersion,
     ) {
         let recency = self
             .deaths
@@ -143,10 +148,13 @@ impl History {
             .max()
             .unwrap_or(0);
         let is_same = |death: &Death| death.queue == *queue && death.reason == reason;
-        if let Some(same) = self.deaths.iter().position(is_same) {
-            self.deaths[same].count += 1;
-            self.deaths[same].recency = recency;
+        if let Some(same) = self.deaths.iter_mut().find(|death| is_same(death)) {
+            same.count += 1;
+            same.recency = recency;
+            let differs = version >= MachineVersion::V3 && same.route.exchange != self.route.exchange;
+            self.last_exchange = self.route.exchange.clone().filter(|_| differs);
         } else if self.deaths.len() < DEATHS_MAX {
+            self.last_exchange = None;
             self.deaths.push(Death {
                 queue: queue.clone(),
                 reason,
@@ -169,6 +177,6 @@ impl History {
     /// Clears the history when the message is redriven.
     pub(crate) fn forget_deaths(&mut self) {
         self.deaths.clear();
-        self.route = Route::default();
+        (self.route, self.last_exchange) = (Route::default(), None);
     }
 }

@@ -10,7 +10,7 @@ use crate::contents::SharedContents;
 use crate::deadlines::Due;
 use crate::exchange::{Exchange, Exchanges};
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
-use crate::poison::Period;
+use crate::poison::{Period, Trial};
 use crate::positions::Positions;
 use crate::queue::{Head, Holder, Lease, Lookup, Queue, Recipient, Record, State, Tallies, Tally, Turn};
 
@@ -408,7 +408,7 @@ impl Checker<'_> {
                 format!("session {}: its leases are not those of the messages", id.0)
             });
             for (consumer_id, consumer) in &session.consumers {
-                if let Some(at) = consumer.trial.and_then(|trial| trial.period.end()) {
+                if let Some(at) = consumer.trial.and_then(Trial::deadline) {
                     let (session, consumer) = (*id, *consumer_id);
                     self.deadlines.push((at, Due::Trial { session, consumer }));
                 }

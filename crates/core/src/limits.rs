@@ -157,9 +157,9 @@ pub const FAILURES_BEFORE_ISOLATION: u32 = 2;
 /// How long a suspect waits for an idle consumer, and how long a consumer gets nothing beside a suspect. Most crashes
 /// come sooner, and a worker that holds messages for hours is not held up for longer.
 pub const ISOLATION: Millis = Millis(3_000);
-/// A suspect on its last attempt dies with this many breaks in which it was its consumer's oldest suspect. After the
-/// first, the other suspects go ahead of it, so a message that crashes its consumer at once is found before the second.
-pub const STRIKES_MAX: u8 = 2;
+/// The longest time for which one subset of bisected suspects keeps the others from its consumer. A message that takes
+/// longer to crash its consumer is found only if it is the oldest that the consumer holds.
+pub const SUBSET_HOLD_MAX: Millis = Millis(60_000);
 /// In a queue with two priorities, this priority and higher ones are high.
 pub const HIGH_PRIORITY_MIN: u8 = 5;
 /// In such a queue, one delivery in this many goes to the oldest message, whatever its priority.

@@ -14,6 +14,7 @@
 //! | 3 | isolation needs an attempt limit, and is bounded in time | `poison` |
 //! | 3 | an outage deletes no durable queue | `lifetime` |
 //! | 3 | a dead-letter exchange can route by the `x-first-death-*` and `x-last-death-*` headers | `publish`, `dead_letter` |
+//! | 3 | a history keeps the exchange of a repeated death | `history` |
 //! | 3 | a message may have more bytes of headers | `publish` |
 //! | 3 | an unroutable message has an event | `publish` |
 //! | 3 | a queue with a single active consumer may serve gets | `single_active` |

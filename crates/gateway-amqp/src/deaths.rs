@@ -96,6 +96,9 @@ pub(crate) fn describe(
     if let Some((_, last)) = entries.first() {
         summarize(&mut added, "last", last);
     }
+    if let Some(exchange) = &history.last_exchange {
+        added.insert("x-last-death-exchange".into(), string(shown(exchange.as_str())));
+    }
     let entries = merged(entries.into_iter().map(|(_, entry)| entry).chain(brought));
     added.insert("x-death".into(), AMQPValue::FieldArray(entries.into()));
     properties.set(Property::Expiration, None);

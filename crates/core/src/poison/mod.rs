@@ -8,25 +8,24 @@
 //!    behind them. [`ISOLATION`] after the break, any consumer may take a suspect.
 //! 2. A suspect starts a *trial* of its consumer, which gets no further message until it settles the suspect or
 //!    [`ISOLATION`] has passed. After a whole trial it has its full credit, for suspects too, until the next break.
-//! 3. A break uses a message's last attempt if the consumer held no other message. Otherwise the message that the
-//!    consumer had held longest among its suspects gets a *strike*, and goes behind suspects with fewer.
-//!    The last of [`STRIKES_MAX`] strikes uses its last attempt, so a message that crashes its consumer only after the
-//!    trial dies too.
+//! 3. A break uses a message's last attempt if the consumer held no other message. If it held a suspect on its last
+//!    attempt among others, they are [bisected](bisect): each half is a *subset* with a trial of its own. During a
+//!    subset's *hold*, which is twice as long as the consumer took to crash, the consumer gets no other suspect.
+//!    A break within the hold bisects that subset again.
+//! 4. A break is *blamed* on a message if that is the only one within its hold, or else if it is the oldest suspect and
+//!    older than every possible hold. The second blame uses its last attempt.
 
+mod bisect;
 mod v2;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::bisect::Suspect;
 use crate::broker::Broker;
 use crate::deadlines::Due;
-use crate::event::Returned;
-use crate::ids::{ConsumerId, Millis, QueueId, SessionId, Timestamp};
-use crate::limits::{FAILURES_BEFORE_ISOLATION, ISOLATION, STRIKES_MAX};
+use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
+use crate::limits::ISOLATION;
 use crate::queue::{Queue, Recipient, Record, State};
-use crate::version::MachineVersion;
-
-/// The last error of a message whose consumer's connection broke.
-const CONNECTION_BROKE: &str = "the consumer's connection broke";
 
 /// A span of [`ISOLATION`]. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,9 +38,13 @@ pub(crate) struct Period {
 /// The trial of a consumer. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Trial {
-    pub(crate) period: Period,
-    /// The position and the grant of the last suspect that it was given.
-    suspect: (u64, u64),
+    period: Period,
+    /// The first and the last grant of its suspects.
+    grants: (u64, u64),
+    /// The id of their subset.
+    subset: Option<u64>,
+    /// The end of the subset's hold, until that deadline is processed.
+    hold_end: Option<Timestamp>,
 }
 
 /// What a recipient may be given now.
@@ -53,41 +56,10 @@ pub(crate) enum Allowed {
 }
 
 impl Broker {
-    /// The connection of a consumer broke while it held the messages at these positions.
-    pub(crate) fn connection_broke(&mut self, queue: QueueId, positions: &[u64]) {
-        let attempts_max = self.held(queue).head.settings.deliveries_max;
-        let is_last = |record: &Record| attempts_max != 0 && record.attempt() >= attempts_max;
-        let oldest_suspect = positions
-            .iter()
-            .filter(|position| self.record(queue, **position).strikes().is_some())
-            .min_by_key(|position| self.record(queue, **position).grant())
-            .copied();
-        for &position in positions {
-            let record = self.record(queue, position);
-            let is_struck = is_last(record) && oldest_suspect == Some(position);
-            let strikes = record.strikes().unwrap_or(0) + u8::from(is_struck);
-            if !is_last(record) || positions.len() == 1 || strikes >= STRIKES_MAX {
-                self.fail(queue, position, Returned::SessionEnded, CONNECTION_BROKE, None);
-            } else {
-                self.put_back(queue, position, Returned::SessionEnded, Millis(0));
-            }
-
-            let keeps_failing = self.held(queue).records.get(position).is_some_and(|record| {
-                !matches!(record.state, State::Dead { .. })
-                    && (u32::from(record.failures) >= FAILURES_BEFORE_ISOLATION || is_last(record))
-            });
-            if keeps_failing && self.version < MachineVersion::V3 {
-                self.held_mut(queue).isolated.insert(position);
-            } else if keeps_failing && attempts_max != 0 {
-                self.suspect(queue, position, strikes);
-            }
-        }
-    }
-
     /// Makes a message a suspect, and lets the queue's suspects wait for an idle consumer from now.
-    fn suspect(&mut self, queue: QueueId, position: u64, strikes: u8) {
+    fn suspect(&mut self, queue: QueueId, position: u64, suspect: Suspect) {
         self.change(queue, position, |record| {
-            record.extra_mut().strikes = Some(strikes);
+            record.extra_mut().suspect = Some(Box::new(suspect));
         });
         let wait = Period::from(self.now);
         let before = self.held_mut(queue).suspects_wait.replace(wait);
@@ -118,7 +90,10 @@ impl Broker {
         };
         let consumer = &self.sessions.by_id[&session].consumers[&id];
         match consumer.trial.filter(|trial| trial.counts_after(wait)) {
-            Some(trial) if trial.period.is_running && trial.is_held_in(queue) => Allowed::Nothing,
+            Some(trial) if trial.excludes_suspects(queue, session, id) => match trial.period.is_running {
+                true => Allowed::Nothing,
+                false => Allowed::NoSuspects,
+            },
             None if wait.is_running && consumer.in_flight > 0 => Allowed::NoSuspects,
             _ => Allowed::Anything,
         }
@@ -129,14 +104,18 @@ impl Broker {
         let (Some(wait), record) = (self.held(queue).isolation(), self.record(queue, position)) else {
             return;
         };
-        let (Some(_), Some(grant)) = (record.strikes(), record.grant()) else {
+        let (Some(Suspect { subset, .. }), Some(grant)) = (record.suspect(), record.grant()) else {
             return;
         };
         let current = self.sessions.by_id[&session].consumers[&id].trial;
         let passed = current.filter(|trial| trial.counts_after(wait) && !trial.period.is_running);
+        let continued = current.filter(|trial| subset.is_some_and(|subset| trial.subset == Some(subset.id)));
+        let hold_end = subset.map(|subset| self.now.after(subset.hold));
         let trial = Trial {
             period: passed.map_or(Period::from(self.now), |trial| trial.period),
-            suspect: (position, grant),
+            grants: (continued.map_or(grant, |trial| trial.grants.0), grant),
+            subset: subset.map(|subset| subset.id),
+            hold_end: hold_end.max(continued.and_then(|trial| trial.hold_end)),
         };
         self.set_trial(session, id, |_| Some(trial));
     }
@@ -155,15 +134,17 @@ impl Broker {
             .expect("the caller saw it")
             .trial;
         let before = std::mem::replace(trial, change(*trial));
-        let [before, after] = [before, *trial].map(|trial| trial?.period.end());
+        let [before, after] = [before, *trial].map(|trial| trial?.deadline());
         self.deadlines
             .change(Due::Trial { session, consumer }, before, after);
     }
 
     pub(crate) fn end_trial(&mut self, session: SessionId, consumer: ConsumerId) {
+        let now = self.now;
         self.set_trial(session, consumer, |trial| {
             trial.map(|trial| Trial {
                 period: trial.period.ended(),
+                hold_end: trial.hold_end.filter(|end| *end > now),
                 ..trial
             })
         });
@@ -181,13 +162,15 @@ impl Broker {
 
     /// When isolation next lets one of these recipients take more, if time alone does that.
     pub(crate) fn isolation_end(&self, queue: &Queue, recipients: &[Recipient]) -> Option<Timestamp> {
-        let end = |recipient: &Recipient| match (self.allowed(queue, *recipient), *recipient) {
-            (Allowed::Nothing, Recipient::Consumer(session, id)) => {
-                self.sessions.by_id[&session].consumers[&id].trial?.period.end()
-            }
-            _ => queue.suspects_wait?.end(),
+        let wait = queue.suspects_wait?;
+        let trial = |recipient: &Recipient| match *recipient {
+            Recipient::Consumer(session, id) => self.sessions.by_id[&session].consumers[&id].trial,
+            Recipient::Waiter(..) => None,
         };
-        recipients.iter().filter_map(end).min()
+        let trials = recipients.iter().map(trial);
+        trials
+            .filter_map(|trial| trial.and_then(Trial::deadline).or(wait.end()))
+            .min()
     }
 }
 
@@ -205,14 +188,27 @@ impl Queue {
 }
 
 impl Trial {
-    /// False if it was over before the break with which this wait began.
-    fn counts_after(self, wait: Period) -> bool {
-        self.period.is_running || self.period.since.after(ISOLATION) > wait.since
+    /// The end of its period, and after that of its hold.
+    pub(crate) fn deadline(self) -> Option<Timestamp> {
+        self.period.end().or(self.hold_end)
     }
 
-    fn is_held_in(self, queue: &Queue) -> bool {
-        let (position, grant) = self.suspect;
-        queue.records.get(position).and_then(Record::grant) == Some(grant)
+    /// False if it was over before the break with which this wait began.
+    fn counts_after(self, wait: Period) -> bool {
+        self.deadline().is_some() || self.period.since.after(ISOLATION) > wait.since
+    }
+
+    /// True while the consumer holds one of the trial's suspects, unless the next message is of the same subset.
+    fn excludes_suspects(self, queue: &Queue, session: SessionId, consumer: ConsumerId) -> bool {
+        let next_subset = || Some(queue.records.get(queue.next_ready()?)?.suspect()?.subset?.id);
+        let is_its_suspect = |record: &Record| {
+            record.suspect().is_some()
+                && matches!(record.state, State::Leased(lease) if lease.is_held_by(session, consumer))
+        };
+        let mut leased = queue.order.leased.range(self.grants.0..=self.grants.1);
+        self.deadline().is_some()
+            && (self.subset.is_none() || self.subset != next_subset())
+            && leased.any(|(_, position)| queue.records.get(*position).is_some_and(is_its_suspect))
     }
 }
 

@@ -4,6 +4,7 @@
 //! settles. While an isolated message is first in its queue and every consumer has messages in flight, the queue
 //! delivers nothing.
 
+use super::Suspect;
 use crate::broker::Broker;
 use crate::ids::QueueId;
 use crate::queue::{Queue, Recipient};
@@ -27,7 +28,7 @@ impl Broker {
             for position in std::mem::take(&mut self.held_mut(id).isolated) {
                 self.dirty_queues.insert(id);
                 if self.held(id).head.settings.deliveries_max != 0 {
-                    self.suspect(id, position, 0);
+                    self.suspect(id, position, Suspect::default());
                 }
             }
         }

@@ -384,7 +384,7 @@ fn is_busy_with(record: &Record) -> bool {
     match record.state {
         State::Leased(_) => true,
         State::Delayed { .. } => record.grants > 0,
-        State::Ready => record.strikes().is_some(),
+        State::Ready => record.suspect().is_some(),
         State::Dead { .. } => false,
     }
 }

@@ -15,6 +15,7 @@
 //!
 //! Ready [suspects](crate::poison) are in an index of their own, so that other messages can pass them.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_mutants::mutant;
@@ -35,8 +36,8 @@ const NORMAL: u64 = 2;
 pub(crate) struct Order {
     /// The ready messages without a group, in the order in which they are leased: by the rank of their [`Place`].
     pub(crate) ready: Positions<u64>,
-    /// The ready suspects, also those of groups, by their strikes.
-    pub(super) suspects: BTreeSet<(u8, Place)>,
+    /// The ready suspects, also those of groups, in the order in which they are leased.
+    pub(super) suspects: BTreeSet<(Reverse<Option<u64>>, Place)>,
     /// The delayed messages, by when they are due.
     pub(crate) delayed: BTreeSet<(Timestamp, u64)>,
     /// Positions of the leased messages, by the number of the grant.
@@ -87,9 +88,9 @@ impl Order {
     /// Enters a record among those of its state; ready ones of groups are not here.
     pub(crate) fn enlist(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
-            State::Ready if let Some(strikes) = record.strikes() => {
+            State::Ready if let Some(suspect) = record.suspect() => {
                 self.suspects
-                    .insert((strikes, Place::of(record, position, &head.settings)));
+                    .insert((suspect.rank(), Place::of(record, position, &head.settings)));
             }
             State::Ready if record.group == 0 => {
                 self.ready
@@ -108,9 +109,9 @@ impl Order {
     /// Takes a record out again.
     pub(crate) fn strike(&mut self, position: u64, record: &Record, head: &Head) {
         match record.state {
-            State::Ready if let Some(strikes) = record.strikes() => {
+            State::Ready if let Some(suspect) = record.suspect() => {
                 self.suspects
-                    .remove(&(strikes, Place::of(record, position, &head.settings)));
+                    .remove(&(suspect.rank(), Place::of(record, position, &head.settings)));
             }
             State::Ready if record.group == 0 => {
                 self.ready
@@ -140,17 +141,11 @@ impl Queue {
     pub(super) fn next_ungrouped(&self) -> Option<Place> {
         let (rank, position) = self.order.ready.first()?;
         let taken = || self.head.next_position - self.tallies.ready.count;
-        if rank == HIGH
+        let is_turn_of_oldest = rank == HIGH
             && self.head.settings.has_two_priorities()
-            && (taken() + 1).is_multiple_of(OLDEST_EVERY)
-            && let Some(position) = self
-                .order
-                .ready
-                .first_of(NORMAL)
-                .filter(|normal| *normal < position)
-        {
-            return Some(Place { rank, position });
-        }
+            && (taken() + 1).is_multiple_of(OLDEST_EVERY);
+        let normal = is_turn_of_oldest.then(|| self.order.ready.first_of(NORMAL));
+        let position = normal.flatten().map_or(position, |normal| normal.min(position));
         Some(Place { rank, position })
     }
 

@@ -10,6 +10,7 @@ use crate::event::LeasedBy;
 use crate::history::History;
 use crate::ids::{ConsumerId, ExchangeName, MessageId, QueueId, SessionId, Timestamp};
 use crate::operate::Redrive;
+use crate::poison::Suspect;
 
 /// One message in one queue. Persisted in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +110,7 @@ pub(crate) struct Extra {
     pub(crate) history: Option<Box<History>>,
     /// Set while it is a [suspect](crate::poison). Persisted by itself.
     #[serde(skip)]
-    pub(crate) strikes: Option<u8>,
+    pub(crate) suspect: Option<Box<Suspect>>,
 }
 
 impl Lease {
@@ -149,13 +150,13 @@ impl Record {
     }
 
     /// None unless it is a [suspect](crate::poison).
-    pub(crate) fn strikes(&self) -> Option<u8> {
-        self.extra.as_ref()?.strikes
+    pub(crate) fn suspect(&self) -> Option<Suspect> {
+        self.extra.as_ref()?.suspect.as_deref().copied()
     }
 
     pub(crate) fn clear_suspicion(&mut self) {
         if let Some(extra) = &mut self.extra {
-            extra.strikes = None;
+            extra.suspect = None;
         }
     }
 

@@ -12,10 +12,10 @@ use crate::command::Binding;
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
-use crate::ids::{ClientId, ConsumerId, Incarnation, NodeId, SessionId, Timestamp};
+use crate::ids::{ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
-use crate::poison::{Period, Trial};
+use crate::poison::{Period, Suspect, Trial};
 use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Page, Record};
 use crate::requests::{ClientHead, Executed};
@@ -84,14 +84,16 @@ pub(super) enum Frame<'a> {
     History(u64, Cow<'a, History>),
     /// Behind its session: a group and its credit.
     SharedCredit(SessionId, u16, u32),
-    /// The position and the strikes of a suspect of the queue before it.
-    Suspect(u64, u8),
+    /// The position and the state of a suspect of the queue before it.
+    Suspect(u64, Suspect),
     /// Of the queue before it.
     SuspectsWait(Period),
     /// Behind its session.
     Trial(SessionId, ConsumerId, Trial),
     /// Behind the session that cannot be resumed.
     NotResumable(SessionId),
+    /// Behind the history of the message at this position.
+    LastDeathExchange(u64, ExchangeName),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

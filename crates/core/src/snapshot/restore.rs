@@ -22,7 +22,7 @@ use crate::ids::{ClientId, ConsumerId, MessageId, QueueId, SessionId};
 use crate::invariants;
 use crate::outcome::Rejection;
 use crate::pending_deletes::PendingDelete;
-use crate::poison::Period;
+use crate::poison::{Period, Trial};
 use crate::quantum::Quantum;
 use crate::queue::{Holder, Lease, Page, Pages, Queue, Recipient, Record, State, Turn};
 use crate::requests::{Client, Requests};
@@ -257,9 +257,9 @@ impl Restoring {
                 })
             }
             Frame::Isolated(position) => self.queue().is_some_and(|queue| queue.isolated.insert(position)),
-            Frame::Suspect(position, strikes) => {
+            Frame::Suspect(position, suspect) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
-                record.is_some_and(|record| record.extra_mut().strikes.replace(strikes).is_none())
+                record.is_some_and(|record| record.extra_mut().suspect.replace(Box::new(suspect)).is_none())
             }
             Frame::SuspectsWait(wait) => self
                 .queue()
@@ -280,6 +280,10 @@ impl Restoring {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
                 let history = Box::new(history.into_owned());
                 record.is_some_and(|record| record.extra_mut().history.replace(history).is_none())
+            }
+            Frame::LastDeathExchange(position, exchange) => {
+                let record = self.queue().and_then(|queue| queue.records.get_mut(position));
+                record.is_some_and(|record| record.history_mut().last_exchange.replace(exchange).is_none())
             }
             Frame::SharedCredit(session, group, credit) => {
                 let session = self.broker.sessions.by_id.get_mut(&session);
@@ -430,7 +434,7 @@ fn build_indexes(broker: &mut Broker) {
             .iter()
             .map(|(consumer, held)| (*consumer, held.queue, held.trial));
         for (consumer, queue, trial) in consumers.collect::<Vec<_>>() {
-            let trial_end = trial.and_then(|trial| trial.period.end());
+            let trial_end = trial.and_then(Trial::deadline);
             broker.deadlines.change(
                 Due::Trial {
                     session: id,

@@ -56,9 +56,12 @@ impl Snapshot {
                 for (position, record) in records.iter() {
                     if let Some(history) = record.history() {
                         writer.frame(&Frame::History(position, Cow::Borrowed(history)))?;
+                        if let Some(exchange) = &history.last_exchange {
+                            writer.frame(&Frame::LastDeathExchange(position, exchange.clone()))?;
+                        }
                     }
-                    if let Some(strikes) = record.strikes() {
-                        writer.frame(&Frame::Suspect(position, strikes))?;
+                    if let Some(suspect) = record.suspect() {
+                        writer.frame(&Frame::Suspect(position, suspect))?;
                     }
                 }
             }

@@ -5,15 +5,14 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, SettingsPatch, Verdict};
 use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Timestamp};
-use quorate_core::limits::ISOLATION;
+use quorate_core::limits::{ISOLATION, SUBSET_HOLD_MAX};
 
 use crate::log::{Log, attach, queue, subscribe};
 
 const PREFETCH: u32 = 20;
 
 impl Log {
-    /// Queue `jobs` with `count` messages, whose worker was killed twice while it held all.
-    fn after_two_crashes(version: MachineVersion, attempts: u32, count: usize) -> Self {
+    fn with_messages(version: MachineVersion, attempts: u32, count: usize) -> Self {
         let mut log = Self::at(version);
         let settings = SettingsPatch {
             deliveries_max: Some(attempts),
@@ -21,6 +20,12 @@ impl Log {
         };
         log.declare("jobs", settings);
         log.publish("jobs", &vec![0; count]);
+        log
+    }
+
+    /// Queue `jobs` with `count` messages, whose worker was killed twice while it held all.
+    fn after_two_crashes(version: MachineVersion, attempts: u32, count: usize) -> Self {
+        let mut log = Self::with_messages(version, attempts, count);
         for _ in 0..2 {
             assert_eq!(log.start_worker().len(), count);
             log.crash();
@@ -116,71 +121,109 @@ fn an_upgrade_frees_a_queue_that_version_2_has_stopped() {
     }
 }
 
-/// The workers hold every message of `held` for good, and ack the others once `batch` of them have come. `poison`
-/// crashes them at once, or if it `is_slow` after their trial.
-fn outcome(attempts: u32, held: &[u64], batch: usize, poison: u64, is_slow: bool) -> (u64, Vec<u64>) {
-    let mut log = Log::at(MachineVersion::V3);
-    let settings = SettingsPatch {
-        deliveries_max: Some(attempts),
-        ..SettingsPatch::default()
-    };
-    log.declare("jobs", settings);
-    log.publish("jobs", &[0; 31]);
-    for _crash in 0..20 {
+/// A worker that processes its messages concurrently. Times are in seconds after a delivery.
+#[derive(Clone, Copy, Debug)]
+struct Worker {
+    /// It holds the messages at these positions for good.
+    holds: &'static [u64],
+    /// It acks the others after this time, or once it has a whole batch.
+    acks_after: u64,
+    batch: usize,
+    crashes_after: u64,
+}
+
+impl Worker {
+    /// Runs until the poison message crashes it, which returns true, or the queue is drained.
+    fn run(self, log: &mut Log, poison: u64) -> bool {
         let (mut unacked, mut new) = (Vec::new(), log.start_worker());
-        loop {
-            unacked.extend(
-                new.drain(..)
-                    .filter(|leased| !held.contains(&leased.token.position)),
-            );
-            if let Some(place) = positions(&unacked)
+        for _ in 0..10_000 {
+            let tasks = new
+                .into_iter()
+                .filter(|leased| !self.holds.contains(&leased.token.position));
+            unacked.extend(tasks.map(|leased| (log.now, leased)));
+            let (now, is_poison) = (log.now, |leased: &Leased| leased.token.position == poison);
+            if unacked
                 .iter()
-                .position(|position| *position == poison)
+                .any(|(at, leased)| is_poison(leased) && now >= at + self.crashes_after * 1000)
             {
-                log.settle(&unacked[..place - place % batch], &Verdict::Ack);
-                if is_slow {
-                    log.survive();
-                }
-                break log.crash();
+                return true;
             }
-            new = if unacked.len() >= batch {
-                log.settle(&std::mem::take(&mut unacked), &Verdict::Ack)
+            if unacked.is_empty() && log.counts("jobs").ready == 0 {
+                return false;
+            }
+            let is_batch = unacked.len() >= self.batch;
+            let done = unacked.extract_if(.., |(at, leased)| {
+                !is_poison(leased) && (is_batch || now >= *at + self.acks_after * 1000)
+            });
+            let done = Vec::from_iter(done.map(|(_, leased)| leased));
+            new = if done.is_empty() {
+                log.now += 1000;
+                log.run(Command::Tick)
             } else {
-                log.survive()
+                log.settle(&done, &Verdict::Ack)
             };
-            if new.is_empty() && log.counts("jobs").ready == 0 {
-                log.settle(&unacked, &Verdict::Ack);
-                let filter = Default::default();
-                let left = log
-                    .broker
-                    .browse(&queue("jobs"), 0, 100, 100, &filter)
-                    .unwrap()
-                    .messages;
-                let dead = left.iter().filter(|message| message.dead.is_some());
-                return (
-                    log.counts("jobs").acked,
-                    dead.map(|message| message.position).collect(),
-                );
-            }
         }
+        panic!("the queue has stopped");
     }
-    panic!("the poison message does not die");
 }
 
 #[test]
-fn a_poison_message_dies_alone_beside_held_messages_and_batches_and_if_it_crashes_late() {
-    for (attempts, poison) in (1..=5).flat_map(|attempts| [3, 9].map(|poison| (attempts, poison))) {
-        for (held, batch, is_slow) in [
-            (&[][..], 1, false),
-            (&[0, 1, 5], 1, false),
-            (&[], 10, false),
-            (&[], 1, true),
-        ] {
-            assert_eq!(
-                outcome(attempts, held, batch, poison, is_slow),
-                (30 - held.len() as u64, vec![poison]),
-                "{attempts} attempts, held {held:?}, batches of {batch}, slow: {is_slow}"
-            );
+fn a_poison_message_dies_alone_after_few_crashes_whatever_the_worker_holds() {
+    let workers = [
+        (&[][..], 0, 1, 0),
+        (&[0, 1, 5], 0, 1, 0),
+        (&[0, 1, 5], 0, 1, 7),
+        (&[], 30, 10, 0),
+        (&[], 5, 100, 5),
+        (&[], 10, 100, 5),
+        (&[], 100, 100, 20),
+        (&[], 0, 1, 300),
+    ];
+    for (holds, acks_after, batch, crashes_after) in workers {
+        for (attempts, poison) in (1..=5).flat_map(|attempts| [3, 9, 19, 27].map(|poison| (attempts, poison)))
+        {
+            let worker = Worker {
+                holds,
+                acks_after,
+                batch,
+                crashes_after,
+            };
+            let case = format!("{worker:?}, {attempts} attempts, poison at {poison}");
+            let mut log = Log::with_messages(MachineVersion::V3, attempts, 31);
+            let mut crashes = 0;
+            while worker.run(&mut log, poison) {
+                log.crash();
+                crashes += 1;
+                assert!(crashes <= attempts + PREFETCH.ilog2() + 3, "{case}");
+            }
+            let left = log
+                .broker
+                .browse(&queue("jobs"), 0, 100, 100, &Default::default());
+            let left = left.unwrap().messages.into_iter();
+            let dead = left
+                .filter(|message| message.dead.is_some())
+                .map(|message| message.position);
+            assert_eq!(Vec::from_iter(dead), [poison], "{case}");
+            assert_eq!(log.counts("jobs").acked, 30 - holds.len() as u64, "{case}");
         }
     }
+}
+
+#[test]
+fn new_messages_pass_bisected_suspects_and_no_subset_waits_for_long() {
+    let mut log = Log::after_two_crashes(MachineVersion::V3, 3, 4);
+    assert_eq!(log.start_worker().len() + log.survive().len(), 4);
+    log.now += 3_600_000;
+    log.crash();
+    log.publish("jobs", &[0]);
+    assert_eq!(positions(&log.start_worker()), [2, 3]);
+    let until = log.now + SUBSET_HOLD_MAX.0;
+    assert_eq!(positions(&log.survive()), [4]);
+    let obstacle = Obstacle::Isolation {
+        ready: 2,
+        until: Some(Timestamp(until)),
+    };
+    assert_eq!(log.broker.explain(&queue("jobs")).unwrap(), [obstacle]);
+    log.now = until;
+    assert_eq!(positions(&log.run(Command::Tick)), [0, 1]);
 }

@@ -106,6 +106,28 @@ fn dead_letters_are_routed_by_their_first_and_last_death() {
 }
 
 #[test]
+fn a_repeated_death_has_the_exchange_of_its_last_arrival() {
+    let mut log = log();
+    for name in ["in", "retry"] {
+        declare_kind(&mut log, name, ExchangeKind::Fanout, Default::default());
+    }
+    log.declare("work", dead_lettering_to("retry"));
+    for name in ["in", "retry"] {
+        log.run(Command::Bind(binding(name, "work", "")));
+    }
+    log.run(Command::Publish(through("in", vec![message("", 0)])));
+    reject(&mut log, "work");
+    reject(&mut log, "work");
+    let token = log.get("work").unwrap().token;
+    let history = log.broker.lease_details(token).unwrap().history.unwrap();
+    assert_eq!(
+        (history.deaths.len(), &history.deaths[0].route.exchange),
+        (1, &None)
+    );
+    assert_eq!(history.last_exchange, Some(exchange("retry")));
+}
+
+#[test]
 fn the_key_of_a_dedup_header_is_taken_only_while_its_message_is_in_the_queue() {
     let mut log = log();
     log.declare(

@@ -44,7 +44,7 @@ impl Model {
     fn die(&mut self, i: usize, reason: DeadReason, backlog: bool) {
         self.messages[i].state = State::Dead { reason, backlog };
         self.messages[i].isolated = false;
-        self.messages[i].strikes = None;
+        self.messages[i].suspect = None;
         self.messages[i].redrive = None;
     }
 

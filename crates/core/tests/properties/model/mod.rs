@@ -81,8 +81,9 @@ pub(crate) struct Message {
     group: String,
     failures: u32,
     isolated: bool,
-    strikes: Option<u8>,
+    suspect: Option<poison::Suspect>,
     grants: u32,
+    granted_at: u64,
     published_at: u64,
     expires_at: u64,
     state: State,
@@ -103,7 +104,7 @@ impl Message {
         }
         error.clone_into(&mut self.last_error);
         self.failures += 1;
-        (self.isolated, self.strikes) = (false, None);
+        (self.isolated, self.suspect) = (false, None);
     }
 }
 
@@ -138,8 +139,7 @@ struct Consumer {
     lease: Option<Millis>,
     priority: i32,
     turn: u64,
-    /// When it began, and the grant of the last suspect.
-    trial: Option<(u64, u64)>,
+    trial: Option<poison::Trial>,
 }
 
 struct Waiter {
@@ -687,7 +687,8 @@ impl Model {
                 group: group(message).to_owned(),
                 failures: 0,
                 isolated: false,
-                strikes: None,
+                suspect: None,
+                granted_at: 0,
                 grants: 0,
                 published_at: self.now,
                 expires_at: ttl.map_or(u64::MAX, |ttl| due + ttl),
@@ -710,7 +711,7 @@ impl Model {
     fn enter(&mut self, queue: QueueId, mut message: Message) {
         let q = self.by_id(queue);
         message.queue = queue;
-        (message.isolated, message.strikes) = (false, None);
+        (message.isolated, message.suspect) = (false, None);
         message.position = self.queues[q].entered;
         self.queues[q].entered += 1;
         self.join_group(queue, &message.group);
@@ -880,6 +881,7 @@ impl Model {
         let until = self.now + lease.unwrap_or(self.queues[q].settings.lease).0;
         let message = &mut self.messages[i];
         message.grants += 1;
+        message.granted_at = self.now;
         message.state = State::Leased {
             grant: self.grants,
             until,

@@ -196,7 +196,7 @@ impl Model {
             deaths: found.deaths,
             redrive: None,
             isolated: false,
-            strikes: None,
+            suspect: None,
             ..message
         };
         match &found.from {

@@ -3,6 +3,7 @@
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{NewMessage, Settings};
 use quorate_core::ids::{ClientId, ConsumerId, QueueId, SessionId, Timestamp};
+use std::cmp::Reverse;
 
 use super::{Consumer, Message, Model, Queue, State};
 
@@ -75,7 +76,7 @@ impl Model {
         let busy = its.filter(|(_, message)| match message.state {
             State::Leased { .. } => true,
             State::Delayed(_) => message.grants > 0,
-            _ => message.strikes.is_some(),
+            _ => message.suspect.is_some(),
         });
         !group.is_empty() && busy.count() >= queue.settings.group_concurrency as usize
     }
@@ -83,13 +84,13 @@ impl Model {
     /// The message that is given out next.
     pub(super) fn first_ready(&self, queue: QueueId) -> Option<usize> {
         let settings = &self.queues[self.by_id(queue)].settings;
-        let suspects = self.ready(queue).filter(|(_, m)| m.strikes.is_some());
-        let first = suspects.min_by_key(|(_, m)| (m.strikes, rank(m, settings), m.position));
+        let suspects = self.ready(queue).filter(|(_, m)| m.suspect.is_some());
+        let first = suspects.min_by_key(|(_, m)| (Reverse(m.subset()), rank(m, settings), m.position));
         first.map(|(i, _)| i).or_else(|| self.first_unsuspected(queue))
     }
 
     fn unsuspected(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
-        self.ready(queue).filter(|(_, message)| message.strikes.is_none())
+        self.ready(queue).filter(|(_, message)| message.suspect.is_none())
     }
 
     pub(super) fn first_unsuspected(&self, queue: QueueId) -> Option<usize> {
