@@ -266,13 +266,13 @@ mod tests {
     fn a_commit_of_a_later_leader_than_the_sender_is_ignored() {
         let mut stale = request(&[7]);
         stale.leader_commit = Some(LogId::new(LeaderId::new(4, 1), 7));
-        let back = append_back(append(stale, wire::Envelope::default(), Vec::new())).unwrap();
+        let back = append_back(append(stale, wire::Envelope::default(), Vec::new(), false)).unwrap();
         assert_eq!((back.leader_commit, back.entries.len()), (None, 1));
     }
 
     #[test]
     fn appends_round_trip() {
-        let there = append(request(&[7, 8]), wire::Envelope::default(), Vec::new());
+        let there = append(request(&[7, 8]), wire::Envelope::default(), Vec::new(), false);
         let back = append_back(there).unwrap();
         assert_eq!(back.entries, request(&[7, 8]).entries);
         assert_eq!(back.vote, Vote::new_committed(3, 4));
@@ -283,7 +283,15 @@ mod tests {
     #[test]
     fn a_hole_in_an_append_is_malformed() {
         for indexes in [&[8][..], &[7, 9], &[6, 7]] {
-            assert!(append_back(append(request(indexes), wire::Envelope::default(), Vec::new())).is_err());
+            assert!(
+                append_back(append(
+                    request(indexes),
+                    wire::Envelope::default(),
+                    Vec::new(),
+                    false
+                ))
+                .is_err()
+            );
         }
     }
 
