@@ -8,7 +8,7 @@ use crate::broker::Broker;
 use crate::event::Returned;
 use crate::ids::{Millis, QueueId};
 use crate::limits::{FAILURES_BEFORE_ISOLATION, ISOLATION, SUBSET_HOLD_MAX};
-use crate::queue::State;
+use crate::queue::{Record, State};
 use crate::version::MachineVersion;
 
 /// The last error of a message whose consumer's connection broke.
@@ -66,7 +66,7 @@ impl Broker {
             let is_suspicious = self.held(queue).records.get(position).is_some_and(|record| {
                 !matches!(record.state, State::Dead { .. })
                     && (u32::from(record.failures) >= FAILURES_BEFORE_ISOLATION
-                        || (attempts_max != 0 && record.attempt() >= attempts_max)
+                        || is_last_attempt(record, attempts_max)
                         || !candidates.is_empty())
             });
             if is_suspicious && self.version < MachineVersion::V3 {
@@ -91,10 +91,14 @@ impl Broker {
             position,
             grant: lease.grant,
             age: self.now.since(lease.since),
-            is_last_attempt: attempts_max != 0 && record.attempt() >= attempts_max,
+            is_last_attempt: is_last_attempt(record, attempts_max),
             suspect: record.suspect(),
         }
     }
+}
+
+fn is_last_attempt(record: &Record, attempts_max: u32) -> bool {
+    attempts_max != 0 && record.attempt() >= attempts_max
 }
 
 /// The ascending grants of the messages to bisect, and the position of the one to blame, if the break points at one.

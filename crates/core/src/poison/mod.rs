@@ -13,7 +13,7 @@
 //!    subset's *hold*, which is twice as long as the consumer took to crash, the consumer gets no other suspect.
 //!    A break within the hold bisects that subset again.
 //! 4. A break is *blamed* on a message if that is the only one within its hold, or else if it is the oldest suspect and
-//!    older than every possible hold. The second blame uses its last attempt.
+//!    was held for [`SUBSET_HOLD_MAX`](crate::limits::SUBSET_HOLD_MAX). The second blame uses its last attempt.
 
 mod bisect;
 mod v2;

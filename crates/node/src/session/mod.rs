@@ -282,6 +282,8 @@ impl Session {
         let can_abort = || abort.machine_version() <= broker.shard().machine_version();
         let is_resumable = !self.reattaches();
         let has_stalled = || broker.stalls().is_recent();
+        // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
+        let is_in_outage = || !is_resumable && !broker.consensus().hears_leader();
         let was_evicted = || {
             matches!(
                 broker.socket().and_then(|socket| socket.closed()),
@@ -292,11 +294,7 @@ impl Session {
             _ if is_resumable && broker.is_draining() => Command::DetachSession { session, epoch },
             Ending::Detach => Command::DetachSession { session, epoch },
             Ending::Abort if is_resumable && has_stalled() => Command::DetachSession { session, epoch },
-            // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
-            Ending::Abort if !is_resumable && !broker.consensus().hears_leader() => {
-                Command::InterruptSession { session, epoch }
-            }
-            Ending::Abort if can_abort() && !has_stalled() && !was_evicted() => abort,
+            Ending::Abort if can_abort() && !has_stalled() && !was_evicted() && !is_in_outage() => abort,
             Ending::Abort | Ending::Interrupt => Command::InterruptSession { session, epoch },
             Ending::Close => Command::CloseSession { session, epoch },
         };
