@@ -77,8 +77,7 @@ ALLOWED = (
     Row(
         "Dead letters",
         "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`."
-        " A dead letter whose target is full waits in its queue. After a repeated death, "
-        "`x-last-death-exchange` is that of the first.",
+        " A dead letter whose target is full waits in its queue.",
         ignores=[matchers.death_headers],
     ),
     Row(
