@@ -60,6 +60,11 @@ impl Broker {
                 let freed = planned.reservations.freed.entry(queue).or_default();
                 *freed = freed.plus(Tally::of(self.record(queue, position)));
             }
+            if matches!(verdict, Verdict::Ack | Verdict::DeadLetter { .. })
+                && self.held(queue).head.settings.dedup_header.is_some()
+            {
+                planned.reservations.pending_ids.leaving.insert((queue, position));
+            }
             planned.settlements.push((queue, position, verdict));
         }
         Ok(())

@@ -32,6 +32,8 @@ pub(crate) use window::{DedupEntry, Original, Span, Window};
 pub(crate) struct PendingIds {
     queues: BTreeMap<QueueId, PendingWindow>,
     exchanges: BTreeMap<ExchangeId, PendingWindow>,
+    /// Messages that the same transaction acks or rejects, which frees the key of their `dedup_header`.
+    pub(crate) leaving: BTreeSet<(QueueId, u64)>,
 }
 
 /// The deduplication results for the messages of a plan.
@@ -161,6 +163,7 @@ impl Broker {
         }
         // The last is enough: while it was in the queue, no publish added another.
         let last = queue.with_dedup_id(dedup_id).next_back();
+        let last = last.filter(|position| !pending_ids.leaving.contains(&(id, *position)));
         let live = last.and_then(|position| queue.records.get(position));
         let live = live.filter(|record| !matches!(record.state, State::Dead { .. }));
         let queued = live.map(|record| Original {

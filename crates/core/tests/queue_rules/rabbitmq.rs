@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use quorate_core::MachineVersion;
 use quorate_core::command::{
     Binding, Command, DEFAULT_EXCHANGE, DelayedRetry, DelayedReturns, Destination, ExchangeKind,
-    ExchangeSettingsPatch, HeaderMatch, NewMessage, Publish, RoutingFields, SettingsPatch, Target, Verdict,
+    ExchangeSettingsPatch, HeaderMatch, NewMessage, Publish, RoutingFields, SettingsPatch, Settlement,
+    Target, Verdict,
 };
 use quorate_core::effect::Effect;
 use quorate_core::ids::{ConsumerId, Millis, Timestamp};
@@ -152,6 +153,27 @@ fn the_key_of_a_dedup_header_is_taken_only_while_its_message_is_in_the_queue() {
         log.run(publish());
         assert_eq!(log.counts("jobs").ready, after_the_ack, "{header}");
         log.get("jobs");
+    }
+}
+
+#[test]
+fn a_transaction_may_publish_the_key_of_the_message_that_it_removes() {
+    let mut log = log();
+    let settings = SettingsPatch {
+        dedup_header: Some(Some("key".to_owned())),
+        ..SettingsPatch::default()
+    };
+    log.declare("jobs", settings);
+    let publish = || Publish::to_queue(queue("jobs"), vec![with_header("", "a", ("key", "a")); 2]);
+    log.run(Command::Publish(publish()));
+    let reason = String::new();
+    for verdict in [Verdict::Ack, Verdict::DeadLetter { reason }, Verdict::Release] {
+        let token = log.get("jobs").unwrap().token;
+        log.run(Command::Transact {
+            settlements: vec![Settlement { token, verdict }],
+            publishes: vec![publish()],
+        });
+        assert_eq!(log.counts("jobs").ready, 1);
     }
 }
 
