@@ -13,6 +13,31 @@ use crate::queue::{Head, Queue, Recipient, State, Totals};
 use crate::session::Ending;
 
 impl Broker {
+    /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
+    #[must_use]
+    pub fn is_declared(&self, name: &QueueName, patch: &SettingsPatch) -> bool {
+        self.queue_id(name).is_ok_and(|id| {
+            let head = &self.held(id).head;
+            let can_expire = head.settings.idle_ttl != Millis(0) || head.expires_at.is_some();
+            !can_expire && matches!(self.redeclare(id, patch), Ok(None))
+        })
+    }
+
+    /// The settings that a declare adds to a queue that exists, if any.
+    fn redeclare(&self, id: QueueId, patch: &SettingsPatch) -> Result<Option<SettingsPatch>, Rejection> {
+        let Head { name, settings, .. } = &self.held(id).head;
+        if patch.owner.is_some_and(|owner| owner != settings.owner) {
+            return Err(Rejection::QueueLocked(name.clone()));
+        }
+        let differing = settings.conflicts(patch);
+        if !differing.is_empty() {
+            let queue = name.clone();
+            return Err(Rejection::QueueConflict { queue, differing });
+        }
+        let adopted = settings.adopting(patch);
+        Ok((patch.arguments.is_some() && adopted != SettingsPatch::default()).then_some(adopted))
+    }
+
     /// `ordinal` is the command's place in its entry.
     pub(crate) fn declare_queue(
         &mut self,
@@ -21,23 +46,11 @@ impl Broker {
         ordinal: usize,
     ) -> Outcome {
         if let Ok(existing) = self.queue_id(name) {
-            let is = &self.held(existing).head.settings;
-            if patch.owner.is_some_and(|owner| owner != is.owner) {
-                return Err(Rejection::QueueLocked(name.clone()));
+            if let Some(adopted) = self.redeclare(existing, patch)? {
+                self.update_queue(name, &adopted)?;
             }
-            let differing = is.conflicts(patch);
-            if differing.is_empty() {
-                let adopted = is.adopting(patch);
-                if patch.arguments.is_some() && adopted != SettingsPatch::default() {
-                    self.update_queue(name, &adopted)?;
-                }
-                self.note_use(existing);
-                return Ok(Reply::Declared { created: false });
-            }
-            return Err(Rejection::QueueConflict {
-                queue: name.clone(),
-                differing,
-            });
+            self.note_use(existing);
+            return Ok(Reply::Declared { created: false });
         }
         let settings = Settings::default().patched(patch);
         settings.check()?;

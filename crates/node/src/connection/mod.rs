@@ -133,6 +133,11 @@ impl Connection {
         self.broker.rights()?.check(Action::Inspect, name)
     }
 
+    /// Checks that the user may run a command, without running it.
+    pub fn authorize(&self, command: &Command) -> Result<(), BrokerError> {
+        self.broker.rights()?.command(command)
+    }
+
     /// Parses a queue name in the connection's vhost.
     pub fn queue_name(&self, name: &str) -> Result<QueueName, BrokerError> {
         QueueName::in_vhost(&self.client().vhost, name).map_err(|error| invalid("queue", &error))
@@ -188,10 +193,18 @@ impl Connection {
         name: QueueName,
         settings: SettingsPatch,
     ) -> Result<Reply, BrokerError> {
+        let is_declared = |state: &State| state.is_declared(&name, &settings);
         let declare = Command::DeclareQueue {
             name: name.clone(),
-            settings,
+            settings: settings.clone(),
         };
+        if self.look(is_declared) {
+            self.end_sessions_of_gone_nodes().await;
+            self.catch_up().await?;
+            if self.look(is_declared) && self.authorize(&declare).is_ok() {
+                return Ok(Reply::Declared { created: false });
+            }
+        }
         match self.execute(declare.clone()).await {
             Err(BrokerError::Rejected(Rejection::QueueLocked(_))) => self.catch_up().await?,
             answer => return answer,
