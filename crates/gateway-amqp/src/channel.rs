@@ -63,6 +63,14 @@ pub(crate) struct Header {
 }
 
 impl Channel {
+    /// Deliveries that are unacked, or settled in a transaction that is not committed.
+    pub(crate) fn held(&self) -> usize {
+        match &self.mode {
+            Mode::Transaction(transaction) => self.unacked.len() + transaction.settlements.len(),
+            _ => self.unacked.len(),
+        }
+    }
+
     /// Bytes of a body that were announced and have not arrived.
     pub(crate) fn missing_bytes(&self) -> usize {
         let missing = |incoming: &Incoming| Some(incoming.header.as_ref()?.body_bytes - incoming.body.len());

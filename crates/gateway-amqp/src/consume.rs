@@ -20,6 +20,9 @@ use crate::topology::{REPLY_TO, count, random_name};
 
 /// A consumer without acks is acked for as its deliveries are written. This many may be on their way to the socket.
 const NO_ACK_CREDIT: u32 = 1_000;
+/// A consumer without a prefetch has credit for about this many messages beyond those written to its socket, so one
+/// that stops reading does not take the whole queue.
+const CREDIT_AHEAD: u32 = 256;
 /// The ack for a `basic.get` without one waits this long to share a round of consensus with the next get.
 const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
 /// The group of the consumers of direct replies, which no global prefetch limits. Other groups are channels, and none has this number.
@@ -31,6 +34,8 @@ pub(crate) struct Consumer {
     pub(crate) channel: u16,
     tag: ShortString,
     no_ack: bool,
+    /// Its credit, if it acks and has no prefetch.
+    sliding_credit: Option<u32>,
 }
 
 /// What a client says of a delivery.
@@ -116,22 +121,24 @@ impl Connection {
 
     async fn set_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
         let channel = self.channel(id)?;
-        if qos.global {
-            let limit = Some(qos.prefetch_count.into()).filter(|count| *count > 0);
-            if std::mem::replace(&mut channel.has_shared_prefetch, limit.is_some()) || limit.is_some() {
-                self.wire
-                    .during(self.handle.set_shared_credit(id, limit))
-                    .await??;
-            }
-        } else {
-            channel.prefetch = qos.prefetch_count;
+        // As in RabbitMQ, a prefetch per consumer lifts that of the channel.
+        let limit = Some(qos.prefetch_count.into()).filter(|count| qos.global && *count > 0);
+        if std::mem::replace(&mut channel.has_shared_prefetch, limit.is_some()) || limit.is_some() {
+            self.wire
+                .during(self.handle.set_shared_credit(id, limit))
+                .await??;
+        }
+        if !qos.global {
+            self.channel(id)?.prefetch = qos.prefetch_count;
             if self.peer.qos_changes_consumers {
-                let of_channel = self
-                    .consumers
-                    .iter()
-                    .filter(|(_, consumer)| consumer.channel == id && !consumer.no_ack);
-                of_channel
-                    .for_each(|(consumer, _)| self.handle.set_credit(*consumer, credit(qos.prefetch_count)));
+                let unacked = self.channel(id)?.held();
+                for (consumer_id, consumer) in &mut self.consumers {
+                    if consumer.channel == id && !consumer.no_ack {
+                        consumer.sliding_credit = (qos.prefetch_count == 0).then(|| credit_beyond(unacked));
+                        let credit = consumer.sliding_credit.unwrap_or(qos.prefetch_count.into());
+                        self.handle.set_credit(*consumer_id, credit);
+                    }
+                }
             }
         }
         self.wire.send(id, Basic::QosOk(basic::QosOk {}));
@@ -168,10 +175,12 @@ impl Connection {
         let lease = timeout
             .or_else(|| timeout_of_queue()?.map(Millis))
             .filter(|lease| *lease > Millis(0) && !no_ack);
+        let prefetch = self.channel(id)?.prefetch;
+        let sliding_credit = (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD);
         let credit = if no_ack {
             NO_ACK_CREDIT
         } else {
-            credit(self.channel(id)?.prefetch)
+            sliding_credit.unwrap_or(prefetch.into())
         };
         let subscription = Subscription {
             consumer,
@@ -192,6 +201,7 @@ impl Connection {
                 channel: id,
                 tag: tag.clone(),
                 no_ack,
+                sliding_credit,
             },
         );
         self.reply(
@@ -311,7 +321,10 @@ impl Connection {
                     leased,
                     content,
                     ..
-                } => self.deliver_to(consumer, &leased, content)?,
+                } => {
+                    self.deliver_to(consumer, &leased, content)?;
+                    self.slide_credit(consumer)?;
+                }
                 Event::Cancelled { consumer, .. } => {
                     if let Some(Consumer { channel, tag, .. }) = self
                         .forget_consumer(consumer)?
@@ -331,8 +344,30 @@ impl Connection {
         Ok(())
     }
 
+    /// Adjusts a consumer's sliding credit after a delivery, in steps of at least half of [`CREDIT_AHEAD`].
+    fn slide_credit(&mut self, id: ConsumerId) -> Result<()> {
+        let Some(&Consumer {
+            channel,
+            sliding_credit: Some(credit),
+            ..
+        }) = self.consumers.get(&id)
+        else {
+            return Ok(());
+        };
+        let wanted = credit_beyond(self.channel(channel)?.held());
+        if wanted.abs_diff(credit) >= CREDIT_AHEAD / 2 || wanted == CREDIT_MAX && credit < wanted {
+            self.handle.set_credit(id, wanted);
+            self.consumers
+                .entry(id)
+                .and_modify(|consumer| consumer.sliding_credit = Some(wanted));
+        }
+        Ok(())
+    }
+
     fn deliver_to(&mut self, consumer: ConsumerId, leased: &Leased, content: Content) -> Result<()> {
-        let Consumer { channel, tag, no_ack } = &self.consumers[&consumer];
+        let Consumer {
+            channel, tag, no_ack, ..
+        } = &self.consumers[&consumer];
         let (channel, consumer_tag) = (*channel, tag.clone());
         let (delivery_tag, message) = self.hand_out(channel, leased, content, *no_ack)?;
         let method = basic::Deliver {
@@ -384,12 +419,8 @@ impl Connection {
     }
 }
 
-fn credit(prefetch: u16) -> u32 {
-    if prefetch == 0 {
-        CREDIT_MAX
-    } else {
-        prefetch.into()
-    }
+fn credit_beyond(unacked: usize) -> u32 {
+    count(unacked as u64).saturating_add(CREDIT_AHEAD).min(CREDIT_MAX)
 }
 
 fn rejection(requeue: bool, how: Requeue) -> Decision {

@@ -10,7 +10,7 @@ use quorate_node::content::Content;
 use quorate_node::types::{LeaseDetails, Leased, Millis, SPAN_MAX, UserName};
 use quorate_rabbitmq::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use quorate_rabbitmq::exchanges::shown;
-use quorate_rabbitmq::table::{as_integer, as_str, field, short, string, table, text, typed_text};
+use quorate_rabbitmq::table::{as_integer, field, label, short, string, table, text, typed_text};
 
 use crate::deaths;
 use crate::error::{Code, Result};
@@ -58,10 +58,10 @@ pub(crate) fn inbound(
         )));
     }
     let headers = &properties.headers()?;
-    let label = |name| {
+    let label_of = |name| {
         field(headers, name)
             .filter(|value| **value != AMQPValue::Void)
-            .map(text)
+            .map(label)
     };
     let visible = || headers.into_iter().filter(|(name, _)| name.as_str() != "BCC");
     let delay = delay(headers);
@@ -83,9 +83,9 @@ pub(crate) fn inbound(
             priority: properties
                 .get(Property::Priority)
                 .map_or(0, |priority| priority[0]),
-            group: label(GROUP).unwrap_or_default(),
-            dedup_id: label(DEDUP_ID)
-                .or_else(|| label(DEDUPLICATION_HEADER))
+            group: label_of(GROUP).unwrap_or_default(),
+            dedup_id: label_of(DEDUP_ID)
+                .or_else(|| label_of(DEDUPLICATION_HEADER))
                 .unwrap_or_default(),
             amqp_properties: encoded.clone(),
             ..Content::default()
@@ -146,15 +146,15 @@ fn expiration(text: &[u8]) -> Result<Millis> {
     span.map(arguments::ttl).ok_or_else(invalid)
 }
 
-/// The strings in an array of routing keys.
+/// The strings in an array of routing keys. One that is not UTF-8 can still match a wildcard.
 pub(crate) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
     match field(headers, name) {
         None => Ok(Vec::new()),
         Some(AMQPValue::FieldArray(keys)) => Ok(keys
             .as_slice()
             .iter()
-            .filter_map(as_str)
-            .map(str::to_owned)
+            .filter(|key| matches!(key, AMQPValue::LongString(_) | AMQPValue::ShortString(_)))
+            .map(text)
             .collect()),
         Some(_) => Err(Code::PreconditionFailed
             .because(format_args!("the {name} header must be an array of routing keys"))),
@@ -311,6 +311,27 @@ mod tests {
             ["delivery_limit", "jobs", "2"]
         );
         assert!(header("x-death").contains("original-expiration: 50"));
+    }
+
+    #[test]
+    fn binary_and_long_groups_and_dedup_ids_stay_different() {
+        let labels = |bytes: &[u8]| {
+            let value = || AMQPValue::LongString(bytes.to_vec().into());
+            let inbound = published(&[], &[(GROUP, value()), (DEDUPLICATION_HEADER, value())]).unwrap();
+            let Content { group, dedup_id, .. } = inbound.publication.content;
+            assert!(group == dedup_id && group.len() <= 255, "{group}");
+            group
+        };
+        assert_eq!(labels("größe".as_bytes()), "größe");
+        assert_ne!(labels(&[0, 200]), labels(&[0, 201]));
+        assert_ne!(labels(&[b'a'; 300]), labels(&[b'a'; 301]));
+    }
+
+    #[test]
+    fn a_cc_key_that_is_not_utf_8_is_routed() {
+        let keys = vec![AMQPValue::LongString(vec![0xff].into()), AMQPValue::LongInt(1)];
+        let inbound = published(&[], &[("CC", AMQPValue::FieldArray(keys.into()))]).unwrap();
+        assert_eq!(inbound.extra_keys.len(), 1);
     }
 
     #[test]

@@ -152,14 +152,21 @@ impl Connection {
             // What the arguments mean depends on the kind of the exchange.
             self.catch_up().await?;
         }
-        let headers = arguments::header_match(table, self.handle.exchange(&source).map(|(kind, _)| kind))?;
-        self.execute(command(Binding {
+        let headers = arguments::header_match(table, self.handle.exchange(&source).map(|(kind, _)| kind));
+        let command = command(Binding {
             source,
             destination,
             routing_key: routing_key.to_string(),
-            headers,
-        }))
-        .await??;
+            headers: headers.as_ref().ok().cloned().flatten(),
+        });
+        match (headers, command) {
+            // No binding has invalid arguments, and removing a missing one succeeds.
+            (Err(_), unbind @ Command::Unbind(_)) => {
+                self.check(|handle| Ok(handle.authorize(&unbind)?)).await?;
+            }
+            (Err(invalid), _) => return Err(invalid.into()),
+            (Ok(_), command) => drop(self.execute(command).await??),
+        }
         Ok(())
     }
 
@@ -294,7 +301,8 @@ impl Connection {
         };
         let settings = SettingsPatch {
             owner: Some(owner),
-            transient: Some(!flags.durable),
+            // As in RabbitMQ, an exclusive queue is never durable, so a redeclare may change that flag.
+            transient: Some(!flags.durable || flags.exclusive),
             auto_delete: Some(flags.auto_delete),
             ..settings
         };

@@ -121,7 +121,9 @@ pub mod types {
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
         SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
-    pub use quorate_core::limits::{CREDIT_MAX, DELIVERIES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, SPAN_MAX};
+    pub use quorate_core::limits::{
+        CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, SPAN_MAX,
+    };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};

@@ -105,7 +105,11 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         delayed_retry: delayed_retry.map(Some),
         message_ttl: arguments.span("x-message-ttl")?.map(ttl),
         idle_ttl: arguments.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
-        priority_max: Some(arguments.integer("x-max-priority", 0..=255)?.unwrap_or(0)),
+        priority_max: Some(match arguments.integer("x-max-priority", 0..=255) {
+            // RabbitMQ does not read it when a quorum queue is redeclared.
+            Err(_) if is_quorum == Some(true) => 0,
+            max => max?.unwrap_or(0),
+        }),
         single_active_consumer: arguments.boolean("x-single-active-consumer")?,
         backoff_initial: arguments.span("x-retry-backoff")?,
         backoff_max: arguments.span("x-retry-backoff-max")?,
@@ -307,7 +311,9 @@ impl<'a> Reader<'a> {
     fn integer<T: TryFrom<i64>>(&mut self, name: &str, range: RangeInclusive<i64>) -> Result<Option<T>> {
         let expected = format!("an integer from {} to {}", range.start(), range.end());
         self.get(name, &expected, |value| {
+            // Values from environment variables are strings.
             as_integer(value)
+                .or_else(|| as_str(value)?.trim().parse().ok())
                 .filter(|number| range.contains(number))?
                 .try_into()
                 .ok()
@@ -376,6 +382,22 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn an_integer_may_be_a_string() {
+        assert_eq!(
+            declared(r#"{"x-delivery-limit": "3"}"#).unwrap().deliveries_max,
+            4
+        );
+        assert!(declared(r#"{"x-delivery-limit": "three"}"#).is_err());
+    }
+
+    #[test]
+    fn only_a_quorum_queue_accepts_an_invalid_priority() {
+        assert!(declared(r#"{"x-max-priority": 256}"#).is_err());
+        let quorum = declared(r#"{"x-max-priority": 256, "x-queue-type": "quorum"}"#).unwrap();
+        assert_eq!((quorum.priority_max, quorum.two_priorities), (0, true));
+    }
+
+    #[test]
     fn arguments_that_the_last_release_ignored_are_not_compared_and_are_exported() {
         let json = r#"{"x-queue-type": "quorum", "x-message-deduplication": true,
             "x-delayed-retry-type": "all", "x-delayed-retry-min": 10, "x-delayed-retry-max": 30}"#;
@@ -427,7 +449,7 @@ pub(crate) mod tests {
                 "'x-overflow': expected drop-head or reject-publish or reject-publish-dlx",
             ),
             (
-                r#"{"x-max-length": "5"}"#,
+                r#"{"x-max-length": "five"}"#,
                 "'x-max-length': expected an integer from 0",
             ),
             (

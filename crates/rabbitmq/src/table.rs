@@ -1,6 +1,8 @@
 //! Reading and building field tables.
 
 use amq_protocol::types::{AMQPValue, FieldTable, MAX_SHORT_STRING_LENGTH, ShortString};
+use quorate_node::types::LABEL_BYTES_MAX;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// A short string of as much of a text as fits.
 pub fn short(text: &str) -> ShortString {
@@ -72,6 +74,21 @@ pub fn text(value: &AMQPValue) -> String {
             .map(|number| number.to_string())
             .unwrap_or_default(),
     }
+}
+
+/// A value as a group or a dedup id. One that is binary or too long is replaced by its digest, so that different values
+/// stay different.
+pub fn label(value: &AMQPValue) -> String {
+    let text = text(value);
+    let bytes = match value {
+        AMQPValue::LongString(text) => text.as_bytes(),
+        AMQPValue::ByteArray(bytes) => bytes.as_slice(),
+        _ => text.as_bytes(),
+    };
+    if bytes == text.as_bytes() && bytes.len() <= LABEL_BYTES_MAX {
+        return text;
+    }
+    format!("xxh3:{:032x}", xxh3_128(bytes))
 }
 
 /// What a headers exchange compares of a value that is not a string, so that 5 does not match "5".

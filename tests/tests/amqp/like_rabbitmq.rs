@@ -2,10 +2,13 @@
 //! are tested in `core` and `rabbitmq`.
 
 use anyhow::{Context, Result};
-use lapin::options::{BasicRecoverOptions, QueueDeleteOptions};
+use lapin::options::{BasicQosOptions, BasicRecoverOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, Channel, ExchangeKind};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 
+use super::frames::{method, opening};
 use super::{AmqpCluster, consume, declare, next, publish, table, text};
 
 fn dead_lettering(name: &str, value: AMQPValue) -> FieldTable {
@@ -53,6 +56,83 @@ async fn a_close_a_channel_error_and_a_recover_count_towards_the_delivery_limit(
         }
         assert_eq!(next(&mut failed).await?.data, how.as_bytes());
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_exclusive_queue_has_no_durability_and_an_unbind_no_invalid_arguments() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    for durable in [true, false] {
+        let options = lapin::options::QueueDeclareOptions {
+            durable,
+            ..lapin::options::QueueDeclareOptions::exclusive()
+        };
+        channel.queue_declare("mine".into(), options, table([])).await?;
+    }
+    let invalid = table([("x-match", text("some"))]);
+    channel
+        .queue_unbind("mine".into(), "amq.headers".into(), "".into(), invalid)
+        .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prefetch_per_consumer_lifts_that_of_the_channel() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    declare(&channel, "jobs", table([])).await?;
+    for (count, global) in [(1, true), (2, false)] {
+        channel.basic_qos(count, BasicQosOptions { global }).await?;
+        publish(&channel, "jobs", "held", table([])).await?;
+    }
+    let mut consumer = consume(&channel, "jobs").await?;
+    next(&mut consumer).await?;
+    assert_eq!(next(&mut consumer).await?.delivery_tag, 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_prefetch_a_consumer_gets_all_that_it_reads_and_little_more() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (client, (connection, channel)) = (cluster.nodes.client().await?, cluster.channel(0).await?);
+    declare(&channel, "jobs", table([])).await?;
+    let publishes = (0..2_000).map(|_| client.publish("jobs", vec![7; 20_000]).into_future());
+    futures_util::future::try_join_all(publishes).await?;
+
+    let mut stalled = TcpStream::connect(("127.0.0.1", cluster.ports[0])).await?;
+    let subscribe = method(1, (60, 20), b"\0\0\x04jobs\0\0\0\0\0\0");
+    stalled.write_all(&[opening(), subscribe].concat()).await?;
+    let has_leased = async || (client.describe_queue("jobs").await.ok()?.counts.leased > 0).then_some(());
+    cluster.nodes.wait_until("the first leases", has_leased).await?;
+
+    // Acks that wait for a commit free no credit.
+    let channel = connection.create_channel().await?;
+    channel.tx_select().await?;
+    let mut consumer = consume(&channel, "jobs").await?;
+    for _ in 0..1_000 {
+        next(&mut consumer).await?.ack(Default::default()).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redeclare_writes_no_entry_and_sees_a_delete_on_another_node() -> Result<()> {
+    let cluster = AmqpCluster::start(3).await?;
+    let (client, leader) = (cluster.nodes.client().await?, cluster.nodes.leader().await?);
+    let (_connection, channel) = cluster.channel((leader + 1) % 3).await?;
+    let arguments = || table([("x-queue-type", text("quorum"))]);
+    for _ in 0..20 {
+        declare(&channel, "jobs", arguments()).await?;
+        client.delete_queue("jobs").send().await?;
+    }
+    declare(&channel, "jobs", arguments()).await?;
+    let before = cluster.nodes.status(leader).await?.last_log_index;
+    for _ in 0..100 {
+        declare(&channel, "jobs", arguments()).await?;
+    }
+    // The nodes write a few entries of their own after a start.
+    assert!(cluster.nodes.status(leader).await?.last_log_index < before + 10);
     Ok(())
 }
 

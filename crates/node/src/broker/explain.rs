@@ -82,6 +82,8 @@ fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
 /// Describes an obstacle and its remedy. `dead` is the queue's number of dead messages.
 fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
     let messages_of = |number| count(number, "message");
+    // Native leases last hours at most. One without a timeout is granted for ten years.
+    let has_no_timeout = |until: Timestamp| until.since(now).0 > SESSION_LEASE.0 / 2;
     match *obstacle {
         Obstacle::Paused => "the queue is paused: resume it".to_owned(),
         Obstacle::Empty if dead > 0 => format!(
@@ -113,6 +115,10 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             count(groups, "group"),
             messages_of(messages)
         ),
+        Obstacle::SingleActiveBusy { leases, until } if has_no_timeout(until) => format!(
+            "the next consumer waits until the previous one settles {} or closes its connection",
+            messages_of(leases)
+        ),
         Obstacle::SingleActiveBusy { leases, until } => format!(
             "the next consumer waits for {} of the previous consumer, ending {}",
             count(leases, "lease"),
@@ -123,8 +129,7 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             messages_of(messages),
             time_left(now, until)
         ),
-        // Native leases last hours at most. One without a timeout is granted for ten years.
-        Obstacle::AllLeased { messages, until } if until.since(now).0 > SESSION_LEASE.0 / 2 => format!(
+        Obstacle::AllLeased { messages, until } if has_no_timeout(until) => format!(
             "all deliverable messages are leased ({}); each is held until it is settled or its connection closes",
             messages_of(messages)
         ),

@@ -310,10 +310,17 @@ pub(crate) async fn supervise(broker: Broker, down_after: Duration) {
         }
         let silence = heard_at.elapsed();
         let of_node = match (broker.check_serving(), consensus.alarm()) {
-            (Err(_), _) => Availability::Closed(
-                Reason::ShuttingDown,
-                "this node is shutting down or has diverged; connect to another one".to_owned(),
-            ),
+            (Err(_), _) => {
+                let why = if broker.is_draining() {
+                    "is shutting down"
+                } else {
+                    "has diverged"
+                };
+                Availability::Closed(
+                    Reason::ShuttingDown,
+                    format!("this node {why}; connect to another one"),
+                )
+            }
             (Ok(()), Some(alarm)) => Availability::Blocked(alarm),
             _ if silence > BLOCK_WITHOUT_LEADER_AFTER => {
                 Availability::Blocked("this node has no contact with a leader".to_owned())
