@@ -37,19 +37,27 @@ ALLOWED = (
     ),
     Row(
         "Quorum queues",
-        "Length limits, exclusive consumers, consumer counts, the order of requeued messages and "
-        "`redelivered` on dead letters are those of classic queues.",
+        "Length limits, exclusive consumers, consumer counts, channel prefetch, the order of requeued "
+        "messages, `reject-publish-dlx`, the choice of a single active consumer and `redelivered` on dead "
+        "letters are those of classic queues. A purge does not restart the turns of the two priorities.",
         [
             matchers.exclusive_consumer_of_quorum_queue,
             matchers.quorum_queue_over_its_limit,
             matchers.requeued_to_quorum_queue,
+            matchers.channel_prefetch_of_quorum_queue,
+            matchers.priorities_after_purge,
         ],
         [matchers.consumers_of_quorum_queue, matchers.dead_letter_in_quorum_queue],
     ),
     Row(
         "Transactions",
-        "They are routed and checked at the commit, and are atomic over all queues.",
-        [matchers.refused_at_commit, matchers.routed_at_commit, matchers.refused_transaction],
+        "They are routed and checked at the commit, and are atomic over all queues. Requeues come first.",
+        [
+            matchers.refused_at_commit,
+            matchers.routed_at_commit,
+            matchers.requeued_at_commit,
+            matchers.refused_transaction,
+        ],
     ),
     Row(
         "TTL",
@@ -67,7 +75,8 @@ ALLOWED = (
         "There is no default, and 1,000 or more is no limit. Without a dead-letter exchange, a message past "
         "it stays for `quorate redrive`. With a limit, a message whose connections keep breaking is "
         "[isolated](semantics.md#broken-connections). Every durable queue sets `x-delivery-count`.",
-        ignores=[matchers.delivery_count_of_classic_queue],
+        [matchers.isolated],
+        [matchers.delivery_count_of_classic_queue],
     ),
     Row(
         "`x-consumer-timeout`",
@@ -77,15 +86,25 @@ ALLOWED = (
     Row(
         "Dead letters",
         "As in RabbitMQ 3, a published `x-death` is continued, and `x-dead-letter-routing-key` removes `CC`."
-        " A dead letter whose target is full waits in its queue.",
-        ignores=[matchers.death_headers],
+        " A dead letter waits in its queue while one of its targets is full. Those that arrive together with "
+        "other messages may be in another order. They are routed by at most [2 KiB of headers](limits.md), "
+        "first those that a binding named when the message was published.",
+        [matchers.dead_letter_waits, matchers.dead_letters_in_other_order],
+        [matchers.death_headers],
     ),
     Row(
         "Routing",
-        "Hash exchanges choose other queues, and equal consumers take turns in another order. Headers that "
-        "are not strings match by their text. A `mandatory` direct reply to a client that is gone is "
-        "returned.",
-        [matchers.other_hash, matchers.other_consumer, matchers.loosely_equal_header],
+        "Hash exchanges choose other queues, and count each binding. Equal consumers take turns in another "
+        "order, and a single active one waits until its predecessor's messages are settled. Headers that "
+        "are not strings match by their text, and bytes that are not UTF-8 match and hash alike. A "
+        "`mandatory` direct reply to a client that is gone is returned.",
+        [
+            matchers.other_hash,
+            matchers.hash_binding_remains,
+            matchers.other_consumer,
+            matchers.next_active_consumer_waits,
+            matchers.loosely_equal_header,
+        ],
         [matchers.returned_reply],
     ),
     Row(

@@ -58,7 +58,8 @@ def consumers_of_quorum_queue(case: Difference, path: Path) -> bool:
     ):
         return False
     if case.theirs[path] > case.ours[path]:
-        return bool(case.steps("basic.get"))
+        # RabbitMQ counts a get, and a cancelled consumer, while it holds a message.
+        return bool(case.steps("basic.get") or case.steps("basic.cancel"))
     return True in case.declared("x-single-active-consumer")
 
 
@@ -72,11 +73,26 @@ def quorum_queue_over_its_limit(case: Difference) -> bool:
 
 
 def requeued_to_quorum_queue(case: Difference) -> bool:
-    bodies = [path for path in case.paths if path[-1] == "body"]
-    are_requeued = all(
-        facts.get((*path[:-1], "redelivered")) for path in bodies for facts in (case.theirs, case.ours)
-    )
-    return _has_quorum_queue(case) and bool(bodies) and are_requeued
+    """Without a delivery limit, RabbitMQ requeues to the tail. Only its count tells a request from another."""
+    messages = {
+        path[:4]
+        for path in case.paths
+        if path[4:] == ("body",) or (path[-1] == "x-delivery-count" and _body(case.ours, path) == "request")
+    }
+    requeued = [[facts.get((*each, "redelivered")) for each in messages] for facts in (case.theirs, case.ours)]
+    is_unlimited = any(isinstance(limit, int) and limit < 0 for limit in _numbers(case, "x-delivery-limit"))
+    has_effect = any(requeued[0] + requeued[1]) if is_unlimited else all(requeued[0] + requeued[1])
+    return _has_quorum_queue(case) and bool(messages) and has_effect and _only_deliveries_differ(case)
+
+
+def channel_prefetch_of_quorum_queue(case: Difference) -> bool:
+    is_limited = any(step.fields.get("global") for step in case.steps("basic.qos"))
+    return is_limited and _has_quorum_queue(case) and len(_bodies(case.theirs)) > len(_bodies(case.ours))
+
+
+def priorities_after_purge(case: Difference) -> bool:
+    has_cause = case.steps("queue.purge") and any("priority" in step.properties for step in case.program)
+    return bool(has_cause) and _has_quorum_queue(case) and _only_order_differs(case)
 
 
 def dead_letter_in_quorum_queue(case: Difference, path: Path) -> bool:
@@ -98,29 +114,33 @@ def routed_at_commit(case: Difference) -> bool:
     return step.method == "tx.commit" and changes_topology
 
 
+def requeued_at_commit(case: Difference) -> bool:
+    is_requeued = any(value is True for path, value in case.ours.items() if path[4:] == ("redelivered",))
+    return case.step.method == "tx.commit" and is_requeued and _only_order_differs(case)
+
+
 def refused_transaction(case: Difference) -> bool:
-    rejects = any(str(overflow).startswith("reject-publish") for overflow in case.declared("x-overflow"))
-    return case.step.method == "tx.commit" and rejects and _has_length_limit(case)
+    return case.step.method == "tx.commit" and _can_be_full(case)
 
 
 def expired_behind_the_head(case: Difference) -> bool:
     expires = any(step.starts_timer and "expiration" in step.properties for step in case.program)
-    return expires and _only_messages_differ(case) and _holds_more(case.theirs, case.ours)
+    # The dead letters of such messages arrive only here.
+    has_effect = _holds_more(case.theirs, case.ours) or _has_dead_letter_exchange(case)
+    return expires and _only_messages_differ(case) and has_effect
 
 
 def expired_in_other_order(case: Difference) -> bool:
     """Messages that expire together, or that are also over a limit."""
     is_expired = any("expired" in facts.values() for facts in (case.theirs, case.ours))
     has_cause = _has_length_limit(case) or any("priority" in step.properties for step in case.program)
-    return is_expired and has_cause and all(path[1] == "deliver" for path in case.paths)
+    return is_expired and has_cause and _only_deliveries_differ(case)
 
 
 def bytes_of_properties(case: Difference) -> bool:
     """Only where properties are a large part of the limit."""
     has_large_headers = any(len(repr(step.properties)) > 10_000 for step in case.steps("basic.publish"))
-    limits = [
-        limit.value if isinstance(limit, Typed) else limit for limit in case.declared("x-max-length-bytes")
-    ]
+    limits = _numbers(case, "x-max-length-bytes")
     is_near = any(isinstance(limit, int) and (limit <= 1000 or has_large_headers) for limit in limits)
     return is_near and _only_messages_differ(case)
 
@@ -129,13 +149,40 @@ def requeued_over_the_limit(case: Difference) -> bool:
     def redelivered(facts: Facts) -> int:
         return sum(value is True for path, value in facts.items() if path[4:] == ("redelivered",))
 
-    return _has_length_limit(case) and redelivered(case.ours) > redelivered(case.theirs)
+    theirs, ours = redelivered(case.theirs), redelivered(case.ours)
+    keeps_more = ours == theirs > 0 and _holds_more(case.ours, case.theirs)
+    return _has_length_limit(case) and (ours > theirs or keeps_more)
 
 
 def delivery_count_of_classic_queue(case: Difference, path: Path) -> bool:
     if path[-1] != "x-delivery-count" or not case.ours.get((*path[:4], "redelivered")):
         return False
     return path not in case.theirs or _has_header(case, "x-delivery-count")
+
+
+def isolated(case: Difference) -> bool:
+    """A break uses the last attempt only of a message that was held alone."""
+    has_cause = case.step.method == "connection.break" and bool(case.declared("x-delivery-limit"))
+    return has_cause and _only_messages_differ(case)
+
+
+def dead_letter_waits(case: Difference) -> bool:
+    is_not_empty = case.errors == [None, 406] and bool(case.step.fields.get("if_empty"))
+    has_effect = is_not_empty or _only_messages_differ(case)
+    return _has_dead_letter_exchange(case) and _can_be_full(case) and has_effect
+
+
+def dead_letters_in_other_order(case: Difference) -> bool:
+    """Another message is in the place of a dead letter. The same one with other headers does not count."""
+
+    def origin(facts: Facts, message: Path) -> object:
+        return facts.get((*message, "properties", "headers", "x-last-death-queue"))
+
+    def is_another(message: Path) -> bool:
+        theirs, ours = origin(case.theirs, message), origin(case.ours, message)
+        return theirs != ours or (ours is not None and (*message, "body") in case.paths)
+
+    return _only_order_differs(case) and any(is_another(path[:4]) for path in case.paths)
 
 
 def death_headers(case: Difference, path: Path) -> bool:
@@ -162,6 +209,13 @@ def other_hash(case: Difference) -> bool:
     return bool(may_drop or has_copies) or _total(case.theirs) == _total(case.ours)
 
 
+def hash_binding_remains(case: Difference) -> bool:
+    """RabbitMQ takes a queue off the ring when one of its bindings is removed."""
+    has_ring = any(step.fields["type"] == "x-consistent-hash" for step in case.steps("exchange.declare"))
+    has_unbind = any(step.method.endswith(".unbind") for step in case.program)
+    return has_ring and has_unbind and _only_messages_differ(case) and _total(case.ours) > _total(case.theirs)
+
+
 def other_consumer(case: Difference) -> bool:
     """The same messages went to other consumers of the same priority."""
     tags = {path[2] for path in case.paths if path[1] == "deliver"}
@@ -171,10 +225,17 @@ def other_consumer(case: Difference) -> bool:
     ) < len(consumers)
     is_single = any(
         step.arguments.get("x-single-active-consumer") is True
+        # A quorum queue does not activate the consumer that has waited longest.
+        and step.arguments.get("x-queue-type") != "quorum"
         and all(step.fields["queue"] == each.fields["queue"] for each in consumers)
         for step in case.steps("queue.declare")
     )
     return are_equal and not is_single and _bodies(case.theirs) == _bodies(case.ours)
+
+
+def next_active_consumer_waits(case: Difference) -> bool:
+    has_cause = True in case.declared("x-single-active-consumer") and bool(case.steps("basic.cancel"))
+    return has_cause and _only_messages_differ(case) and _holds_more(case.ours, case.theirs)
 
 
 def loosely_equal_header(case: Difference) -> bool:
@@ -238,6 +299,19 @@ def _has_length_limit(case: Difference) -> bool:
     return any(map(case.declared, _LENGTH_LIMITS))
 
 
+def _can_be_full(case: Difference) -> bool:
+    rejects = any(str(overflow).startswith("reject-publish") for overflow in case.declared("x-overflow"))
+    return rejects and _has_length_limit(case)
+
+
+def _has_dead_letter_exchange(case: Difference) -> bool:
+    return bool(case.declared("x-dead-letter-exchange"))
+
+
+def _numbers(case: Difference, argument: str) -> list[Any]:
+    return [value.value if isinstance(value, Typed) else value for value in case.declared(argument)]
+
+
 def _has_header(case: Difference, name: str) -> bool:
     return any(name in step.properties.get("headers", {}) for step in case.program)
 
@@ -247,6 +321,18 @@ def _only_messages_differ(case: Difference) -> bool:
         path[1] in ("deliver", "confirm", "return", "basic.get-empty") or path[-1] == "messages"
         for path in case.paths
     )
+
+
+def _only_deliveries_differ(case: Difference) -> bool:
+    return all(path[1] == "deliver" for path in case.paths)
+
+
+def _only_order_differs(case: Difference) -> bool:
+    return _only_deliveries_differ(case) and len(_bodies(case.theirs)) == len(_bodies(case.ours))
+
+
+def _body(facts: Facts, path: Path) -> object:
+    return facts.get((*path[:4], "body"))
 
 
 def _ready(facts: Facts) -> dict[Path, int]:
