@@ -92,6 +92,42 @@ async fn an_id_that_is_reused_for_a_different_request_is_refused() -> Result<()>
 }
 
 #[tokio::test]
+async fn a_deposed_leader_does_not_release_a_lease_that_a_retry_has_got() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let (client, old) = (cluster.client().await?, cluster.leader().await?);
+    client.declare_queue("jobs").send().await?;
+    let applies = async |index| {
+        let has_applied = async || (cluster.status(old).await.ok()?.applied_index >= index).then_some(());
+        cluster.wait_until("the old leader to apply", has_applied).await
+    };
+    let lease = v1::LeaseRequest {
+        request_id: Some(v1::RequestId {
+            client: 7,
+            sequence: 1,
+            oldest_unanswered: 1,
+        }),
+        wait_ms: 50_000,
+        ..raw::lease("jobs", 1)
+    };
+    let (mut broker, first) = (raw::broker(&cluster.endpoint(old)).await?, lease.clone());
+    let before = cluster.status(old).await?.applied_index;
+    let waiting = tokio::spawn(async move { broker.lease(first).await });
+    applies(before + 1).await?;
+    cluster.pause(old)?;
+    waiting.abort();
+
+    let mut broker = raw::broker(&cluster.endpoint(cluster.new_leader(old).await?)).await?;
+    broker.publish(raw::publish("jobs", "held")).await?;
+    broker.lease(lease).await?;
+    cluster.resume(old)?;
+    for _ in 0..5 {
+        applies(client.publish("jobs", "later").await?.commit.log_index).await?;
+    }
+    assert_eq!(client.describe_queue("jobs").await?.counts.leased, 1);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_call_whose_answer_was_lost_can_be_repeated() -> Result<()> {
     let cluster = Cluster::start(3).await?;
     let leader = cluster.leader().await?;

@@ -1,6 +1,6 @@
 //! Delivers the state machine's effects to the sessions and waiting lease calls on this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
@@ -8,11 +8,14 @@ use quorate_core::effect::{Effect, Leased};
 use quorate_core::ids::{ClientId, NodeId, RequestId, SessionId, Timestamp, Token};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::broker::Route;
 use crate::position::Position;
 use crate::session::{Event, Notice, Outbox};
 
 /// A request that waits for leases.
 pub(crate) type Waiter = (ClientId, u64);
+
+type Grant = (Position, Vec<Leased>);
 
 /// Routes effects to this node's connections. The apply task calls it in log order, so it must never wait.
 #[derive(Debug)]
@@ -22,7 +25,7 @@ pub(crate) struct Dispatch {
     waiters: Mutex<Waiters>,
     /// Leases granted to callers that have stopped waiting. Bounded by their requests, at most 1,000 leases
     /// each.
-    unclaimed: mpsc::UnboundedSender<Vec<Token>>,
+    unclaimed: mpsc::UnboundedSender<(Route, Vec<Token>)>,
     /// Notified on every entry, which may have added a deadline.
     pub(crate) applied: Notify,
     /// The last entry whose effects were performed.
@@ -31,12 +34,12 @@ pub(crate) struct Dispatch {
 
 #[derive(Debug, Default)]
 struct Waiters {
-    calls: BTreeMap<Waiter, oneshot::Sender<(Position, Vec<Leased>)>>,
-    gone: BTreeSet<Waiter>,
+    calls: BTreeMap<Waiter, (Route, oneshot::Sender<Grant>)>,
+    gone: BTreeMap<Waiter, Route>,
 }
 
 impl Dispatch {
-    pub(crate) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<Vec<Token>>) {
+    pub(crate) fn new() -> (Arc<Self>, mpsc::UnboundedReceiver<(Route, Vec<Token>)>) {
         let (unclaimed, receiver) = mpsc::unbounded_channel();
         let dispatch = Self {
             node: OnceLock::new(),
@@ -79,15 +82,16 @@ impl Dispatch {
     }
 
     /// Registers a caller that waits for leases. It replaces an earlier call with the same request id.
-    pub(crate) fn wait_for_lease(self: &Arc<Self>, request: RequestId) -> LeaseWait {
+    pub(crate) fn wait_for_lease(self: &Arc<Self>, request: RequestId, route: Route) -> LeaseWait {
         let waiter = (request.client, request.sequence);
         let (sender, receiver) = oneshot::channel();
         let mut waiters = self.waiters.lock();
         waiters.gone.remove(&waiter);
-        waiters.calls.insert(waiter, sender);
+        waiters.calls.insert(waiter, (route, sender));
         LeaseWait {
             dispatch: self.clone(),
             waiter,
+            route,
             oldest_unanswered: request.oldest_unanswered,
             receiver,
             answered: false,
@@ -102,12 +106,12 @@ impl Dispatch {
     }
 
     /// Releases leases that their caller does not get.
-    pub(crate) fn release(&self, leased: &[Leased]) {
+    pub(crate) fn release(&self, route: Route, leased: &[Leased]) {
         if !leased.is_empty() {
             // An error means that the node has stopped.
             let _ = self
                 .unclaimed
-                .send(leased.iter().map(|leased| leased.token).collect());
+                .send((route, leased.iter().map(|leased| leased.token).collect()));
         }
     }
 
@@ -115,11 +119,16 @@ impl Dispatch {
         let waiter = (request.client, request.sequence);
         let mut waiters = self.waiters.lock();
         let unclaimed = match waiters.calls.remove(&waiter) {
-            Some(call) => call.send((position, leased)).err().map(|(_, leased)| leased),
-            None => waiters.gone.remove(&waiter).then_some(leased),
+            Some((route, call)) => call
+                .send((position, leased))
+                .err()
+                .map(|(_, leased)| (route, leased)),
+            None => waiters.gone.remove(&waiter).map(|route| (route, leased)),
         };
         drop(waiters);
-        self.release(&unclaimed.unwrap_or_default());
+        if let Some((route, leased)) = unclaimed {
+            self.release(route, &leased);
+        }
     }
 
     fn push(&self, session: SessionId, epoch: u64, event: Notice, now: Timestamp) {
@@ -232,15 +241,16 @@ impl Drop for Registered {
 pub(crate) struct LeaseWait {
     dispatch: Arc<Dispatch>,
     waiter: Waiter,
+    route: Route,
     oldest_unanswered: u64,
-    receiver: oneshot::Receiver<(Position, Vec<Leased>)>,
+    receiver: oneshot::Receiver<Grant>,
     answered: bool,
 }
 
 impl LeaseWait {
     /// Waits for the leases and the log position of their grant. The list is empty after a timeout. None if
     /// another call with the same request id has replaced this one.
-    pub(crate) async fn answer(&mut self) -> Option<(Position, Vec<Leased>)> {
+    pub(crate) async fn answer(&mut self) -> Option<Grant> {
         let answer = (&mut self.receiver).await.ok();
         self.answered = true;
         answer
@@ -251,7 +261,7 @@ impl LeaseWait {
     pub(crate) fn forget_given_up(&self) {
         let given_up = (self.waiter.0, 0)..(self.waiter.0, self.oldest_unanswered);
         let gone = &mut self.dispatch.waiters.lock().gone;
-        while let Some(waiter) = gone.range(given_up.clone()).next().copied() {
+        while let Some((&waiter, _)) = gone.range(given_up.clone()).next() {
             gone.remove(&waiter);
         }
     }
@@ -268,9 +278,9 @@ impl Drop for LeaseWait {
         if !self.answered {
             let mut waiters = self.dispatch.waiters.lock();
             if waiters.calls.remove(&self.waiter).is_some() {
-                waiters.gone.insert(self.waiter);
+                waiters.gone.insert(self.waiter, self.route);
             } else if let Ok((_, leased)) = self.receiver.try_recv() {
-                self.dispatch.release(&leased);
+                self.dispatch.release(self.route, &leased);
             }
         }
     }

@@ -20,16 +20,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, Settlement, Verdict};
+use quorate_core::command::{Command, Request, Settlement, Verdict};
 use quorate_core::ids::Token;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
+use crate::batcher::Proposal;
+use crate::broker::Route;
 use crate::forward;
 use crate::shard::Shard;
 
 /// Deliveries to a node stop after it has been silent for this long, a few heartbeats. A false alarm costs a
 /// connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
+
+const RELEASE_WITHIN: Duration = Duration::from_secs(30);
 
 /// How often the leader looks for nodes that are gone, and how long a node may take to show that it is not.
 const GONE_CHECK: Duration = Duration::from_millis(250);
@@ -179,15 +184,29 @@ pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
 }
 
 /// Releases leases that were granted to callers who have stopped waiting.
-pub(crate) async fn release_unclaimed(shard: Arc<Shard>, mut unclaimed: mpsc::UnboundedReceiver<Vec<Token>>) {
-    while let Some(tokens) = unclaimed.recv().await {
+pub(crate) async fn release_unclaimed(
+    shard: Arc<Shard>,
+    mut unclaimed: mpsc::UnboundedReceiver<(Route, Vec<Token>)>,
+) {
+    while let Some((route, tokens)) = unclaimed.recv().await {
         let release = |token| Settlement {
             token,
             verdict: Verdict::Release,
         };
         let settlements = tokens.into_iter().map(release).collect();
-        shard
-            .propose_own(Command::Settle { settlements }, Duration::from_secs(30))
+        let command = Command::Settle { settlements };
+        if route != Route::Redirect {
+            shard.propose_own(command, RELEASE_WITHIN).await;
+            continue;
+        }
+        // The caller may have got these leases by a retry at a later leader, so only this node's leadership releases them.
+        let proposal = Proposal {
+            requests: vec![Request { id: None, command }],
+            contents: Vec::new(),
+        };
+        let _ = shard
+            .batcher
+            .propose(proposal, Instant::now() + RELEASE_WITHIN)
             .await;
     }
 }

@@ -45,7 +45,7 @@ impl Broker {
             let (position, leases) = self.grant(id, &options).await?;
             if !leases.leased.is_empty() {
                 let allowed = self.rights().and_then(|rights| rights.read(&options.queue));
-                allowed.inspect_err(|_| self.dispatch().release(&leases.leased))?;
+                allowed.inspect_err(|_| self.dispatch().release(self.route(), &leases.leased))?;
             }
             Ok((position, leases))
         })
@@ -71,7 +71,7 @@ impl Broker {
         let (mut waiter, mut own) = (None, None);
         let mut register = |id| {
             waiter.take().into_iter().for_each(LeaseWait::settled);
-            waiter = Some(self.dispatch().wait_for_lease(id));
+            waiter = Some(self.dispatch().wait_for_lease(id, self.route()));
         };
         let answered = match id.filter(|_| self.route() == Route::Redirect) {
             Some(id) => {

@@ -132,7 +132,7 @@ impl Broker {
             && !leased.is_empty()
             && tokio::time::timeout_at(self.deadline(), applied).await.is_err()
         {
-            self.dispatch().release(leased);
+            self.dispatch().release(self.route(), leased);
             return Err(BrokerError::NotCurrent);
         }
         answered
