@@ -345,7 +345,7 @@ impl Broker {
         };
         self.change(id, position, |record| {
             record.grants = record.grants.saturating_add(1);
-            record.state = State::Leased(lease);
+            record.state = State::Leased(Box::new(lease));
         });
         let queue = self.held_mut(id);
         let record = queue.records.get(position).expect("it was changed just now");

@@ -483,7 +483,7 @@ impl Broker {
     fn message_due(&mut self, queue: QueueId, position: u64) {
         let record = self.record(queue, position);
         match record.state {
-            State::Leased(lease) => {
+            State::Leased(ref lease) => {
                 self.lease_ran_out(queue, lease.holder);
                 self.fail(queue, position, Returned::LeaseExpired, "lease expired", None);
             }

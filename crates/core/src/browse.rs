@@ -238,7 +238,7 @@ impl Broker {
         let (ready_at, lease, dead) = match record.state {
             State::Ready => (None, None, None),
             State::Delayed { until } => (Some(until), None, None),
-            State::Leased(lease) => (None, Some(self.lease_view(lease)), None),
+            State::Leased(ref lease) => (None, Some(self.lease_view(**lease)), None),
             State::Dead { reason, at, .. } => (None, None, Some((reason, at))),
         };
         let extra = record.extra.as_deref();

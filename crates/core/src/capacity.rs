@@ -77,7 +77,8 @@ impl Broker {
     /// Under the drop-head policy, evicts ready messages from the head until `more` fits. A queue that exceeds its
     /// lowered limits shrinks by at most [`EXCESS_DROPPED_MAX`] messages at a time.
     pub(crate) fn evict_to_fit(&mut self, queue: QueueId, more: Tally, evictions: &mut Evictions) {
-        if self.held(queue).head.settings.overflow != Overflow::DropHead {
+        let held = self.held(queue);
+        if held.head.settings.overflow != Overflow::DropHead || !held.lacks_capacity(more) {
             return;
         }
         evictions.queues.push(queue);

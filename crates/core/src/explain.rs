@@ -3,7 +3,7 @@
 use crate::broker::Broker;
 use crate::browse::Obstacle;
 use crate::ids::{QueueId, QueueName, Timestamp};
-use crate::queue::{Lease, Queue, Recipient, State, Tally};
+use crate::queue::{Holder, Lease, Queue, Recipient, Record, Tally};
 
 impl Broker {
     /// The obstacles that keep a queue's messages from being delivered; empty if there are none. None if there is no
@@ -64,7 +64,7 @@ impl Broker {
         let foreign = self.foreign_leases(id);
         let active = &self.sessions.by_id[&session].consumers[&consumer];
         if self.awaits_foreign_leases(id) {
-            let own = |lease: &Lease| lease.is_held_by(session, consumer);
+            let own = |lease: &Lease| lease.holder == Holder::Consumer { session, consumer };
             let ends = self.held(id).leases().filter(|lease| !own(lease));
             let until = ends.map(|lease| lease.until).max()?;
             return Some(Obstacle::SingleActiveBusy {
@@ -129,9 +129,6 @@ impl Queue {
             .leased
             .values()
             .map(|position| self.records.get(*position));
-        records.flatten().filter_map(|record| match record.state {
-            State::Leased(lease) => Some(lease),
-            _ => None,
-        })
+        records.flatten().filter_map(Record::lease)
     }
 }

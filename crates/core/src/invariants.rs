@@ -184,7 +184,7 @@ impl Checker<'_> {
             let queue = *id;
             self.deadlines.push((at, Due::Message { queue, position }));
         }
-        if let State::Leased(Lease { grant, holder, .. }) = record.state {
+        if let Some(Lease { grant, holder, .. }) = record.lease() {
             self.ensure(grant <= self.broker.grants, || {
                 format!("queue {name}, {position}: lease {grant} was never granted")
             });

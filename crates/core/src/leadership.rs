@@ -11,7 +11,6 @@ use crate::deadlines::Due;
 use crate::ids::{Millis, Timestamp};
 use crate::limits::LEADERSHIPS_KEPT;
 use crate::outcome::{Outcome, Reply};
-use crate::queue::State;
 
 /// The entry with which a leadership began. Logs that fork differ in these from the fork on. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +55,7 @@ impl Broker {
             .flat_map(|(id, queue)| queue.order.leased.values().map(|position| (*id, *position)))
             .collect();
         for (queue, position) in leases {
-            if let State::Leased(lease) = self.record(queue, position).state
+            if let Some(lease) = self.record(queue, position).lease()
                 && lease.until > self.now
             {
                 self.extend_until(queue, position, lease.until.after(outage));

@@ -16,7 +16,7 @@ use crate::event::{Change, Returned};
 use crate::ids::{Millis, QueueId, Timestamp};
 use crate::outcome::RemovalReason;
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Queue, Record, State, Tally, backoff};
+use crate::queue::{Queue, Record, State, Tally, backoff};
 
 impl Broker {
     /// A lease ended in failure: the message waits for its next attempt, or its
@@ -105,7 +105,7 @@ impl Broker {
     /// A message leaves the broker.
     pub(crate) fn remove(&mut self, queue: QueueId, position: u64, removal: RemovalReason) {
         let held = match self.record(queue, position).state {
-            State::Leased(lease) if removal == RemovalReason::Acked => Some(self.now.since(lease.since)),
+            State::Leased(ref lease) if removal == RemovalReason::Acked => Some(self.now.since(lease.since)),
             _ => None,
         };
         let left = Change::Left {
@@ -189,11 +189,10 @@ impl Broker {
             State::Ready => {
                 self.dirty_queues.insert(id);
             }
-            State::Leased(Lease {
-                holder: Holder::Consumer { session, consumer },
-                ..
-            }) => {
-                self.hold(session, consumer, id, position);
+            State::Leased(_) => {
+                if let Some((session, consumer)) = record.consumer() {
+                    self.hold(session, consumer, id, position);
+                }
             }
             State::Dead { backlog, .. } => {
                 queue.isolated.remove(&position);
@@ -207,7 +206,7 @@ impl Broker {
                     self.follow_backlog(id);
                 }
             }
-            State::Leased(_) | State::Delayed { .. } => {}
+            State::Delayed { .. } => {}
         }
     }
 
@@ -227,11 +226,12 @@ impl Broker {
                 queue.backlog.remove(&position);
                 self.follow_backlog(id);
             }
-            State::Leased(Lease {
-                holder: Holder::Consumer { session, consumer },
-                ..
-            }) => self.let_go(session, consumer, id, position),
-            State::Ready | State::Delayed { .. } | State::Leased(_) | State::Dead { .. } => {}
+            State::Leased(_) => {
+                if let Some((session, consumer)) = record.consumer() {
+                    self.let_go(session, consumer, id, position);
+                }
+            }
+            State::Ready | State::Delayed { .. } | State::Dead { .. } => {}
         }
     }
 

@@ -13,7 +13,7 @@ use crate::event::{Change, Event};
 use crate::ids::{QueueId, QueueName};
 use crate::limits::PENDING_DELETES_PER_ENTRY_MAX;
 use crate::outcome::RemovalReason;
-use crate::queue::{Holder, Lease, Pages, Record, State, Tally};
+use crate::queue::{Pages, Record, State, Tally};
 
 /// The pending deletes, oldest first. Each has at least one record.
 #[derive(Clone, Debug, Default)]
@@ -97,11 +97,7 @@ impl Broker {
             queue.isolated.remove(&position);
             self.dirty_queues.insert(id);
         }
-        if let State::Leased(Lease {
-            holder: Holder::Consumer { session, consumer },
-            ..
-        }) = record.state
-        {
+        if let Some((session, consumer)) = record.consumer() {
             self.let_go(session, consumer, id, position);
         }
     }

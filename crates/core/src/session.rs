@@ -16,7 +16,7 @@ use crate::outcome::{Outcome, Rejection, Reply};
 use crate::poison::Trial;
 use crate::positions::Positions;
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Recipient, Record, State, Turn, invalid};
+use crate::queue::{Recipient, Record, Turn, invalid};
 use crate::shared_credit::SharedCredit;
 
 /// All sessions.
@@ -131,13 +131,7 @@ impl Sessions {
 
     /// The consumer that holds a message of a queue, if one does and is still there.
     pub(crate) fn holder(&mut self, queue: QueueId, record: &Record) -> Option<&mut Consumer> {
-        let State::Leased(Lease {
-            holder: Holder::Consumer { session, consumer },
-            ..
-        }) = record.state
-        else {
-            return None;
-        };
+        let (session, consumer) = record.consumer()?;
         let consumer = self.by_id.get_mut(&session)?.consumers.get_mut(&consumer);
         consumer.filter(|consumer| consumer.queue == queue)
     }
@@ -551,12 +545,8 @@ impl Broker {
             .filter_map(|((consumer, queue), position)| {
                 let queue = &self.queues[&queue];
                 let record = queue.records.get(position)?;
-                match record.state {
-                    State::Leased(lease) if lease.until > self.now => {
-                        Some((consumer, queue.leased(position, record, lease)))
-                    }
-                    _ => None,
-                }
+                let lease = record.lease().filter(|lease| lease.until > self.now)?;
+                Some((consumer, queue.leased(position, record, lease)))
             })
             .collect();
         outstanding.sort_by_key(|(_, leased)| leased.token.grant);

@@ -58,8 +58,8 @@ impl Broker {
     pub(crate) fn current(&self, token: Token) -> Result<(QueueId, u64), Rejection> {
         let queue = self.queues.get(&token.queue).ok_or(Rejection::StaleLease)?;
         let record = queue.records.get(token.position).ok_or(Rejection::StaleLease)?;
-        match record.state {
-            State::Leased(lease)
+        match record.lease() {
+            Some(lease)
                 if (lease.grant == token.grant
                     && record.attempt() == token.attempt
                     && lease.until > self.now)

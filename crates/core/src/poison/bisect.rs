@@ -84,9 +84,7 @@ impl Broker {
     fn at_break(&self, queue: QueueId, position: u64) -> Held {
         let attempts_max = self.held(queue).head.settings.deliveries_max;
         let record = self.record(queue, position);
-        let State::Leased(lease) = record.state else {
-            unreachable!("a consumer holds only leased messages");
-        };
+        let lease = record.lease().expect("a consumer holds only leased messages");
         Held {
             position,
             grant: lease.grant,

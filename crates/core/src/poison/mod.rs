@@ -25,7 +25,7 @@ use crate::broker::Broker;
 use crate::deadlines::Due;
 use crate::ids::{ConsumerId, QueueId, SessionId, Timestamp};
 use crate::limits::ISOLATION;
-use crate::queue::{Queue, Recipient, Record, State};
+use crate::queue::{Queue, Recipient, Record};
 
 /// A span of [`ISOLATION`]. Persisted in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -201,10 +201,8 @@ impl Trial {
     /// True while the consumer holds one of the trial's suspects, unless the next message is of the same subset.
     fn excludes_suspects(self, queue: &Queue, session: SessionId, consumer: ConsumerId) -> bool {
         let next_subset = || Some(queue.records.get(queue.next_ready()?)?.suspect()?.subset?.id);
-        let is_its_suspect = |record: &Record| {
-            record.suspect().is_some()
-                && matches!(record.state, State::Leased(lease) if lease.is_held_by(session, consumer))
-        };
+        let is_its_suspect =
+            |record: &Record| record.suspect().is_some() && record.consumer() == Some((session, consumer));
         let mut leased = queue.order.leased.range(self.grants.0..=self.grants.1);
         self.deadline().is_some()
             && (self.subset.is_none() || self.subset != next_subset())

@@ -99,7 +99,7 @@ impl Order {
             State::Delayed { until } => {
                 self.delayed.insert((until, position));
             }
-            State::Leased(lease) => {
+            State::Leased(ref lease) => {
                 self.leased.insert(lease.grant, position);
             }
             State::Ready | State::Dead { .. } => {}
@@ -120,7 +120,7 @@ impl Order {
             State::Delayed { until } => {
                 self.delayed.remove(&(until, position));
             }
-            State::Leased(lease) => {
+            State::Leased(ref lease) => {
                 self.leased.remove(&lease.grant);
             }
             State::Ready | State::Dead { .. } => {}

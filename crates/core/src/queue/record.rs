@@ -1,4 +1,4 @@
-//! The in-memory record of one message: about ninety bytes, without its content.
+//! The in-memory record of one message: about seventy bytes, without its content.
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ pub(crate) enum State {
     Delayed {
         until: Timestamp,
     },
-    Leased(Lease),
+    /// Boxed, because most messages of a deep queue are not leased.
+    Leased(Box<Lease>),
     /// In the queue's dead set.
     Dead {
         reason: DeadReason,
@@ -113,19 +114,13 @@ pub(crate) struct Extra {
     pub(crate) suspect: Option<Box<Suspect>>,
 }
 
-impl Lease {
-    pub(crate) fn is_held_by(&self, session: SessionId, consumer: ConsumerId) -> bool {
-        self.holder == Holder::Consumer { session, consumer }
-    }
-}
-
 impl Record {
     /// The message's deadline, if it has one. The broker's deadlines then contain the record exactly once.
     pub(crate) fn due(&self) -> Option<Timestamp> {
         let due = match self.state {
             State::Ready => self.expires_at,
             State::Delayed { until } => until.min(self.expires_at),
-            State::Leased(lease) => lease.until,
+            State::Leased(ref lease) => lease.until,
             State::Dead { .. } => Timestamp::NEVER,
         };
         (due != Timestamp::NEVER).then_some(due)
@@ -141,11 +136,24 @@ impl Record {
         u32::from(self.failures) + 1
     }
 
+    /// Its current lease.
+    pub(crate) fn lease(&self) -> Option<Lease> {
+        match &self.state {
+            State::Leased(lease) => Some(**lease),
+            _ => None,
+        }
+    }
+
     /// The number of its current lease.
     pub(crate) fn grant(&self) -> Option<u64> {
-        match self.state {
-            State::Leased(lease) => Some(lease.grant),
-            _ => None,
+        Some(self.lease()?.grant)
+    }
+
+    /// The consumer that holds it.
+    pub(crate) fn consumer(&self) -> Option<(SessionId, ConsumerId)> {
+        match self.lease()?.holder {
+            Holder::Consumer { session, consumer } => Some((session, consumer)),
+            Holder::Puller => None,
         }
     }
 
@@ -251,6 +259,6 @@ mod tests {
     /// Ten million of them have to fit into memory.
     #[test]
     fn a_record_is_small() {
-        assert!(size_of::<Record>() <= 96, "{} bytes", size_of::<Record>());
+        assert!(size_of::<Record>() <= 72, "{} bytes", size_of::<Record>());
     }
 }

@@ -27,9 +27,8 @@ pub(super) fn forget_part(record: &mut Record) {
 /// The highest grant among the current leases, which a mutant uses as the grant counter.
 pub(super) fn highest_live_grant(broker: &Broker) -> u64 {
     let records = broker.queues.values().flat_map(|queue| queue.records.iter());
-    let grants = records.filter_map(|(_, record)| match record.state {
-        State::Leased(lease) => Some(lease.grant),
-        _ => None,
-    });
-    grants.max().unwrap_or(0)
+    records
+        .filter_map(|(_, record)| record.grant())
+        .max()
+        .unwrap_or(0)
 }

@@ -24,7 +24,7 @@ use crate::outcome::Rejection;
 use crate::pending_deletes::PendingDelete;
 use crate::poison::{Period, Trial};
 use crate::quantum::Quantum;
-use crate::queue::{Holder, Lease, Page, Pages, Queue, Recipient, Record, State, Turn};
+use crate::queue::{Page, Pages, Queue, Recipient, Record, Turn};
 use crate::requests::{Client, Requests};
 use crate::session::{Consumer, Session};
 use crate::shared_credit::SharedCredit;
@@ -399,10 +399,7 @@ fn check_references(broker: &Broker) -> Result<(), RestoreError> {
             if !queue.groups.knows(record.group) {
                 return dangling(format!("group {} of message {position}", record.group));
             }
-            let State::Leased(Lease { holder, .. }) = record.state else {
-                continue;
-            };
-            let Holder::Consumer { session, .. } = holder else {
+            let Some((session, _)) = record.consumer() else {
                 continue;
             };
             if !broker.sessions.by_id.contains_key(&session) {
