@@ -1,6 +1,7 @@
-//! Chunks: the encoding of log entries as values of at most 16 KiB.
+//! Chunks: the encoding of log entries as values.
 //!
-//! A *run* holds consecutive whole entries. An entry that is too long for a run is split into *parts*, one chunk each.
+//! A *run* holds consecutive whole entries, in at most 16 KiB. An entry that is too long for a run is split into *parts*
+//! of that size. A chunk has one part, or several that follow each other if the engine takes longer values.
 //! A chunk's key is the index of its first entry and its part number (0 for a run), both big endian, so that byte order
 //! is log order:
 //!
@@ -8,11 +9,11 @@
 //! key    u64 BE index, u16 BE part
 //! value  u8 format, u32 LE crc32 of key and rest, rest
 //!   format 1, run   rest = (u32 LE length, bytes) for each entry
-//!   format 2, part  rest = u32 LE length of the whole entry, bytes of this part
+//!   format 2, part  rest = u32 LE length of the whole entry, bytes of its parts
 //! ```
 //!
 //! The checksum covers the key, so a misplaced chunk is detected like a corrupt one. Format numbers are never reused: a
-//! new layout takes the next number.
+//! new layout takes the next number. Formats 3 and 4 are [references](crate::engine::indirect) to chunks.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_mutants::mutant;
@@ -47,9 +48,14 @@ impl ChunkKey {
         ChunkKey { index, part }
     }
 
-    /// Whether no part follows this one in an entry of `entry_len` bytes.
-    pub(crate) fn is_last_part_of(self, entry_len: usize) -> bool {
-        (usize::from(self.part) + 1) * PART_BYTES >= entry_len
+    /// The offset of this part in its entry.
+    pub(crate) fn offset(self) -> usize {
+        usize::from(self.part) * PART_BYTES
+    }
+
+    /// The key of the part at this offset of an entry.
+    pub(crate) fn at(index: u64, offset: usize) -> Self {
+        Self::new(index, u16::try_from(offset / PART_BYTES).unwrap_or(u16::MAX))
     }
 
     pub(crate) fn encode(self) -> [u8; Self::LEN] {
@@ -76,7 +82,7 @@ impl ChunkKey {
 pub(crate) enum Chunk {
     /// The entries of a run, starting at the key's index.
     Run(Vec<Bytes>),
-    /// One part of the entry at the key's index.
+    /// Parts of the entry at the key's index, from the key's part on.
     Part { entry_len: usize, bytes: Bytes },
 }
 
@@ -111,8 +117,8 @@ impl Chunk {
             FORMAT_PART => {
                 let mut bytes = rest;
                 let entry_len = take_len(&mut bytes).ok_or_else(|| damaged("cut short"))?;
-                let from = usize::from(key.part) * PART_BYTES;
-                if entry_len <= from || bytes.len() != (entry_len - from).min(PART_BYTES) {
+                let end = key.offset() + bytes.len();
+                if bytes.is_empty() || end > entry_len || end < entry_len && !end.is_multiple_of(PART_BYTES) {
                     return Err(damaged("a part of the wrong length"));
                 }
                 Ok(Chunk::Part { entry_len, bytes })
@@ -154,11 +160,17 @@ impl Packer {
     }
 
     /// Adds the next entry. Its index follows the one before, unless [`Packer::finish`] came between.
-    pub(crate) fn push(&mut self, record: &Record, put: Put<'_>) -> Result<(), StorageError> {
+    /// `chunk_bytes_max` gives the longest chunk for the parts from an offset on.
+    pub(crate) fn push(
+        &mut self,
+        record: &Record,
+        chunk_bytes_max: &dyn Fn(usize) -> usize,
+        put: Put<'_>,
+    ) -> Result<(), StorageError> {
         let len = record.bytes.len();
         if len > RUN_ENTRY_MAX {
             self.finish(put)?;
-            return put_parts(record, put);
+            return put_parts(record, chunk_bytes_max, put);
         }
         if !self.run.is_empty() && self.run.len() + LEN + len > VALUE_LEN_MAX {
             self.finish(put)?;
@@ -185,14 +197,19 @@ impl Packer {
     }
 }
 
-fn put_parts(record: &Record, put: Put<'_>) -> Result<(), StorageError> {
-    let mut value = BytesMut::with_capacity(VALUE_LEN_MAX);
-    for (part, bytes) in record.bytes.chunks(PART_BYTES).enumerate() {
-        let key = ChunkKey::new(
-            record.index,
-            u16::try_from(part).expect("the length was checked on append"),
-        );
+fn put_parts(
+    record: &Record,
+    chunk_bytes_max: &dyn Fn(usize) -> usize,
+    put: Put<'_>,
+) -> Result<(), StorageError> {
+    let (mut value, mut offset) = (BytesMut::new(), 0);
+    while offset < record.bytes.len() {
+        let key = ChunkKey::at(record.index, offset);
+        let parts = (chunk_bytes_max(offset) / VALUE_LEN_MAX).max(1);
+        let bytes = &record.bytes[offset..record.bytes.len().min(offset + parts * PART_BYTES)];
+        offset += bytes.len();
         value.clear();
+        value.reserve(HEAD + LEN + bytes.len());
         value.put_u8(FORMAT_PART);
         value.put_u32_le(0);
         value.put_u32_le(record.bytes.len() as u32);
@@ -216,6 +233,10 @@ mod tests {
     use super::*;
 
     fn pack(records: &[Record]) -> Vec<(ChunkKey, Bytes)> {
+        pack_within(VALUE_LEN_MAX, records)
+    }
+
+    fn pack_within(bytes_max: usize, records: &[Record]) -> Vec<(ChunkKey, Bytes)> {
         let mut chunks = Vec::new();
         let mut put = |key, value: &[u8]| {
             chunks.push((key, Bytes::copy_from_slice(value)));
@@ -223,7 +244,7 @@ mod tests {
         };
         let mut packer = Packer::new();
         for record in records {
-            packer.push(record, &mut put).unwrap();
+            packer.push(record, &|_| bytes_max, &mut put).unwrap();
         }
         packer.finish(&mut put).unwrap();
         chunks
@@ -302,6 +323,7 @@ mod tests {
         #[test]
         fn what_is_packed_comes_out(
             first in 0_u64..1 << 40,
+            parts in 1_usize..4,
             lens in prop::collection::vec(
                 prop_oneof![0_usize..100, 0_usize..20_000, RUN_ENTRY_MAX - 2..RUN_ENTRY_MAX + 3, 40_000_usize..70_000],
                 0..40,
@@ -311,8 +333,8 @@ mod tests {
                 .zip(&lens)
                 .map(|(index, len)| Record { index, bytes: vec![index as u8; *len].into() })
                 .collect();
-            let chunks = pack(&records);
-            prop_assert!(chunks.iter().all(|(_, value)| value.len() <= VALUE_LEN_MAX));
+            let chunks = pack_within(parts * VALUE_LEN_MAX, &records);
+            prop_assert!(chunks.iter().all(|(_, value)| value.len() <= parts * VALUE_LEN_MAX));
             prop_assert!(chunks.windows(2).all(|pair| pair[0].0 < pair[1].0));
             prop_assert_eq!(unpack(&chunks), records);
         }

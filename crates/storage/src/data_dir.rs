@@ -2,7 +2,7 @@
 //!
 //! These checks open no database, and no data is changed until they pass.
 //!
-//! `IDENTITY` is written once, as the last step of creating a directory. Every future format keeps its first line and
+//! `IDENTITY` is written as the last step of creating a directory, or of raising its format. Every future format keeps its first line and
 //! its last line, which is the checksum of all lines before it:
 //!
 //! ```text
@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Format 5 has no `engine` line and means the segments engine. Directories of that engine are also created in format
-//! 5, so that a release that reads only format 5 can open them.
+//! 5, so that a release that reads only format 5 can open them. Format 7 differs from 6 in that its log may hold
+//! [references](crate::engine::indirect).
 
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
@@ -26,7 +27,9 @@ use crate::error::{OpenError, StorageError};
 use crate::{LogEngine, files};
 
 /// The newest format that this program reads.
-const FORMAT: u32 = 6;
+pub(crate) const FORMAT: u32 = 7;
+/// The first format with a log in sled.
+const FORMAT_SLED: u32 = 6;
 /// The oldest format that this program reads. No release wrote earlier ones: formats 1 to 3 store the log or contents
 /// differently, and a log of format 4 was applied under other rules.
 const FORMAT_SEGMENTS: u32 = 5;
@@ -48,6 +51,8 @@ pub(crate) struct Paths {
     /// The two names that a rewrite of the log uses: see `sled_log`.
     pub(crate) log_new: PathBuf,
     pub(crate) log_old: PathBuf,
+    /// The large bodies of a log in sled.
+    pub(crate) bodies: PathBuf,
     pub(crate) contents: PathBuf,
     pub(crate) contents_flush_marker: PathBuf,
     pub(crate) images: PathBuf,
@@ -66,6 +71,7 @@ impl Paths {
             log: data.join("log"),
             log_new: data.join("log.new"),
             log_old: data.join("log.old"),
+            bodies: data.join("bodies"),
             contents: data.join("contents"),
             contents_flush_marker: dir.join("progress-contents"),
             images: data.join("snap"),
@@ -80,8 +86,8 @@ impl Paths {
 pub(crate) enum Found {
     /// Empty, or left by an interrupted creation.
     Nothing,
-    /// A complete data directory, with its node id and engine.
-    Node(u64, LogEngine),
+    /// A complete data directory, with its node id, engine and format.
+    Node(u64, LogEngine, u32),
 }
 
 /// An exclusive lock on the data directory, held until it is dropped. The kernel releases it when the process dies.
@@ -98,8 +104,8 @@ impl DirLock {
         refuse_foreign(paths)?;
         let dir_lock = DirLock { _lock: lock(paths)? };
         if paths.identity.exists() {
-            let (node, engine) = read_identity(&paths.identity)?;
-            return Ok((dir_lock, Found::Node(node, engine)));
+            let (node, engine, format) = read_identity(&paths.identity)?;
+            return Ok((dir_lock, Found::Node(node, engine, format)));
         }
         if paths.data.exists() && !paths.creating.exists() {
             return Err(OpenError::damaged(&paths.identity, "it is missing"));
@@ -158,7 +164,7 @@ fn identity_text(format: u32, node: u64, engine: Option<&str>) -> String {
     format!("{body}check {check:08x}\n")
 }
 
-fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
+fn read_identity(path: &Path) -> Result<(u64, LogEngine, u32), OpenError> {
     let bytes = fs::read(path).map_err(StorageError::io(format!("read {}", path.display())))?;
     let damaged = |what| OpenError::damaged(path, what);
     let text = String::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
@@ -173,7 +179,7 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
     let format = format
         .strip_prefix("format ")
         .and_then(|number| number.parse().ok());
-    let engine = match format {
+    let (engine, format) = match format {
         Some(found) if found > FORMAT => {
             return Err(OpenError::NewerFormat {
                 file: path.to_owned(),
@@ -181,11 +187,11 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
                 known: FORMAT,
             });
         }
-        Some(FORMAT) => others
+        Some(found @ FORMAT_SLED..) => others
             .get(1)
-            .and_then(|line| LogEngine::from_name(line.strip_prefix("engine ")?))
+            .and_then(|line| Some((LogEngine::from_name(line.strip_prefix("engine ")?)?, found)))
             .ok_or_else(|| damaged("its engine line is invalid"))?,
-        Some(FORMAT_SEGMENTS) => LogEngine::Segments,
+        Some(FORMAT_SEGMENTS) => (LogEngine::Segments, FORMAT_SEGMENTS),
         Some(found) if found > 0 => {
             return Err(OpenError::OlderFormat {
                 file: path.to_owned(),
@@ -197,7 +203,7 @@ fn read_identity(path: &Path) -> Result<(u64, LogEngine), OpenError> {
     };
     let node = others.first().and_then(|line| line.strip_prefix("node "));
     node.and_then(|node| u64::from_str_radix(node, 16).ok())
-        .map(|node| (node, engine))
+        .map(|node| (node, engine, format))
         .ok_or_else(|| damaged("its node line is invalid"))
 }
 
@@ -214,22 +220,24 @@ mod tests {
     }
 
     #[test]
-    fn segments_are_format_5_and_sled_is_format_6() {
+    fn segments_are_format_5_and_sled_is_format_7() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("IDENTITY");
-        for (engine, lines) in [
+        for (engine, lines, format) in [
             (
                 LogEngine::Segments,
                 "format 5\nnode 000000000000004d\ncheck 993dc3cd",
+                5,
             ),
             (
                 LogEngine::Sled,
-                "format 6\nnode 000000000000004d\nengine sled\ncheck 187f150c",
+                "format 7\nnode 000000000000004d\nengine sled\ncheck 8d0fc199",
+                7,
             ),
         ] {
             write_identity(&path, 77, engine).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), format!("{TITLE}\n{lines}\n"));
-            assert_eq!(read_identity(&path).unwrap(), (77, engine));
+            assert_eq!(read_identity(&path).unwrap(), (77, engine, format));
         }
     }
 
@@ -238,7 +246,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("IDENTITY");
         write_identity(&path, 77, LogEngine::Sled).unwrap();
-        assert_eq!(read_identity(&path).unwrap(), (77, LogEngine::Sled));
+        assert_eq!(read_identity(&path).unwrap(), (77, LogEngine::Sled, FORMAT));
         let text = fs::read(&path).unwrap();
         for bit in 0..text.len() * 8 {
             let mut damaged = text.clone();
@@ -251,12 +259,12 @@ mod tests {
         }
         fs::write(&path, &text[..text.len() / 2]).unwrap();
         assert!(matches!(read_identity(&path), Err(OpenError::Damaged { .. })));
-        fs::write(&path, identity_text(7, 77, None)).unwrap();
+        fs::write(&path, identity_text(8, 77, None)).unwrap();
         assert!(matches!(
             read_identity(&path),
             Err(OpenError::NewerFormat {
-                found: 7,
-                known: 6,
+                found: 8,
+                known: 7,
                 ..
             })
         ));

@@ -8,9 +8,9 @@
 //!    spaces. No write survives without all writes before it.
 //! 3. A write is visible to every reader when it returns.
 //!
-//! There are three engines. [`disk`] is sled; it holds snapshot images and, by default, the log. [`segments`] holds the
+//! There are three engines. [`sled`] holds snapshot images and, by default, the log. [`segments`] holds the
 //! volumes of contents and, optionally, the log. `memory` is a model for tests and simulations that can crash at any
-//! write. All pass the tests in `suite`.
+//! write. All pass the tests in `suite`. [`indirect`] is a layer over sled for the log.
 
 use std::path::Path;
 
@@ -18,6 +18,7 @@ use bytes::Bytes;
 
 use crate::error::StorageError;
 
+pub(crate) mod indirect;
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) mod memory;
 pub(crate) mod segments;
@@ -28,6 +29,8 @@ mod suite;
 /// Maximum length of a value, in bytes. sled moves pages larger than a quarter of a segment into separate files that it
 /// never syncs. A leaf has at most 20 items, and 20 values of this size stay below a quarter of a 2 MiB segment.
 pub(crate) const VALUE_LEN_MAX: usize = 16 * 1024;
+/// The same for the [slots](indirect), where at most 7 of a leaf's 20 items have a value.
+pub(crate) const SLOT_LEN_MAX: usize = 3 * VALUE_LEN_MAX;
 
 /// One ordered map of an engine, identified by its index in the list of names given at open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,8 +62,12 @@ pub(crate) struct ValuePlace {
 
 /// A set of ordered, crash-safe maps. The module documentation states its three guarantees.
 pub(crate) trait Engine: Send + Sync + 'static {
-    /// Writes one value of at most [`VALUE_LEN_MAX`] bytes.
+    /// Writes one value of at most [`VALUE_LEN_MAX`] bytes, or [more](Self::chunk_bytes_max) in the log's space.
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError>;
+    /// The longest value that the log's space takes. `is_large_bodies`: the value holds nothing else.
+    fn chunk_bytes_max(&self, _is_large_bodies: bool) -> usize {
+        VALUE_LEN_MAX
+    }
     /// Writes values in ascending key order, more cheaply than one by one. After a crash, any new key may be present
     /// with an empty value, regardless of which other keys survived.
     fn put_all(&self, space: Space, pairs: &[Pair]) -> Result<(), StorageError> {

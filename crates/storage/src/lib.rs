@@ -12,7 +12,7 @@
 //!
 //! | | sled | segments |
 //! |---|---|---|
-//! | format of the directory | 6 | 5 |
+//! | format of the directory | 7, or 6 until [`Store::raise_format`] | 5 |
 //! | space of purged entries | reused; freed at the next open | freed file by file |
 //! | contents that outlive their entry | copied to a volume | stay in their file, if most of it is live |
 //!
@@ -37,6 +37,7 @@
 //! progress-contents flush marker of the contents
 //! data/log/         Raft log and meta, in sled or in segments          (see engine, meta, chunk)
 //! data/log.new/     only while a log in sled is rewritten; log.old too (see sled_log)
+//! data/bodies/      large bodies of a log in sled                      (see engine::indirect)
 //! data/contents/N/  one segment per volume of message contents         (see contents)
 //! data/contents/VOLUMES  the list of volumes
 //! data/snap/N/      one database per image                             (see snapshots)

@@ -13,6 +13,7 @@ mod tests;
 mod writer;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
@@ -38,6 +39,9 @@ use crate::failure::Failure;
 use crate::flush_marker::FlushMarker;
 use crate::hook;
 use crate::meta::MetaKey;
+
+/// Bytes of cached entries while memory is short: enough for a follower and a consumer that keep up.
+const TAIL_BYTES_WHEN_SHORT: u64 = 4 << 20;
 
 /// One log entry. Its bytes are opaque to this crate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,6 +97,8 @@ struct Shared {
     wake: Condvar,
     failure: Arc<Failure>,
     options: Options,
+    /// The limit of the cached entries: that of the options, or less while memory is short.
+    tail_bytes: AtomicU64,
     /// Held as long as anything may still write.
     _dir_lock: Option<Arc<DirLock>>,
 }
@@ -114,6 +120,7 @@ impl Log {
             state: Mutex::new(State::new(recovered)),
             wake: Condvar::new(),
             failure,
+            tail_bytes: AtomicU64::new(options.tail_bytes),
             options,
             _dir_lock: dir_lock,
         });
@@ -324,6 +331,23 @@ impl Log {
     /// Bytes of the entries in memory.
     pub fn cached_bytes(&self) -> u64 {
         self.inner.shared.state.lock().tail.bytes()
+    }
+
+    /// The most bytes of flushed entries that are cached now.
+    pub fn cached_bytes_max(&self) -> u64 {
+        self.inner.shared.tail_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Lowers the limit of the cache while memory is short, or restores it.
+    pub fn shrink_cache(&self, is_short: bool) {
+        let shared = &self.inner.shared;
+        let bytes = shared
+            .options
+            .tail_bytes
+            .min(if is_short { TAIL_BYTES_WHEN_SHORT } else { u64::MAX });
+        if shared.tail_bytes.swap(bytes, Ordering::Relaxed) > bytes {
+            shared.state.lock().flushed(0, bytes);
+        }
     }
 
     /// Bytes of the live entries from `index` on: an estimate, up to one entry and 64 KiB too high.

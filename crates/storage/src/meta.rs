@@ -18,11 +18,13 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::engine::{Engine, Space, VALUE_LEN_MAX};
 use crate::error::StorageError;
 
-/// The spaces of the log database, [`META`] and [`LOG`]. sled has the names on disk: never change one.
-pub(crate) const SPACE_NAMES: [&str; 2] = ["meta", "log"];
-pub(crate) const SPACES: usize = SPACE_NAMES.len();
+/// The spaces of the log database in sled, which has the names on disk: never change one.
+pub(crate) const SPACE_NAMES: [&str; 3] = ["meta", "log", "slots"];
+/// The other engines have no [`SLOTS`].
+pub(crate) const SPACES: usize = 2;
 pub(crate) const META: Space = Space(0);
 pub(crate) const LOG: Space = Space(1);
+pub(crate) const SLOTS: Space = Space(2);
 
 const FORMAT: u8 = 1;
 const HEAD: usize = 1 + 4;

@@ -10,6 +10,7 @@ use crate::backend::{Backend, Files};
 use crate::contents::OpenVolumes;
 use crate::data_dir::{self, DirLock, Found, Paths};
 use crate::engine::Engine;
+use crate::engine::indirect::Indirect;
 use crate::engine::segments::{self, RecoveryMode, Segments};
 use crate::engine::sled;
 use crate::error::{OpenError, StorageError};
@@ -26,6 +27,8 @@ pub(crate) struct Opened {
     pub(crate) identity: Identity,
     pub(crate) log_engine: LogEngine,
     pub(crate) log: Arc<dyn Engine>,
+    /// The same, if it is in sled.
+    pub(crate) sled_log: Option<Arc<Indirect>>,
     pub(crate) recovered: Recovered,
     pub(crate) flush_marker: Box<dyn FlushMarker>,
     /// How the log's writer is driven.
@@ -46,15 +49,25 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     let backend: Arc<dyn Backend> = Arc::new(Files);
     let (dir_lock, found) = DirLock::open(&paths)?;
     let wanted = options.log_engine.unwrap_or_default();
-    let (node, log_engine, created) = match found {
-        Found::Node(node, engine) => (node, engine, false),
-        Found::Nothing => (create(&paths, &backend, wanted, options)?, wanted, true),
+    let created = found == Found::Nothing;
+    let (node, log_engine, format) = match found {
+        Found::Node(node, engine, format) => (node, engine, format),
+        Found::Nothing => (
+            create(&paths, &backend, wanted, options)?,
+            wanted,
+            data_dir::FORMAT,
+        ),
     };
 
     let (reached, contents_reached) = look_around(&paths, &*backend)?;
     let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
     // As late as possible, because sled writes to a database while it opens it.
-    let mut log = open_log(&paths, log_engine, options)?;
+    let open_sled = || sled_log::open(&paths, format == data_dir::FORMAT, options).map(Arc::new);
+    let mut sled_log = (log_engine == LogEngine::Sled).then(open_sled).transpose()?;
+    let mut log: Arc<dyn Engine> = match &sled_log {
+        Some(log) => log.clone(),
+        None => Arc::new(open_segments(&paths, options)?),
+    };
     let (recovered, recovered_meta, image) = check_log(&paths, &*log, node, reached, options)?;
     if let Some(image) = &image {
         sled::inspect(&snapshots::path_of(&paths.images, image))?;
@@ -68,8 +81,11 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     clean_up(&paths)?;
     contents.clean_up()?;
     let identity = begin_run(&*log, &recovered, &recovered_meta, created)?;
-    if log_engine == LogEngine::Sled {
-        log = sled_log::shrink(log, &paths, &recovered, options)?;
+    if let Some(sled) = sled_log {
+        drop(log);
+        let sled = sled_log::shrink(sled, &paths, &recovered, options)?;
+        sled.remove_orphans()?;
+        (log, sled_log) = (sled.clone(), Some(sled));
     }
     report_engine(dir, log_engine, options.log_engine);
     let flush_marker = Box::new(MarkerFile::open(&paths.flush_marker, recovered.sequence)?);
@@ -80,6 +96,7 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
         identity,
         log_engine,
         log,
+        sled_log,
         recovered,
         flush_marker,
         pace: Pace::Thread,
@@ -90,19 +107,16 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     })
 }
 
-fn open_log(paths: &Paths, engine: LogEngine, options: &Options) -> Result<Arc<dyn Engine>, OpenError> {
-    Ok(match engine {
-        LogEngine::Sled => Arc::new(sled_log::open(paths)?),
-        LogEngine::Segments if !paths.log.is_dir() => {
-            return Err(OpenError::damaged(&paths.log, "it is missing"));
-        }
-        LogEngine::Segments => Arc::new(Segments::open(
-            &paths.log,
-            meta::SPACES,
-            options.log_segment_bytes,
-            RecoveryMode::Disk,
-        )?),
-    })
+fn open_segments(paths: &Paths, options: &Options) -> Result<Segments, OpenError> {
+    if !paths.log.is_dir() {
+        return Err(OpenError::damaged(&paths.log, "it is missing"));
+    }
+    Segments::open(
+        &paths.log,
+        meta::SPACES,
+        options.log_segment_bytes,
+        RecoveryMode::Disk,
+    )
 }
 
 /// Logs the engine in use, and warns if the settings name the other.
@@ -206,7 +220,7 @@ fn create(
     files::create_dir(&paths.images)?;
     files::create_dir(&paths.contents)?;
     match engine {
-        LogEngine::Sled => create_log(&sled_log::create(&paths.log)?, node)?,
+        LogEngine::Sled => create_log(&sled_log::create(paths, options)?, node)?,
         LogEngine::Segments => {
             let log = Segments::create(&paths.log, meta::SPACES, options.log_segment_bytes)?;
             create_log(&log, node)?;

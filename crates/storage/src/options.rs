@@ -49,7 +49,7 @@ pub struct Options {
     /// Bytes of flushed log entries cached in memory, so that followers and the state machine need no disk reads.
     /// Unflushed entries are kept even beyond this limit. Default 32 MiB.
     pub tail_bytes: u64,
-    /// Approximate size in bytes of a log file of the segments engine. Files are freed or reused whole, so smaller ones
+    /// Approximate size in bytes of a log file of the segments engine, or of large bodies. Files are freed or reused whole, so smaller ones
     /// free space sooner. Default 16 MiB.
     pub log_segment_bytes: u64,
     /// A log in sled is rewritten at open if its file is more than this many bytes larger than twice its live entries.
@@ -62,7 +62,8 @@ pub struct Options {
     /// take less memory while open. Default 16 MiB.
     pub contents_volume_bytes: u64,
     /// Finds the contents in a log entry. With it, the segments engine hard-links mostly live files instead of copying
-    /// their contents ([`Contents::keep`](crate::Contents::keep)). Default none.
+    /// their contents ([`Contents::keep`](crate::Contents::keep)), and sled stores large ones in files beside its own.
+    /// Default none.
     pub split: Option<Split>,
     /// Page cache of each open snapshot image. Default 4 MiB.
     pub snapshot_cache_bytes: u64,

@@ -404,6 +404,7 @@ impl Disk {
             // Like that engine, a simulated log gives its space back while it runs.
             log_engine: crate::LogEngine::Segments,
             log,
+            sled_log: None,
             recovered,
             pace: Pace::Steps(steps),
             image,

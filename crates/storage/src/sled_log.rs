@@ -1,4 +1,4 @@
-//! The log database in sled: opening it, and rewriting it to free disk space.
+//! The log database in sled: opening it, raising its format, and rewriting it to free disk space.
 //!
 //! sled reuses the space of purged entries but rarely shrinks its file, so the file stays at the log's peak size. If
 //! most of it is unused at startup, it is replaced by a copy of the live data:
@@ -16,13 +16,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::data_dir::Paths;
+use crate::data_dir::{self, Paths};
+use crate::engine::indirect::Indirect;
+use crate::engine::segments::{RecoveryMode, Segments};
 use crate::engine::sled::{self, SledEngine};
 use crate::engine::{Engine, Pair, Space};
 use crate::error::{OpenError, StorageError};
 use crate::log::{Recovered, chunk_of};
-use crate::meta::{self, LOG, META};
-use crate::{Options, files};
+use crate::meta::{self, LOG, META, SLOTS};
+use crate::{LogEngine, Options, files};
 
 /// sled's page cache. Recent entries are read from the log's own tail, so it is small.
 const CACHE_BYTES: u64 = 4 << 20;
@@ -34,19 +36,58 @@ const HEADROOM_BYTES: u64 = 16 << 20;
 const COPY_BATCH: usize = 256;
 
 /// Creates an empty log database.
-pub(crate) fn create(path: &Path) -> Result<SledEngine, OpenError> {
+pub(crate) fn create(paths: &Paths, options: &Options) -> Result<SledEngine, OpenError> {
+    create_bodies(paths, options)?;
+    open_database(&paths.log)
+}
+
+fn open_database(path: &Path) -> Result<SledEngine, OpenError> {
     SledEngine::open(path, &meta::SPACE_NAMES, CACHE_BYTES)
 }
 
+fn create_bodies(paths: &Paths, options: &Options) -> Result<Segments, StorageError> {
+    files::remove_dir(&paths.bodies)?;
+    Segments::create(&paths.bodies, 1, options.log_segment_bytes)
+}
+
 /// Opens the log database of an existing directory. What can be checked without sled is checked before anything
-/// changes.
-pub(crate) fn open(paths: &Paths) -> Result<SledEngine, OpenError> {
+/// changes. `has_references` is false for format 6.
+pub(crate) fn open(paths: &Paths, has_references: bool, options: &Options) -> Result<Indirect, OpenError> {
     let interrupted = !paths.log.exists() && paths.log_old.exists();
     sled::inspect(if interrupted { &paths.log_old } else { &paths.log })?;
+    if has_references && !paths.bodies.is_dir() {
+        return Err(OpenError::damaged(&paths.bodies, "it is missing"));
+    }
+    let open_bodies = || Segments::open(&paths.bodies, 1, options.log_segment_bytes, RecoveryMode::Disk);
+    let bodies = has_references.then(open_bodies).transpose()?;
     if interrupted {
         files::rename(&paths.log_old, &paths.log)?;
     }
-    SledEngine::open(&paths.log, &meta::SPACE_NAMES, CACHE_BYTES)
+    let log = Indirect::new(Arc::new(open_database(&paths.log)?));
+    if let Some(bodies) = bodies {
+        log.enable(Arc::new(bodies))
+            .map_err(|error| OpenError::damaged(&paths.log, error.to_string()))?;
+    }
+    Ok(log)
+}
+
+/// Raises a directory of format 6 to format 7 while it is in use.
+pub(crate) fn raise_format(
+    log: &Indirect,
+    paths: &Paths,
+    node: u64,
+    options: &Options,
+) -> Result<(), StorageError> {
+    if log.is_enabled() {
+        return Ok(());
+    }
+    let bodies = create_bodies(paths, options)?;
+    data_dir::write_identity(&paths.identity, node, LogEngine::Sled)?;
+    tracing::info!(
+        format = data_dir::FORMAT,
+        "raised the format of the data directory"
+    );
+    log.enable(Arc::new(bodies))
 }
 
 /// Removes what a rewrite left beside the log. Must precede the first write to the log.
@@ -61,18 +102,18 @@ pub(crate) fn clean_up(paths: &Paths) -> Result<(), StorageError> {
 /// Rewrites the database if most of its file is unused, and returns the one to go on with. That is `log` itself if the
 /// copy cannot be made. `log` must be flushed, and be the only handle.
 pub(crate) fn shrink(
-    log: Arc<dyn Engine>,
+    log: Arc<Indirect>,
     paths: &Paths,
     recovered: &Recovered,
     options: &Options,
-) -> Result<Arc<dyn Engine>, OpenError> {
+) -> Result<Arc<Indirect>, OpenError> {
     let (file_bytes, live_bytes) = (files::disk_bytes(&paths.log), recovered.live_bytes());
     if file_bytes <= (OVERHEAD * live_bytes).saturating_add(options.log_unused_bytes_max) {
         return Ok(log);
     }
     let copied = require_space(&paths.data, OVERHEAD * live_bytes + HEADROOM_BYTES)
         .map_err(OpenError::from)
-        .and_then(|()| copy(&*log, &paths.log_new, recovered));
+        .and_then(|()| copy(&log, &paths.log_new, recovered));
     if let Err(error) = copied {
         tracing::warn!(
             file_bytes,
@@ -82,10 +123,11 @@ pub(crate) fn shrink(
         files::remove_dir(&paths.log_new)?;
         return Ok(log);
     }
+    let has_references = log.is_enabled();
     drop(log);
     files::rename(&paths.log, &paths.log_old)?;
     files::rename(&paths.log_new, &paths.log)?;
-    let log = open(paths)?;
+    let log = open(paths, has_references, options)?;
     clean_up(paths)?;
     tracing::info!(
         bytes_before = file_bytes,
@@ -109,11 +151,12 @@ fn require_space(dir: &Path, needed: u64) -> Result<(), StorageError> {
 }
 
 /// Copies the metadata and the entries that are not purged into a new database, durably.
-fn copy(log: &dyn Engine, path: &Path, recovered: &Recovered) -> Result<(), OpenError> {
-    let new = create(path)?;
+fn copy(log: &Indirect, path: &Path, recovered: &Recovered) -> Result<(), OpenError> {
+    let new = open_database(path)?;
     let first = chunk_of(log, recovered.purged_index().map_or(0, |index| index + 1))?;
-    copy_space(log, &new, META, &[])?;
-    copy_space(log, &new, LOG, &first.encode())?;
+    copy_space(log.raw(), &new, META, &[])?;
+    copy_space(log.raw(), &new, LOG, &first.encode())?;
+    copy_space(log.raw(), &new, SLOTS, &log.first_slot_from(&first.encode())?)?;
     new.flush()?;
     Ok(new.check()?)
 }

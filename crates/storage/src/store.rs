@@ -1,7 +1,7 @@
 //! The store: a node's open data directory.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use crate::backend::Backend;
 use crate::contents::Contents;
 use crate::data_dir::Paths;
+use crate::engine::indirect::Indirect;
 use crate::error::{OpenError, StorageError};
 use crate::failure::Failure;
 use crate::files::{self, DiskSpace};
@@ -17,7 +18,7 @@ use crate::log::Log;
 use crate::meta::MetaKey;
 use crate::opening::Opened;
 use crate::snapshots::Snapshots;
-use crate::{LogEngine, Options, opening};
+use crate::{LogEngine, Options, opening, sled_log};
 
 /// The node's identity. It is stored with the data, so an empty directory is a new node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,11 +64,27 @@ pub struct Store {
 struct Inner {
     identity: Mutex<Identity>,
     log_engine: LogEngine,
+    /// Weak, so that the database closes before the directory is unlocked.
+    sled_log: Option<Weak<Indirect>>,
     paths: Paths,
     backend: Arc<dyn Backend>,
+    options: Options,
 }
 
 impl Store {
+    /// Whether [`open`](Self::open) would create a new node in this directory.
+    #[must_use]
+    pub fn is_new(dir: &Path) -> bool {
+        !Paths::new(dir).identity.exists()
+    }
+
+    /// The size of the file system that holds this directory, or will hold it. Blocks on the disk.
+    #[must_use]
+    pub fn disk_space_at(dir: &Path) -> Option<DiskSpace> {
+        let dir = std::path::absolute(dir).ok()?;
+        files::disk_space(dir.ancestors().find(|path| path.exists())?).ok()
+    }
+
     /// Opens the directory, or initializes an empty one as a new node. Blocks on the disk. The log engine recovers
     /// first: the segments engine reads all its files, and sled reads everything written since the last open, at worst
     /// its whole file, at about 1 to 2.5 seconds per gigabyte. Then every live log entry is read and checked. A log in
@@ -113,7 +130,7 @@ impl Store {
             opened.recovered,
             Some(opened.flush_marker),
             failure,
-            options,
+            options.clone(),
             opened.dir_lock,
             opened.pace,
         )?;
@@ -122,8 +139,10 @@ impl Store {
         let inner = Arc::new(Inner {
             identity: Mutex::new(opened.identity),
             log_engine: opened.log_engine,
+            sled_log: opened.sled_log.as_ref().map(Arc::downgrade),
             paths,
             backend: opened.backend,
+            options,
         });
         Ok(Store {
             log,
@@ -142,6 +161,16 @@ impl Store {
     /// The engine that the directory was created with.
     pub fn log_engine(&self) -> LogEngine {
         self.inner.log_engine
+    }
+
+    /// Raises the directory to the newest format of its engine, which older releases refuse. Blocks on the disk.
+    pub fn raise_format(&self) -> Result<(), StorageError> {
+        let Inner { paths, options, .. } = &*self.inner;
+        let identity = self.inner.identity.lock();
+        match self.inner.sled_log.as_ref().and_then(Weak::upgrade) {
+            Some(log) => sled_log::raise_format(&log, paths, identity.node_id, options),
+            None => Ok(()),
+        }
     }
 
     /// Durably sets the node's cluster id. Setting the same id again succeeds; a different id is refused. Blocks on the
@@ -174,17 +203,17 @@ impl Store {
     /// The disk usage of each part of the directory. Scans directories, so call it infrequently.
     pub fn disk_use(&self) -> Vec<DiskUse> {
         let paths = &self.inner.paths;
-        let part = |name, path: &Path, live_bytes| DiskUse {
+        let part = |name, dirs: &[&Path], live_bytes| DiskUse {
             name,
-            disk_bytes: self.inner.backend.bytes(path),
+            disk_bytes: dirs.iter().map(|dir| self.inner.backend.bytes(dir)).sum(),
             live_bytes,
         };
         let image = self.snapshots.current().map_or(0, |current| current.bytes);
         vec![
-            part("log", &paths.log, Some(self.log.log_bytes(0))),
-            part("contents", &paths.contents, Some(self.contents.live_bytes())),
-            part("snapshots", &paths.images, Some(image)),
-            part("journal", &paths.journal, None),
+            part("log", &[&paths.log, &paths.bodies], Some(self.log.log_bytes(0))),
+            part("contents", &[&paths.contents], Some(self.contents.live_bytes())),
+            part("snapshots", &[&paths.images], Some(image)),
+            part("journal", &[&paths.journal], None),
         ]
     }
 

@@ -96,7 +96,7 @@ fn foreign_directories() {
 
 fn a_newer_format(engine: LogEngine) {
     let dir = filled(engine);
-    let body = "quorate data directory\nformat 7\nnode 0000000000000001\nsomething new\n";
+    let body = "quorate data directory\nformat 8\nnode 0000000000000001\nsomething new\n";
     let text = format!("{body}check {:08x}\n", crc32fast::hash(body.as_bytes()));
     fs::write(dir.path().join("IDENTITY"), text).unwrap();
     let error = refused_untouched(dir.path(), "IDENTITY");
@@ -104,8 +104,8 @@ fn a_newer_format(engine: LogEngine) {
         matches!(
             error,
             OpenError::NewerFormat {
-                found: 7,
-                known: 6,
+                found: 8,
+                known: 7,
                 ..
             }
         ),

@@ -4,7 +4,7 @@
 //!
 //! - single writes and one blocking `flush`; never `flush_async` (deadlocks), `apply_batch` and
 //!   `transaction` (a lock over the whole process and extra syncs) or `clear`;
-//! - segments of 2 MiB and values of at most 16 KiB, so that no page is ever moved into a *blob file*:
+//! - segments of 2 MiB and leaves of at most 336 KiB, so that no page is ever moved into a *blob file*:
 //!   sled does not sync those, and a lost one makes the database unreadable;
 //! - no background flusher: a flush happens only when a caller waits for it;
 //! - `snap.*.generating`, left by a crash during open, is removed before opening, because sled mistakes it for a
@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Engine, Pair, Space, SpaceIter, VALUE_LEN_MAX};
+use super::{Engine, Pair, SLOT_LEN_MAX, Space, SpaceIter, VALUE_LEN_MAX};
 use crate::error::{OpenError, StorageError};
+use crate::meta::SLOTS;
 use crate::panics::caught;
 use crate::{files, hook};
 
@@ -30,6 +31,10 @@ const SEGMENT_BYTES: usize = 2 << 20;
 
 /// How long to wait for sled's own lock, which a handle being dropped elsewhere in this process may hold briefly.
 const LOCK_PATIENCE: Duration = Duration::from_secs(5);
+
+/// sled evicts from a shard of its cache only at every 64th access to that shard, so pages of long values would take up to
+/// 2 GiB. Each value is therefore looked up once more for every so many of its bytes.
+const BYTES_PER_ACCESS: usize = 4 << 10;
 
 /// One sled database.
 pub(crate) struct SledEngine {
@@ -157,13 +162,28 @@ impl SledEngine {
         &self.sled().spaces[space.0]
     }
 
-    fn walk<'a>(&'a self, mut next: impl FnMut() -> Option<sled::Result<Pair>> + 'a) -> SpaceIter<'a> {
+    /// See [`BYTES_PER_ACCESS`].
+    fn count_accesses(&self, space: Space, key: &[u8], value_len: usize) -> sled::Result<()> {
+        (0..value_len / BYTES_PER_ACCESS).try_for_each(|_| self.space(space).get(key).map(drop))
+    }
+
+    fn walk<'a>(
+        &'a self,
+        space: Space,
+        mut next: impl FnMut() -> Option<sled::Result<Pair>> + 'a,
+    ) -> SpaceIter<'a> {
         let mut ended = false;
         Box::new(std::iter::from_fn(move || {
             if ended {
                 return None;
             }
-            let item = self.call("read", || next().transpose());
+            let item = self.call("read", || {
+                let item = next().transpose()?;
+                if let Some((key, value)) = &item {
+                    self.count_accesses(space, key, value.len())?;
+                }
+                Ok(item)
+            });
             ended = !matches!(item, Ok(Some(_)));
             item.transpose()
         }))
@@ -183,7 +203,12 @@ impl Drop for SledEngine {
 impl Engine for SledEngine {
     fn put(&self, space: Space, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
         assert!(
-            value.len() <= VALUE_LEN_MAX,
+            value.len()
+                <= if space == SLOTS {
+                    SLOT_LEN_MAX
+                } else {
+                    VALUE_LEN_MAX
+                },
             "a value of {} bytes could become a blob file",
             value.len()
         );
@@ -212,18 +237,21 @@ impl Engine for SledEngine {
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let value = self.call("read", || self.space(space).get(key))?;
-        Ok(value.map(|value| to_bytes(&value)))
+        self.call("read", || {
+            let value = self.space(space).get(key)?;
+            self.count_accesses(space, key, value.as_ref().map_or(0, |value| value.len()))?;
+            Ok(value.map(|value| to_bytes(&value)))
+        })
     }
 
     fn ascend(&self, space: Space, from: &[u8]) -> SpaceIter<'_> {
         let mut range = self.space(space).range(from..);
-        self.walk(move || range.next().map(as_bytes))
+        self.walk(space, move || range.next().map(as_bytes))
     }
 
     fn descend(&self, space: Space, to: &[u8]) -> SpaceIter<'_> {
         let mut range = self.space(space).range(..=to);
-        self.walk(move || range.next_back().map(as_bytes))
+        self.walk(space, move || range.next_back().map(as_bytes))
     }
 
     fn flush(&self) -> Result<(), StorageError> {

@@ -46,10 +46,7 @@ impl<'a> Entries<'a> {
         let index = self.next;
         let mut entry = BytesMut::with_capacity(entry_len);
         entry.extend_from_slice(first);
-        for part in 1_u16.. {
-            if entry.len() == entry_len {
-                break;
-            }
+        while entry.len() < entry_len {
             match self.next_chunk().transpose()? {
                 Some((
                     key,
@@ -57,7 +54,7 @@ impl<'a> Entries<'a> {
                         entry_len: len,
                         bytes,
                     },
-                )) if key == ChunkKey::new(index, part) && len == entry_len => {
+                )) if key == ChunkKey::at(index, entry.len()) && len == entry_len => {
                     entry.extend_from_slice(&bytes);
                 }
                 _ => {

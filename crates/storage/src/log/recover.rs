@@ -126,7 +126,7 @@ fn torn_entry(engine: &dyn Engine) -> Result<Option<u64>, StorageError> {
     };
     let key = ChunkKey::decode(&key)?;
     Ok(match Chunk::decode(key, &value)? {
-        Chunk::Part { entry_len, .. } if !key.is_last_part_of(entry_len) => Some(key.index),
+        Chunk::Part { entry_len, bytes } if key.offset() + bytes.len() < entry_len => Some(key.index),
         _ => None,
     })
 }

@@ -8,6 +8,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,17 +17,21 @@ use quorate_mutants::mutant;
 use super::Shared;
 use super::entries::last_index;
 use super::state::{Closing, Command, Marker, State};
-use crate::Record;
 use crate::chunk::{Chunk, ChunkKey, Packer};
-use crate::engine::Engine;
+use crate::engine::{Engine, VALUE_LEN_MAX};
 use crate::error::StorageError;
 use crate::flush_marker::FlushMarker;
 use crate::meta::{self, LOG, MetaKey};
+use crate::{Record, Split};
 
 /// Chunks removed between two groups by a purge: well under a millisecond.
-const PURGE_SLICE: usize = 32;
+const PURGE_SLICE: usize = 16;
 /// Chunks removed in one go by a truncation.
 const TRUNCATE_SLICE: usize = 256;
+/// The bodies of an entry are large if they have more bytes than this on average.
+const LARGE_BODY_BYTES: usize = 4 << 10;
+/// A smaller entry is not worth the flush of a second file.
+const LARGE_ENTRY_BYTES: usize = 64 << 10;
 
 pub(super) struct Writer {
     pub(super) engine: Arc<dyn Engine>,
@@ -118,7 +123,7 @@ impl Writer {
             self.shared
                 .state
                 .lock()
-                .flushed(appends, self.shared.options.tail_bytes);
+                .flushed(appends, self.shared.tail_bytes.load(Ordering::Relaxed));
         }
         for command in group {
             self.answer(command, &outcome);
@@ -173,7 +178,13 @@ impl Writer {
         for (position, command) in group.iter().enumerate() {
             if let Command::Append { records, .. } = command {
                 for record in records {
-                    self.packer.push(record, &mut |key, value| {
+                    let bodies_at = large_bodies_at(record, self.shared.options.split);
+                    let chunk_bytes_max = |offset: usize| match bodies_at {
+                        Some(at) if offset >= at => self.engine.chunk_bytes_max(true),
+                        Some(at) => self.engine.chunk_bytes_max(false).min(at - offset),
+                        None => self.engine.chunk_bytes_max(false),
+                    };
+                    self.packer.push(record, &chunk_bytes_max, &mut |key, value| {
                         self.engine.put(LOG, &key.encode(), value)
                     })?;
                 }
@@ -297,6 +308,15 @@ impl Writer {
     }
 }
 
+/// The offset of the contents at the end of an entry, if they are large.
+fn large_bodies_at(record: &Record, split: Option<Split>) -> Option<usize> {
+    let split = split.filter(|_| record.bytes.len() >= LARGE_ENTRY_BYTES)?;
+    let contents = split(record).ok()?;
+    let bytes: usize = contents.iter().map(Bytes::len).sum();
+    let at = record.bytes.len().checked_sub(bytes).filter(|at| *at > 0);
+    at.filter(|_| bytes > contents.len() * LARGE_BODY_BYTES)
+}
+
 /// Removes every entry from `index` on, from the end backwards, so that a crash on the way leaves no hole.
 pub(super) fn remove_from(engine: &dyn Engine, index: u64) -> Result<(), StorageError> {
     let mut cut = None;
@@ -335,7 +355,7 @@ fn shorten(engine: &dyn Engine, key: &Bytes, value: &Bytes, index: u64) -> Resul
     let mut put = |key: ChunkKey, value: &[u8]| engine.put(LOG, &key.encode(), value);
     let mut packer = Packer::new();
     for (index, bytes) in (key.index..index).zip(entries) {
-        packer.push(&Record { index, bytes }, &mut put)?;
+        packer.push(&Record { index, bytes }, &|_| VALUE_LEN_MAX, &mut put)?;
     }
     packer.finish(&mut put)
 }

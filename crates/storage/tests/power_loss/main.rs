@@ -263,6 +263,8 @@ fn check_and_work(ledger_text: &str, ledger: &Arc<Ledger>) -> Result<(), String>
         log_segment_bytes: 256 << 10,
         contents_cache_bytes: 16 << 20,
         contents_volume_bytes: 1 << 20,
+        // One body for each entry, so that sled stores the large ones beside its file.
+        split: Some(|record| Ok(vec![record.bytes.slice(24..)])),
         ..Options::default()
     };
     if std::env::var_os(KEEPING).is_some() {
