@@ -1,28 +1,35 @@
 //! `quorate serve --standalone`: one node that is its own cluster.
 
+use std::fs::File;
+use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result};
 use quorate_client::Client;
-use quorate_test_cluster::Ports;
+use quorate_test_cluster::{Cluster, Ports};
 use quorate_tests::program;
 use tokio::process::Command;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standalone_node_serves_and_keeps_its_data_over_a_restart() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    let ports = Ports::free()?;
+fn standalone(ports: &Ports, directory: &Path) -> Result<Command> {
     let mut serve = Command::new(program::path()?);
     serve
-        .args(["serve", "--standalone", "--log=warn"])
+        .args(["serve", "--standalone"])
         .arg(format!("--client-port={}", ports.client))
         .arg(format!("--peer-port={}", ports.peer))
         .arg(format!("--http-port={}", ports.http))
         .arg(format!("--die-with-parent={}", std::process::id()))
         .env_clear()
-        .current_dir(directory.path())
+        .current_dir(directory)
         .stdout(Stdio::null())
+        .stderr(File::create(directory.join("log"))?)
         .kill_on_drop(true);
+    Ok(serve)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standalone_node_serves_and_keeps_its_data_over_a_restart() -> Result<()> {
+    let (directory, ports) = (tempfile::tempdir()?, Ports::free()?);
+    let mut serve = standalone(&ports, directory.path())?;
     let endpoints = [format!("127.0.0.1:{}", ports.client)];
 
     let mut node = serve.spawn()?;
@@ -44,6 +51,27 @@ async fn a_standalone_node_serves_and_keeps_its_data_over_a_restart() -> Result<
     assert_eq!(delivery.message_id(), published.message_id());
     assert_eq!(client.cluster().status().await?.cluster_id, before.cluster_id);
     Ok(node.kill().await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standalone_node_at_the_address_of_a_lost_member_waits_to_be_added() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let (directory, ports) = (tempfile::tempdir()?, cluster.ports(0));
+    let mut serve = standalone(&ports, directory.path())?;
+    let address = format!("127.0.0.1:{}", ports.peer);
+    cluster.kill(0).await?;
+    let _node = serve.spawn()?;
+    let advice = format!("add it with `quorate cluster add {address}`");
+    let advises = async || {
+        let log = std::fs::read_to_string(directory.path().join("log")).ok()?;
+        log.contains(&advice).then_some(())
+    };
+    cluster.wait_until("the advice", advises).await?;
+    program::run(&cluster, &["cluster", "add", &address])?.exits(0)?;
+    let added = Client::builder().endpoint(cluster.endpoint(0)).connect_lazy()?;
+    let members = added.cluster().status().await?.members;
+    assert_eq!(members.len(), 3);
+    Ok(())
 }
 
 #[test]

@@ -6,6 +6,8 @@ use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::{alive, harm, program, raw};
 
+use crate::amqp;
+
 const MORE_THAN_ANY_DISK: &str = "1000000GiB";
 
 async fn refused(cluster: &Cluster, client: &Client) -> Result<quorate_client::Error> {
@@ -86,6 +88,41 @@ async fn past_the_memory_watermark_consumers_pipelines_and_repeats_go_on() -> Re
     cluster
         .wait_until("a confirm", async || client.publish("probe", "").await.ok())
         .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_alarm_of_one_follower_does_not_block_its_publishers() -> Result<()> {
+    let builder = Cluster::builder(3).setting_of(2, "disk-free-min", MORE_THAN_ANY_DISK);
+    let cluster = amqp::AmqpCluster::of(builder, 3).await?;
+    let log = cluster.nodes.log_file(2);
+    let has_alarm = async || {
+        std::fs::read_to_string(&log)
+            .ok()?
+            .contains("disk-free-min is")
+            .then_some(())
+    };
+    cluster.nodes.wait_until("the alarm", has_alarm).await?;
+    let (_connection, channel) = cluster.channel(2).await?;
+    amqp::declare(&channel, "jobs", amqp::table([])).await?;
+    let confirmed = amqp::publish(&channel, "jobs", "confirmed", amqp::table([]));
+    tokio::time::timeout(amqp::PATIENCE, confirmed).await?
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_little_memory_serves_a_consumer_that_keeps_up() -> Result<()> {
+    let cluster = Cluster::builder(1)
+        .setting("memory-max", "150MiB")
+        .start()
+        .await?;
+    let client = cluster.client().await?;
+    client.declare_queue("jobs").send().await?;
+    for _ in 0..1_000 {
+        client.publish("jobs", vec![7; 200_000]).await?;
+        for delivery in client.lease("jobs").send().await? {
+            delivery.ack().await?;
+        }
+    }
     Ok(())
 }
 

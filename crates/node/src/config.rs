@@ -46,6 +46,8 @@ pub struct Config {
     /// `host:port` of the peer listeners of all initial members. A node with data probes them for members
     /// that have moved. If empty, a new node waits to be added.
     pub peers: Vec<String>,
+    /// The node is the only entry of `peers`, and forms no cluster if an existing one calls its address.
+    pub is_standalone: bool,
     /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
     pub peer_dial: BTreeMap<String, String>,
     /// Interval between a leader's heartbeats.
@@ -144,6 +146,7 @@ impl Default for Config {
             peer_advertise: None,
             client_advertise: "127.0.0.1:7400".to_owned(),
             peers: Vec::new(),
+            is_standalone: false,
             peer_dial: BTreeMap::new(),
             heartbeat: raft.heartbeat,
             election_timeout_min: raft.election_timeout_min,

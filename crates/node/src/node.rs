@@ -52,6 +52,7 @@ impl Node {
             client_address: config.client_advertise,
             name: config.name,
             peers: config.peers,
+            is_standalone: config.is_standalone,
             peer_dial: config.peer_dial,
             heartbeat: config.heartbeat,
             election_timeout_min: config.election_timeout_min,
@@ -76,6 +77,9 @@ impl Node {
         let has_resources = raft.storage.disk.is_none();
         #[cfg(not(feature = "simulation"))]
         let has_resources = true;
+        if has_resources {
+            raft.fit_to_machine(watermarks.memory_max() as u64)?;
+        }
         let observers = Arc::new(Observers::new(dispatch, config.audit));
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());

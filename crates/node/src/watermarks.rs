@@ -2,6 +2,7 @@
 //!
 //! Every node holds the same messages, so all would run out together. While the leader has an alarm, or no majority is
 //! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
+//! Before a watermark is reached, the node releases its log and shrinks its caches.
 
 use std::fs;
 use std::path::Path;
@@ -20,6 +21,8 @@ const DISK_FREE_DEFAULT: u64 = 1 << 30;
 const MEMORY_DEFAULT_PERCENT: u64 = 60;
 /// An alarm ends this far on the safe side of its watermark, so that it does not flap.
 const HYSTERESIS_PERCENT: u64 = 5;
+/// Memory is short from this share of its watermark on.
+const MEMORY_PRESSURE_PERCENT: u64 = 80;
 
 pub(crate) struct Watermarks {
     node_name: String,
@@ -78,6 +81,10 @@ impl Watermarks {
                 let counts = consensus.with_state(State::totals).counts;
                 counts.ready + counts.delayed + counts.leased + counts.dead
             };
+            consensus.set_pressure(
+                disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk)),
+                resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT),
+            );
             let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
             let alarm = disk.and_then(|disk| self.disk_alarm(disk)).or(memory);
             match (&alarm, raised) {
@@ -91,10 +98,13 @@ impl Watermarks {
         }
     }
 
+    fn disk_free_min(&self, disk: DiskSpace) -> u64 {
+        self.disk_free_min
+            .unwrap_or(DISK_FREE_DEFAULT.min(disk.total_bytes / 4))
+    }
+
     fn disk_alarm(&mut self, disk: DiskSpace) -> Option<Alarm> {
-        let min = self
-            .disk_free_min
-            .unwrap_or(DISK_FREE_DEFAULT.min(disk.total_bytes / 4));
+        let min = self.disk_free_min(disk);
         let margin = if self.is_disk_low { hysteresis(min) } else { 0 };
         self.is_disk_low = disk.free_bytes < min.saturating_add(margin);
         let (node, free, min) = (&self.node_name, disk.free_bytes >> 20, min >> 20);
@@ -115,6 +125,11 @@ impl Watermarks {
         }
         let messages = messages();
         let full = match self.memory_full {
+            // No consumer could end the alarm.
+            _ if messages == 0 => MemoryFull {
+                messages: self.memory_full.map_or(0, |full| full.messages),
+                ended_at: Some(resident),
+            },
             Some(full) if is_raised => MemoryFull {
                 messages: messages.max(full.messages),
                 ended_at: (2 * messages < full.messages).then_some(resident),
@@ -206,6 +221,9 @@ mod tests {
             (1_020, 100, true),
             (1_020, 0, false),
             (1_100, 10, true),
+            (1_200, 0, false),
+            (900, 0, false),
+            (1_001, 0, false),
         ] {
             let alarm = watermarks.memory_alarm(resident, || messages);
             assert_eq!(

@@ -8,6 +8,8 @@
 //! - If one of them belongs to a cluster, this node waits. If it is not a member of that cluster, it logs
 //!   what the operator has to do. It does not vote meanwhile, because no node requests its vote.
 //! - If the list is empty, the node waits to be added.
+//! - A standalone node may replace the first member of a cluster that has grown since. The members of that cluster call
+//!   its address once a second, so it listens for them first, and then waits to be added.
 //!
 //! The nodes must agree on the set, because otherwise two nodes with different lists could each have the
 //! lowest id and form two clusters.
@@ -33,10 +35,14 @@ pub(crate) struct SeenPeers {
     pub(crate) ids: BTreeSet<u64>,
     /// Nodes in the list, this one included.
     pub(crate) peers: u32,
+    /// The address of the last member of a cluster that called while this node belonged to none.
+    pub(crate) caller: Option<String>,
 }
 
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_000);
+/// How long a new standalone node listens for an existing cluster: longer than a round of its members' monitors.
+const LISTEN_FOR: Duration = Duration::from_millis(1_300);
 
 pub(crate) struct Bootstrap {
     pub(crate) identity: Arc<Identity>,
@@ -55,6 +61,9 @@ impl Bootstrap {
                 "no peers are configured: waiting to be added with `quorate cluster add {}`",
                 self.identity.member.peer_address
             );
+        }
+        if self.config.is_standalone && !self.is_member() {
+            tokio::time::sleep(LISTEN_FOR).await;
         }
         let mut said = String::new();
         while !self.is_member() {
@@ -79,6 +88,15 @@ impl Bootstrap {
 
     /// Polls the peers once. Returns a description of what this node is waiting for.
     async fn look_around(&self) -> String {
+        let caller = self.seen.lock().caller.clone();
+        if let Some(address) = caller.filter(|_| self.config.is_standalone) {
+            return match hello(&self.pool, &self.identity, None, &address, ANSWER_WITHIN).await {
+                Ok(hello) => self.meet(&address, &hello).await,
+                Err(_) => format!(
+                    "waiting for an answer from {address}, whose cluster had a member at this address"
+                ),
+            };
+        }
         let asked = self.config.peers.iter().map(|address| async move {
             (
                 address.clone(),
@@ -102,10 +120,10 @@ impl Bootstrap {
         let listed = found.contains_key(&own);
         // An own address that does not answer to itself counts twice, and is found out below.
         let peers = self.config.peers.len() + usize::from(!listed);
-        *self.seen.lock() = SeenPeers {
-            ids: ids.clone(),
-            peers: u32::try_from(peers).unwrap_or(u32::MAX),
-        };
+        {
+            let mut seen = self.seen.lock();
+            (seen.ids, seen.peers) = (ids.clone(), u32::try_from(peers).unwrap_or(u32::MAX));
+        }
         self.identity.trust(found.keys().copied());
 
         let older = found.values().find(|(_, hello)| hello.initialized);

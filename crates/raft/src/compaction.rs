@@ -9,6 +9,10 @@
 //! The disk space of message contents is reclaimed only after a snapshot. So a snapshot is due earlier when
 //! most stored contents are dead, for example when a deep queue was emptied and the log may not grow for a
 //! while.
+//!
+//! Close to a watermark a node keeps little log, because the log takes disk space and, in sled, memory.
+//!
+//! The same task raises the data directory's format once the machine version rules out a rollback.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,6 +20,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use parking_lot::Mutex;
+use quorate_core::MachineVersion;
 use quorate_storage::{DiskUse, LogEngine};
 use tokio::time::Instant;
 
@@ -30,7 +35,7 @@ const LOOK_WHEN_IDLE: Duration = Duration::from_secs(1);
 /// Minimum interval between snapshots under a disk alarm.
 const WRITE_WHEN_LOW: Duration = Duration::from_secs(2);
 /// Under a disk alarm a snapshot is written if the log has grown by this many bytes, or an eighth of the
-/// contents is dead.
+/// contents is dead. Close to a watermark it is the most that makes a snapshot due, and twice what is kept behind one.
 const LOG_BYTES_WHEN_LOW: u64 = 8 << 20;
 /// Extra bytes of log kept for a follower that is catching up, or twice the snapshot's contents if that is
 /// more.
@@ -56,8 +61,15 @@ const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops.
 pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
-    let mut purged_for = 0;
+    let pressed = Config {
+        snapshot_log_bytes: config.snapshot_log_bytes.min(LOG_BYTES_WHEN_LOW),
+        replay_bytes_max: config.replay_bytes_max.min(LOG_BYTES_WHEN_LOW),
+        log_keep_bytes: config.log_keep_bytes.min(LOG_BYTES_WHEN_LOW / 2),
+        ..config.clone()
+    };
+    let mut purged_for = (0, false);
     let mut written_at = Instant::now();
+    let mut is_format_raised = false;
     loop {
         // An alarm may begin, or a follower catch up, while nothing is applied.
         let _ = tokio::time::timeout(LOOK_WHEN_IDLE, shared.grown.notified()).await;
@@ -66,24 +78,34 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
         if *shared.removed().borrow() {
             return;
         }
+        // No release that needs the older format can apply this version.
+        if !is_format_raised && shared.broker.read().machine_version() >= MachineVersion::V3 {
+            is_format_raised = true;
+            let store = shared.store.clone();
+            if let Ok(Err(error)) = blocking::run(&shared.store.log, move || store.raise_format()).await {
+                tracing::warn!(%error, "raise the format of the data directory; the next start tries again");
+            }
+        }
+        let is_pressed = shared.is_under_pressure.load(Ordering::Relaxed);
+        let config = if is_pressed { &pressed } else { &config };
         let is_disk_low = shared.alarm.lock().as_ref().is_some_and(|alarm| alarm.disk);
         let is_urgent = is_disk_low && written_at.elapsed() >= WRITE_WHEN_LOW && frees_something(&shared);
-        if is_urgent || is_due(&shared, &config) {
+        if is_urgent || is_due(&shared, config) {
             if write(&raft, &shared).await.is_err() {
                 return;
             }
             written_at = Instant::now();
         }
         let index = shared.snapshot_index.load(Ordering::Acquire);
-        if index <= purged_for {
+        if index == 0 || (index, is_pressed) <= purged_for {
             continue;
         }
-        let wanted = purge_point(&shared, &config, index);
-        let needed_after = slowest_follower(&raft, &shared, &config).filter(|_| !is_disk_low);
+        let wanted = purge_point(&shared, config, index);
+        let needed_after = slowest_follower(&raft, &shared, config).filter(|_| !is_disk_low);
         if needed_after.is_some_and(|matched| wanted.is_some_and(|upto| matched < upto)) {
             continue;
         }
-        purged_for = index;
+        purged_for = (index, is_pressed);
         if let Some(upto) = wanted
             && raft.trigger().purge_log(upto).await.is_err()
         {
@@ -143,7 +165,7 @@ fn is_due(shared: &Shared, config: &Config) -> bool {
         LogEngine::Sled => REPLAYED_BYTES_SLED,
         LogEngine::Segments => REPLAYED_BYTES,
     };
-    let paid = (IMAGES * image).min(image.max(replayed));
+    let paid = (IMAGES * image).min(image.max(replayed.min(config.replay_bytes_max)));
     let (log, enough) = (
         shared.store.log.log_bytes(index + 1),
         config.snapshot_log_bytes.max(paid),

@@ -33,10 +33,13 @@ pub struct Config {
     /// probes them for other members that do not respond at their known addresses. If empty, the node waits
     /// to be added to an existing cluster.
     pub peers: Vec<String>,
+    /// The node is the only entry of `peers`. Before it forms a cluster, it waits for calls from an existing one that
+    /// had a member at its address.
+    pub is_standalone: bool,
     /// Overrides the address that is dialled for a node, by node id (decimal) or by peer address. For address
     /// translation, and for tests that put a faulty proxy between two nodes.
     pub peer_dial: BTreeMap<String, String>,
-    /// Interval between a leader's heartbeats. Must exceed a round trip plus a slow flush.
+    /// Interval between a leader's heartbeats. Must exceed a round trip.
     pub heartbeat: Duration,
     /// Lower end of the random part of the election timeout.
     pub election_timeout_min: Duration,
@@ -44,7 +47,7 @@ pub struct Config {
     ///
     /// A follower stands for election when it has heard nothing for this long
     /// plus a random time between the two; if the leader's port refuses
-    /// connections, as soon as this alone has passed.
+    /// connections, at once.
     pub election_timeout_max: Duration,
     /// An append stream is reopened if it has outstanding requests and gets no response for this long.
     pub stream_stall: Duration,
@@ -55,6 +58,8 @@ pub struct Config {
     /// A snapshot is due when the log since the last one exceeds both this many bytes and a threshold that
     /// grows with the last image (see `compaction`).
     pub snapshot_log_bytes: u64,
+    /// Lowers the bytes of log beyond which that threshold is one image.
+    pub replay_bytes_max: u64,
     /// Bytes of log kept behind a snapshot, so that a briefly absent follower does not need the snapshot.
     pub log_keep_bytes: u64,
     /// Maximum entries of log kept behind a snapshot.
@@ -79,7 +84,7 @@ pub struct Config {
 impl Default for Config {
     /// A node in `quorate-data` that listens on a free loopback port and waits
     /// to be added. With these timings a cluster is without a leader for about
-    /// half a second when the leader's process is killed, and for about a second
+    /// 50 ms when the leader's process is killed, and for about a second
     /// when its machine vanishes. Shorter heartbeats cost an idle cluster CPU:
     /// openraft's clock ticks five times in each.
     fn default() -> Self {
@@ -90,6 +95,7 @@ impl Default for Config {
             client_address: String::new(),
             name: String::new(),
             peers: Vec::new(),
+            is_standalone: false,
             peer_dial: BTreeMap::new(),
             heartbeat: Duration::from_millis(125),
             election_timeout_min: Duration::from_millis(250),
@@ -98,6 +104,7 @@ impl Default for Config {
             snapshot_stall: Duration::from_secs(30),
             connect: Duration::from_millis(500),
             snapshot_log_bytes: 128 << 20,
+            replay_bytes_max: u64::MAX,
             log_keep_bytes: 64 << 20,
             log_keep_entries: 200_000,
             machine_version_max: MachineVersion::NEWEST,

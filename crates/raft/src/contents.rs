@@ -31,9 +31,10 @@ const AHEAD_BYTES: usize = 2 << 20;
 const NEAR: u64 = 16;
 /// Number of remembered misses. Several queues may be consumed concurrently.
 const MISSES_MAX: usize = 8;
-/// Maximum number and total bytes of cached windows. The least recently used is evicted first.
+/// Maximum number of cached windows. The least recently used is evicted first.
 const STRETCHES_MAX: usize = 64;
-const CACHE_BYTES: usize = 32 << 20;
+/// The windows may take as many bytes as the log's cache, and at least this many.
+const CACHE_BYTES_MIN: usize = 4 * AHEAD_BYTES;
 
 /// Reads the contents of one store.
 pub(crate) struct Reader {
@@ -139,9 +140,14 @@ impl Reader {
         let mut cache = self.cache.lock();
         // A concurrent read may have cached it already.
         if cache.find(id).is_none() {
-            cache.keep(read_ahead);
+            cache.keep(read_ahead, self.cache_bytes_max());
         }
         content_of(id, record)
+    }
+
+    fn cache_bytes_max(&self) -> usize {
+        let of_log = usize::try_from(self.store.log.cached_bytes_max());
+        of_log.unwrap_or(usize::MAX).max(CACHE_BYTES_MIN)
     }
 
     /// Starts a read-ahead in the background. Returns false if one is already in progress.
@@ -156,7 +162,7 @@ impl Reader {
             // An error means that the runtime stops.
             let _ = blocking::run(&log, move || {
                 let read_ahead = reader.fill_read_ahead(from);
-                reader.cache.lock().keep(read_ahead);
+                reader.cache.lock().keep(read_ahead, reader.cache_bytes_max());
             })
             .await;
         });
@@ -246,12 +252,12 @@ impl Cache {
         Some((content, &mut self.read_aheads[0]))
     }
 
-    fn keep(&mut self, read_ahead: ReadAhead) {
+    fn keep(&mut self, read_ahead: ReadAhead, bytes_max: usize) {
         let mut bytes = read_ahead.bytes;
         self.read_aheads.truncate(STRETCHES_MAX - 1);
         self.read_aheads.retain(|older| {
             bytes += older.bytes;
-            bytes <= CACHE_BYTES
+            bytes <= bytes_max
         });
         self.read_aheads.push_front(read_ahead);
     }
@@ -395,13 +401,16 @@ mod tests {
 
     #[test]
     fn the_cache_is_bounded_by_count_and_by_bytes() {
-        for (bytes, kept) in [(1, STRETCHES_MAX), (CACHE_BYTES / 3, 3), (2 * CACHE_BYTES, 1)] {
+        for (bytes, kept) in [(1, STRETCHES_MAX), (333, 3), (2_000, 1)] {
             let mut cache = Cache::default();
             for _ in 0..2 * STRETCHES_MAX {
-                cache.keep(ReadAhead {
-                    bytes,
-                    ..ReadAhead::default()
-                });
+                cache.keep(
+                    ReadAhead {
+                        bytes,
+                        ..ReadAhead::default()
+                    },
+                    1_000,
+                );
             }
             assert_eq!(cache.read_aheads.len(), kept);
         }

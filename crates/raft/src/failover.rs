@@ -2,15 +2,17 @@
 //!
 //! Normally a follower waits for the leader's lease plus a random time. But when the leader's process dies,
 //! the kernel closes its connections at once and refuses new ones. So if an append stream ends and no
-//! heartbeat follows, this node dials the leader. If the connection is refused, it starts a pre-vote as soon
-//! as the lease has expired. A false alarm costs one rejected pre-vote round. A frozen or partitioned leader
-//! is still detected by the election timeout.
+//! request follows, this node dials the leader. If the connection is refused, it drops the leader's lease and starts
+//! a pre-vote. Commits and reads are confirmed by a majority and do not rely on that lease. A false alarm costs one
+//! rejected pre-vote round, because the other voters still honour the lease. A frozen or partitioned leader is
+//! detected by the election timeout.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -71,6 +73,8 @@ impl Contact {
 
 /// Most rounds for one dead leader, before the ordinary timeout takes over.
 const ROUNDS: u32 = 8;
+/// The time for a dying process to close its port, and for the other voters to notice.
+const SETTLE: Duration = Duration::from_millis(5);
 
 /// Watches for ended streams until the node stops.
 pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: Config) {
@@ -79,31 +83,30 @@ pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: C
         let Some((leader, ended)) = contact.ended.lock().take() else {
             continue;
         };
-        // Streams also end in normal operation, and then heartbeats continue.
-        tokio::time::sleep(config.heartbeat * 3 / 2).await;
-        if contact.heard_at(leader).is_some_and(|at| at > ended) {
-            continue;
+        for after in [SETTLE, config.heartbeat / 3, config.heartbeat * 3 / 2] {
+            tokio::time::sleep_until(ended + after).await;
+            // Streams also end in normal operation, and then requests continue.
+            if contact.heard_at(leader).is_some_and(|at| at > ended + SETTLE) {
+                break;
+            }
+            campaign(&raft, &pool, &config, leader).await;
         }
-        campaign(&raft, &contact, &pool, &config, leader).await;
     }
 }
 
-async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, leader: u64) {
+/// Stands for election for as long as that node is the leader and its port refuses connections.
+async fn campaign(raft: &Raft, pool: &Pool, config: &Config, leader: u64) {
+    let following = || {
+        let metrics = raft.server_metrics().borrow_watched().clone();
+        (metrics.current_leader == Some(leader)).then_some(metrics)
+    };
     for round in 0..ROUNDS {
-        let address = {
-            let metrics = raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            if metrics.current_leader != Some(leader) {
-                return;
-            }
-            metrics
-                .membership_config
-                .membership()
-                .get_node(&leader)
-                .map(|node| node.peer_address.clone())
+        let Some(metrics) = following() else { return };
+        let membership = metrics.membership_config.membership();
+        let Some(member) = membership.get_node(&leader) else {
+            return;
         };
-        let Some(address) = address else { return };
-        let address = pool.dial(Some(leader), &address);
+        let address = pool.dial(Some(leader), &member.peer_address);
         if !is_refused(&*config.transport, &address, config.heartbeat).await {
             return;
         }
@@ -113,16 +116,22 @@ async fn campaign(raft: &Raft, contact: &Contact, pool: &Pool, config: &Config, 
                 "the leader's port refuses connections: standing for election early"
             );
         }
-        // Any later request from that leader postpones the end of the lease.
-        let heard = contact.heard_at(leader).unwrap_or_else(Instant::now);
-        let lease_end = heard + config.election_timeout_max + Duration::from_millis(2);
-        tokio::time::sleep_until(lease_end).await;
-        if raft.trigger().elect(true).await.is_err() {
+        // A transfer to no node only ends the lease. No node has the id 0.
+        let end_lease = TransferLeaderRequest::new(metrics.vote, 0, None);
+        if raft.handle_transfer_leader(end_lease).await.is_err() {
             return;
         }
-        // Allow for two round trips and their flushes, with jitter so that nodes do not collide.
-        let jitter = rand::random_range(0..=config.heartbeat.as_millis() as u64);
-        tokio::time::sleep(config.heartbeat + Duration::from_millis(jitter)).await;
+        // Voters stand in the order of their ids, each with time for two round trips and their flushes.
+        let ahead = membership
+            .voter_ids()
+            .filter(|id| *id != leader && *id < metrics.id);
+        let ahead = ahead.fold(Duration::ZERO, |wait, _| wait + config.heartbeat / 3);
+        tokio::time::sleep(SETTLE + ahead).await;
+        if following().is_none() || raft.trigger().elect(true).await.is_err() {
+            return;
+        }
+        let jitter = rand::random_range(0..=config.heartbeat.as_millis() as u64 / 2);
+        tokio::time::sleep(config.heartbeat / 2 + Duration::from_millis(jitter)).await;
     }
 }
 

@@ -156,12 +156,18 @@ impl Identity {
             return Err(self.refuse(from, Kind::Shard, format!("there is no shard {}", envelope.shard)));
         }
         if envelope.to_node != self.node_id && !mutant!("wiped-node-rejoins") {
+            let remedy = match self.cluster() {
+                Some(own) if own.0[..] != envelope.cluster_id[..] => {
+                    "this one belongs to another cluster, so stop it, save its messages, empty its directory, and \
+                     start and add it while the other members run"
+                }
+                _ => "remove its id from the cluster and add this one",
+            };
             return Err(self.refuse(
                 from,
                 Kind::Target,
                 format!(
-                    "this is node {}, not node {}: if that node's data was wiped, remove its id from the cluster and \
-                     add this one",
+                    "this is node {}, not node {}: if that node's data was wiped, {remedy}",
                     self.node_id, envelope.to_node
                 ),
             ));

@@ -101,6 +101,7 @@ mod reads;
 mod recovery;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+mod sizing;
 pub mod snapshot;
 pub mod state_machine;
 mod status;

@@ -6,8 +6,8 @@
 //! - an appended entry is readable at once, and the storage's writer thread fires its callback after the
 //!   flush, in order;
 //! - `save_vote` and `truncate_after` go through the same thread and return after the flush;
-//! - `purge` returns when its marker is durable. Entries at or below the marker are then invisible to every
-//!   reader, even if their space is reclaimed later;
+//! - `purge` makes the entries up to its marker invisible to every reader at once. It does not wait for the flush,
+//!   which would hold up heartbeats: a durable snapshot covers the entries, so a purge that a crash undoes loses nothing;
 //! - `save_committed` causes no flush of its own and never overtakes the log, because the same thread writes
 //!   it after the entries that it refers to.
 //!
@@ -272,7 +272,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let marker = Bytes::from(codec::encode_log_id(&log_id));
-        ordered(&self.log, |log, done| log.purge_to(log_id.index, marker, done)).await
+        // A failed write stops the node through `Log::on_failure`.
+        self.log.purge_to(log_id.index, marker, Box::new(drop));
+        Ok(())
     }
 }
 

@@ -1,10 +1,11 @@
-//! Surveys the other members once a second, to detect lag, alarms, divergence and address changes.
+//! Surveys the other members once a second, to detect lag, alarms, a stuck disk, divergence and address changes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_core::UnsupportedVersion;
 use quorate_core::ids::NodeId;
+use quorate_storage::LogStats;
 use tokio::sync::watch;
 
 use crate::addresses::Addresses;
@@ -19,6 +20,10 @@ const BEHIND_AFTER_ROUNDS: usize = 3;
 /// raise their alarms within this time, and then a transfer would not help.
 const HAND_OVER_AFTER_ROUNDS: u32 = 3;
 
+/// A leader transfers leadership after this many rounds in which its followers committed entries while one flush of its
+/// own was pending.
+const DISK_STUCK_ROUNDS: u32 = 3;
+
 /// What the last round found.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
@@ -26,6 +31,16 @@ pub(crate) struct Findings {
     pub(crate) behind: Option<u64>,
     /// Another member's alarm, if the responsive voters without an alarm are not a majority.
     pub(crate) alarm: Option<String>,
+    /// This node has an alarm, and a majority of the voters has none.
+    pub(crate) is_alarm_outvoted: bool,
+}
+
+/// Notices that this node's disk is stuck while those of a majority work.
+#[derive(Default)]
+struct DiskWatch {
+    flushes: u64,
+    applied: u64,
+    stuck_rounds: u32,
 }
 
 /// Returns when a member has a machine version that this node cannot apply.
@@ -37,7 +52,7 @@ pub(crate) async fn run(
 ) -> UnsupportedVersion {
     let mut addresses = Addresses::new(cluster.clone(), peer_list);
     let mut leader_indexes = VecDeque::new();
-    let mut alarm_rounds = 0;
+    let (mut alarm_rounds, mut disk) = (0, DiskWatch::default());
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let survey = cluster.survey().await;
@@ -55,6 +70,7 @@ pub(crate) async fn run(
         findings.send_replace(Findings {
             behind: is_behind.then(|| latest.saturating_sub(applied).max(1)),
             alarm: alarms.next().filter(|_| !majority_has_room).cloned(),
+            is_alarm_outvoted: has_alarm && majority_has_room,
         });
 
         if let Err(unsupported) = divergence::update(&cluster, &survey, &diverged).await {
@@ -70,6 +86,25 @@ pub(crate) async fn run(
         {
             tracing::warn!(%error, "hand over the leadership of a node that is past a watermark");
         }
+        if disk.is_stuck(&cluster.state.store.log.stats(), applied) && cluster.lead().is_ok() {
+            tracing::warn!("this node's disk does not finish a flush: handing over the leadership");
+            if let Err(error) = cluster.transfer(None).await {
+                tracing::warn!(%error, "hand over the leadership of a node whose disk is stuck");
+            }
+        }
+    }
+}
+
+impl DiskWatch {
+    /// Called once in each round.
+    fn is_stuck(&mut self, log: &LogStats, applied: u64) -> bool {
+        let is_pending = log.flushes == self.flushes && log.unflushed_bytes > 0;
+        self.stuck_rounds = match is_pending {
+            true => self.stuck_rounds % DISK_STUCK_ROUNDS + u32::from(applied > self.applied),
+            false => 0,
+        };
+        (self.flushes, self.applied) = (log.flushes, applied);
+        self.stuck_rounds == DISK_STUCK_ROUNDS
     }
 }
 

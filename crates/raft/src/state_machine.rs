@@ -142,6 +142,8 @@ pub(crate) struct Shared {
     pub(crate) committed_at_start: OnceLock<u64>,
     /// Set while this node is past a watermark.
     pub(crate) alarm: Mutex<Option<Alarm>>,
+    /// Set while this node is close to a watermark, or past one.
+    pub(crate) is_under_pressure: AtomicBool,
     /// Set while this node is elected, but no majority answers it.
     pub(crate) lacks_quorum: AtomicBool,
     /// Woken when the log has grown.
@@ -178,6 +180,7 @@ impl StateMachine {
             applying: Applying::default(),
             committed_at_start: OnceLock::new(),
             alarm: Mutex::default(),
+            is_under_pressure: AtomicBool::new(false),
             lacks_quorum: AtomicBool::new(false),
             grown: Notify::new(),
             removed: watch::Sender::new(false),

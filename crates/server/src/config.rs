@@ -372,7 +372,7 @@ fn make_standalone(node: &mut quorate_node::Config) -> Result<(), Fatal> {
     };
     let dialled = SocketAddr::new(local, listen.port()).to_string();
     node.peer_dial.entry(advertised.clone()).or_insert(dialled);
-    node.peers = vec![advertised];
+    (node.peers, node.is_standalone) = (vec![advertised], true);
     Ok(())
 }
 

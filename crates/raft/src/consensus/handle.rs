@@ -5,6 +5,7 @@
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -379,11 +380,20 @@ impl Consensus {
         *self.inner.shared.alarm.lock() = alarm;
     }
 
-    /// The reason for this node's alarm, or for another member's if no majority of the voters is free of
-    /// alarms.
+    /// Tells this node that it is close to a watermark. It then keeps little log, and for memory also small caches.
+    pub fn set_pressure(&self, disk: bool, memory: bool) {
+        let shared = &self.inner.shared;
+        shared.is_under_pressure.store(disk || memory, Ordering::Relaxed);
+        shared.store.log.shrink_cache(memory);
+    }
+
+    /// The alarm that stops publishes on this node: its own, unless it follows and a majority of the voters has none, or
+    /// another member's, if no majority is free of alarms.
     #[must_use]
     pub fn alarm(&self) -> Option<String> {
-        self.inner.alarm()
+        let is_outvoted = self.inner.findings.borrow().is_alarm_outvoted;
+        let is_ignored = is_outvoted && !self.inner.leadership.borrow().leading;
+        self.inner.alarm().filter(|_| !is_ignored)
     }
 
     /// Resolves with the reason when the node must stop: the storage failed, an

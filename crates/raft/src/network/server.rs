@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -27,6 +28,9 @@ use crate::identity::Identity;
 use crate::snapshot::Receiver;
 use crate::state_machine::Shared;
 use crate::types::{Raft, Vote};
+
+/// How long a heartbeat waits for openraft's own answer, which reports a conflict at once.
+const HEARTBEAT_FLUSH_WAIT: Duration = Duration::from_millis(5);
 
 /// The service.
 #[derive(Clone)]
@@ -86,7 +90,15 @@ impl Peer for PeerService {
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let sender_found_at = self.meet(request.into_inner()).unwrap_or_default();
+        let request = request.into_inner();
+        let is_from_cluster = request
+            .envelope
+            .as_ref()
+            .is_some_and(|envelope| !envelope.cluster_id.is_empty());
+        if is_from_cluster && self.identity.cluster().is_none() {
+            self.seen.lock().caller = Some(request.peer_address.clone());
+        }
+        let sender_found_at = self.meet(request).unwrap_or_default();
         let initialized = self.raft.is_initialized().await.map_err(|e| stopped(&e))?;
         let member = &self.identity.member;
         let seen = self.seen.lock().clone();
@@ -212,9 +224,22 @@ impl Peer for PeerService {
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
         let (_, request) = self.admit_append(request.into_inner()).await?;
+        let (vote, matched, is_empty) = (request.vote, request.prev_log_id, request.entries.is_empty());
         let one = futures_util::stream::once(std::future::ready(request));
         let mut results = Box::pin(self.raft.stream_append(one));
-        match results.next().await {
+        // openraft answers when all earlier entries are flushed. But the answer to a heartbeat counts towards no
+        // commit: it only says that this node has not voted for a later leader.
+        let without_flush = async {
+            tokio::time::sleep(HEARTBEAT_FLUSH_WAIT).await;
+            let follows = self.raft.with_raft_state(move |state| *state.vote_ref() == vote);
+            follows.await.is_ok_and(|follows| follows)
+        };
+        let result = tokio::select! {
+            biased;
+            result = results.next() => result,
+            true = without_flush, if is_empty => Some(Ok(Ok(matched))),
+        };
+        match result {
             Some(Ok(result)) => Ok(Response::new(convert::append_result(result))),
             Some(Err(stop)) => Err(stopped(&stop)),
             None => Err(Status::unavailable("this node is stopping")),

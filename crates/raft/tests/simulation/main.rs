@@ -3,6 +3,7 @@
 
 mod network;
 mod openraft_defects;
+mod timing;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

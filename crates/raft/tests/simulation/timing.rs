@@ -1,0 +1,66 @@
+//! What causes an election, and how soon.
+
+use super::*;
+
+impl Cluster {
+    fn terms(&self) -> Vec<u64> {
+        self.nodes().map(|node| node.status().term).collect()
+    }
+}
+
+#[test]
+fn slow_disks_cause_no_election_also_while_the_log_is_purged() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        cluster.agree(cluster.propose(declare(), &[]).await.index).await;
+        let before = cluster.terms();
+        for place in &cluster.places {
+            place.latency.store(2_500, Ordering::SeqCst);
+        }
+        for _ in 0..5 {
+            cluster.publish("slow").await;
+            for node in cluster.nodes() {
+                node.snapshot().await.unwrap();
+            }
+        }
+        assert_eq!(cluster.terms(), before);
+    });
+}
+
+#[test]
+fn a_leader_whose_disk_alone_is_stuck_hands_over() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        cluster.propose(declare(), &[]).await;
+        let (stuck, began) = (cluster.leader().await, Instant::now());
+        cluster.places[stuck].latency.store(600_000, Ordering::SeqCst);
+        while cluster.leader().await == stuck {
+            assert!(began.elapsed() < Duration::from_secs(10));
+            let _ = tokio::time::timeout(Duration::from_secs(1), cluster.publish("by the followers")).await;
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        cluster.publish("under the next leader").await;
+    });
+}
+
+#[test]
+fn a_leader_whose_port_refuses_is_replaced_without_waiting_for_its_lease() {
+    simulate(async {
+        let mut cluster = Cluster::start(3).await;
+        cluster.propose(declare(), &[]).await;
+        for _ in 0..10 {
+            cluster.agree(cluster.publish("before").await.index).await;
+            let leader = cluster.leader().await;
+            cluster.crash(leader, Unflushed::Kept).await;
+            let began = Instant::now();
+            cluster.publish("after").await;
+            let took = began.elapsed();
+            assert!(
+                took < Config::default().election_timeout_max / 2,
+                "{took:?} of virtual time"
+            );
+            cluster.start_node(leader).await;
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+    });
+}
