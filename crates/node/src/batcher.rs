@@ -5,7 +5,7 @@
 //! - if no entry is in flight, a request is proposed at once, so a single caller pays one round;
 //! - otherwise a small batch *lingers* until that entry is applied (at most
 //!   [`LINGER_FOR_ENTRY`](lanes::LINGER_FOR_ENTRY)) and its publishers have sent their next requests (at most
-//!   [`LINGER_FOR_PUBLISHERS`](lanes::LINGER_FOR_PUBLISHERS));
+//!   [`LINGER_FOR_PUBLISHERS`]);
 //! - a large batch is proposed at once, with up to `Limits::entries_in_flight` entries in flight.
 //!
 //! Requests wait in two FIFO lanes: the publish lane for those that carry messages, and the control lane for
@@ -29,5 +29,6 @@ mod task;
 mod tests;
 
 pub(crate) use self::admission::{Batcher, Submitted};
+pub(crate) use self::lanes::LINGER_FOR_PUBLISHERS;
 pub use self::ordering::Sequence;
 pub(crate) use self::proposal::{Committed, Proposal};

@@ -10,8 +10,13 @@
 //! A client's command carries its caller, and the leader authorizes it. Settlements of the leases that a connection was
 //! given, and the cleanup of its session, are the node's own commands.
 //!
+//! A publisher that sends its next message on each confirm would find the ack of its last one in flight, and pay two
+//! rounds. Once that has happened, acks wait briefly for that publish.
+//!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
+
+mod batch;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,7 +24,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, Request, Verdict};
+use quorate_core::command::{Command, Request};
 use quorate_core::ids::{ClientId, RequestId};
 use quorate_core::limits::CLIENT_TTL;
 use quorate_core::outcome::Reply;
@@ -27,11 +32,11 @@ use quorate_raft::Consensus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use self::batch::{Batch, Item, Waiter, has_no_length_limit};
 use crate::access::Caller;
-use crate::batcher::{Committed, Proposal};
+use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal};
 use crate::broker::{Answered, Broker, Position};
 use crate::budget::{ByteBudget, Reservation};
-use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 use crate::forward::{self, Submission};
 use crate::{upgrade, work};
@@ -57,7 +62,11 @@ pub(crate) struct Pipeline {
 }
 
 /// The receiving end, owned by the pipeline task.
-pub(crate) struct Commands(mpsc::UnboundedReceiver<Item>);
+pub(crate) struct Commands {
+    queue: mpsc::UnboundedReceiver<Item>,
+    /// Taken from the queue, and not yet in a batch.
+    next: Option<Item>,
+}
 
 /// The position of a command's batch, and the command's reply.
 type Answer = Answered<Reply>;
@@ -65,17 +74,6 @@ type Answer = Answered<Reply>;
 /// The future response to an in-flight command. Dropping it does not cancel the command.
 #[derive(Debug)]
 pub struct Pending(oneshot::Receiver<Answer>);
-
-struct Item {
-    /// None requests only the index of a state that includes all earlier commands.
-    command: Option<Command>,
-    /// None is the node itself.
-    caller: Option<Arc<Caller>>,
-    contents: Vec<Bytes>,
-    weight: usize,
-    reply: oneshot::Sender<Answer>,
-    _buffered: Option<Reservation>,
-}
 
 /// The client id and sequence counter for the pipeline's request ids.
 struct Client {
@@ -88,7 +86,13 @@ impl Pipeline {
     pub(crate) fn new() -> (Self, Commands) {
         let (queue, items) = mpsc::unbounded_channel();
         let buffer = ByteBudget::new(BUFFER_BYTES);
-        (Self { queue, buffer }, Commands(items))
+        (
+            Self { queue, buffer },
+            Commands {
+                queue: items,
+                next: None,
+            },
+        )
     }
 
     /// Submits a command of the node itself, without contents.
@@ -144,8 +148,11 @@ impl Pipeline {
             caller,
             contents,
             weight,
-            reply,
-            _buffered: buffered,
+            waiter: Waiter {
+                reply,
+                _buffered: buffered,
+            },
+            merged: Vec::new(),
         });
         Pending(answer)
     }
@@ -182,49 +189,54 @@ fn stopped() -> BrokerError {
 impl Commands {
     pub(crate) async fn run(mut self, broker: Broker) {
         let mut client: Option<Client> = None;
-        let mut next = None;
+        // Whether a publish has waited for a batch of acks, and whether the next batch has.
+        let (mut awaits_publishes, mut follows_acks) = (false, false);
+        let mut confirmed_at = Instant::now();
         loop {
-            if next.is_none() {
-                next = self.0.recv().await;
-                // Connections that were woken together share a batch.
-                tokio::task::yield_now().await;
-            }
-            let (mut batch, mut weight) = (Vec::new(), 0);
-            while let Some(item) = next.take_if(|item| {
-                batch.is_empty()
-                    || weight + item.weight <= broker.limits().entry_bytes && batch.len() < BATCH_COMMANDS_MAX
-            }) {
-                weight += item.weight;
-                add(&mut batch, item);
-                next = self.0.try_recv().ok();
-            }
-            if batch.is_empty() {
+            let mut batch = Batch::default();
+            if !self.fill(&mut batch, &broker).await {
                 return;
             }
+            let until = confirmed_at + LINGER_FOR_PUBLISHERS;
+            while awaits_publishes && batch.has_only_acks() && self.next.is_none() && Instant::now() < until {
+                let filled = tokio::time::timeout_at(until, self.fill(&mut batch, &broker)).await;
+                awaits_publishes = filled == Ok(true);
+            }
+            let (publishes, has_only_acks) =
+                (batch.items.iter().any(Item::is_publish), batch.has_only_acks());
+            awaits_publishes |= follows_acks && publishes;
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
-            send(&broker, client.get_or_insert_with(Client::new), batch).await;
+            send(&broker, client.get_or_insert_with(Client::new), batch.items).await;
+            follows_acks = has_only_acks && !self.queue.is_empty();
+            if publishes {
+                confirmed_at = Instant::now();
+            }
         }
     }
-}
 
-/// Adds an item to a batch. Acks that no caller waits for are merged into an earlier `Settle` if only
-/// publishes are in between, because one request is cheaper to apply than many.
-fn add(batch: &mut Vec<Item>, mut item: Item) {
-    let is_publish = |item: &&mut Item| matches!(item.command, Some(Command::Publish(_) | Command::Offer(_)));
-    if let Some(Command::Settle { settlements }) = &mut item.command
-        && item.reply.is_closed()
-        && item.caller.is_none()
-        && settlements
-            .iter()
-            .all(|settlement| settlement.verdict == Verdict::Ack)
-        && let Some(earlier) = batch.iter_mut().rev().find(|earlier| !is_publish(earlier))
-        && earlier.caller.is_none()
-        && let Some(Command::Settle { settlements: earlier }) = &mut earlier.command
-        && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
-    {
-        return earlier.append(settlements);
+    /// Waits for a command, and moves as many into the batch as fit. False if no more can come. Cancel safe.
+    async fn fill(&mut self, batch: &mut Batch, broker: &Broker) -> bool {
+        if self.next.is_none() {
+            self.next = self.queue.recv().await;
+            if self.next.is_none() {
+                return false;
+            }
+            // Connections that were woken together share a batch.
+            tokio::task::yield_now().await;
+        }
+        let weight_max = broker.limits().entry_bytes;
+        while let Some(item) = self.next.take_if(|item| {
+            batch.items.is_empty()
+                || batch.weight + item.weight <= weight_max && batch.items.len() < BATCH_COMMANDS_MAX
+        }) {
+            batch.add(item, |queue| {
+                let consensus = broker.consensus();
+                consensus.with_state(|state| state.settings(queue).is_some_and(has_no_length_limit))
+            });
+            self.next = self.queue.try_recv().ok();
+        }
+        true
     }
-    batch.push(item);
 }
 
 /// Commits a batch and responds to each of its items.
@@ -275,8 +287,7 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
             Ok((position, _)) => Ok((*position, Reply::Done)),
             Err(error) => Err(error.clone()),
         });
-        // An error means that the caller has stopped waiting.
-        let _ = item.reply.send(answer);
+        item.respond(answer);
     }
 }
 

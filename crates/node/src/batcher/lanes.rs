@@ -23,7 +23,7 @@ pub(super) const ROUND_WEIGHT: usize = 160 << 10;
 pub(super) const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
 /// How long a batch waits for the next requests of publishers that were just confirmed. If none come, the
 /// whole wait is added latency.
-pub(super) const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
+pub(crate) const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
 /// The batcher is congested when the waiting weight exceeds this many full entries.
 pub(super) const CONGESTION_ENTRIES: usize = 16;
 

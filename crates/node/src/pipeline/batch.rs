@@ -1,0 +1,228 @@
+//! The commands that go to the leader together. One request is cheaper to forward and apply than many, so acks are
+//! merged, and so are the publishes that a connection sends in a row to one queue.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::command::{Command, NewMessage, Publish, Settings, Target, Verdict};
+use quorate_core::ids::{MessageId, QueueName};
+use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
+use quorate_core::outcome::{Published, Reply};
+use tokio::sync::oneshot;
+
+use super::Answer;
+use crate::access::Caller;
+use crate::budget::Reservation;
+use crate::config::MESSAGES_PER_REQUEST_MAX;
+
+/// A longer message is not worth merging.
+const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;
+
+pub(super) struct Item {
+    /// None requests only the index of a state that includes all earlier commands.
+    pub(super) command: Option<Command>,
+    /// None is the node itself.
+    pub(super) caller: Option<Arc<Caller>>,
+    pub(super) contents: Vec<Bytes>,
+    pub(super) weight: usize,
+    pub(super) waiter: Waiter,
+    /// Of the publishes that were merged into this one, in order.
+    pub(super) merged: Vec<Waiter>,
+}
+
+pub(super) struct Waiter {
+    pub(super) reply: oneshot::Sender<Answer>,
+    pub(super) _buffered: Option<Reservation>,
+}
+
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) items: Vec<Item>,
+    pub(super) weight: usize,
+}
+
+impl Batch {
+    pub(super) fn has_only_acks(&self) -> bool {
+        self.items.iter().all(Item::is_unawaited_ack)
+    }
+
+    /// `is_unlimited` tells whether a queue has [no length limit](has_no_length_limit).
+    pub(super) fn add(&mut self, mut item: Item, is_unlimited: impl FnOnce(&QueueName) -> bool) {
+        self.weight += item.weight;
+        if item.is_unawaited_ack()
+            && let Some(Command::Settle { settlements }) = &mut item.command
+            && let Some(earlier) = self.items.iter_mut().rev().find(|earlier| !earlier.is_publish())
+            && earlier.caller.is_none()
+            && let Some(Command::Settle { settlements: earlier }) = &mut earlier.command
+            && earlier.len() + settlements.len() <= MESSAGES_PER_REQUEST_MAX
+        {
+            return earlier.append(settlements);
+        }
+        if let Some(last) = self.items.last_mut()
+            && let (Some(Command::Offer(earlier)), Some(Command::Offer(offer))) =
+                (&mut last.command, &mut item.command)
+            && last.caller.as_ref().map(Arc::as_ptr) == item.caller.as_ref().map(Arc::as_ptr)
+            && let Target::Queue(queue) = &offer.target
+            && earlier.target == offer.target
+            && earlier.messages.len() < PUBLISH_MESSAGES_MAX
+            && is_plain(offer, &item.contents)
+            && (!last.merged.is_empty() || is_plain(earlier, &last.contents) && is_unlimited(queue))
+        {
+            earlier.messages.append(&mut offer.messages);
+            last.contents.append(&mut item.contents);
+            return last.merged.push(item.waiter);
+        }
+        self.items.push(item);
+    }
+}
+
+impl Item {
+    pub(super) fn is_publish(&self) -> bool {
+        matches!(self.command, Some(Command::Publish(_) | Command::Offer(_)))
+    }
+
+    /// Whether it has only acks, whose response no caller waits for.
+    fn is_unawaited_ack(&self) -> bool {
+        let Some(Command::Settle { settlements }) = &self.command else {
+            return false;
+        };
+        let are_acks = settlements.iter().all(|each| each.verdict == Verdict::Ack);
+        are_acks && self.waiter.reply.is_closed() && self.caller.is_none()
+    }
+
+    /// Gives each waiter its part of the answer. A send fails if the caller has stopped waiting.
+    pub(super) fn respond(self, answer: Answer) {
+        if self.merged.is_empty() {
+            let _ = self.waiter.reply.send(answer);
+            return;
+        }
+        for (place, waiter) in (0..).zip(std::iter::once(self.waiter).chain(self.merged)) {
+            let _ = waiter.reply.send(match &answer {
+                Ok((position, Reply::Published(all))) => Ok((*position, Reply::Published(part(all, place)))),
+                other => other.clone(),
+            });
+        }
+    }
+}
+
+/// A queue with a limit may take some messages of a merged publish and not the others.
+pub(super) fn has_no_length_limit(settings: &Settings) -> bool {
+    (
+        settings.length_max,
+        settings.bytes_max,
+        settings.ready_max,
+        settings.ready_bytes_max,
+    ) == (0, 0, None, None)
+}
+
+/// Whether it is one message with no field for which it alone could be refused or dropped.
+fn is_plain(publish: &Publish, contents: &[Bytes]) -> bool {
+    let ([message], [content]) = (&publish.messages[..], contents) else {
+        return false;
+    };
+    let NewMessage {
+        delay,
+        deliver_at,
+        ttl,
+        priority: _,
+        routing_fields,
+    } = message;
+    let has_only_key = routing_fields.as_deref().is_none_or(|fields| {
+        let has_labels = !fields.group.is_empty() || !fields.dedup_id.is_empty();
+        !has_labels && fields.headers.is_empty() && fields.routing_key.len() <= ROUTING_KEY_BYTES_MAX
+    });
+    has_only_key && (delay.0, deliver_at.0, ttl.0) == (0, 0, 0) && content.len() <= MERGED_CONTENT_BYTES_MAX
+}
+
+fn part(all: &Published, place: u32) -> Published {
+    Published {
+        first: MessageId {
+            number: all.first.number + place,
+            ..all.first
+        },
+        count: 1,
+        unroutable: Vec::from_iter(all.unroutable.contains(&place).then_some(0)),
+        duplicates: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::ids::{Millis, Timestamp};
+
+    use super::*;
+    use crate::position::Position;
+
+    fn offer(batch: &mut Batch, queue: &str, ttl: u64) -> oneshot::Receiver<Answer> {
+        let message = NewMessage {
+            ttl: Millis(ttl),
+            ..NewMessage::default()
+        };
+        let (reply, answer) = oneshot::channel();
+        let item = Item {
+            command: Some(Command::Offer(Publish::to_queue(
+                QueueName::new(queue).unwrap(),
+                vec![message],
+            ))),
+            caller: None,
+            contents: vec![Bytes::new()],
+            weight: 1,
+            waiter: Waiter {
+                reply,
+                _buffered: None,
+            },
+            merged: Vec::new(),
+        };
+        batch.add(item, |queue| queue.as_str() != "limited");
+        answer
+    }
+
+    #[test]
+    fn only_plain_publishes_in_a_row_to_a_queue_without_a_limit_are_merged() {
+        let mut batch = Batch::default();
+        for (queue, ttl) in [
+            ("a", 0),
+            ("a", 0),
+            ("a", 0),
+            ("b", 0),
+            ("b", 9),
+            ("b", 0),
+            ("limited", 0),
+            ("limited", 0),
+        ] {
+            offer(&mut batch, queue, ttl);
+        }
+        assert!(
+            batch
+                .items
+                .iter()
+                .map(|item| item.contents.len())
+                .eq([3, 1, 1, 1, 1, 1])
+        );
+    }
+
+    #[test]
+    fn each_merged_publish_gets_its_own_answer() {
+        let mut batch = Batch::default();
+        let answers = [(); 2].map(|()| offer(&mut batch, "a", 0));
+        let published = |number, count, unroutable: &[u32]| {
+            Reply::Published(Published {
+                first: MessageId { index: 7, number },
+                count,
+                unroutable: unroutable.to_vec(),
+                duplicates: Vec::new(),
+            })
+        };
+        let position = Position {
+            index: 7,
+            term: 1,
+            at: Timestamp(0),
+        };
+        batch
+            .items
+            .remove(0)
+            .respond(Ok((position, published(4, 2, &[1]))));
+        let replies = answers.map(|mut answer| answer.try_recv().unwrap().unwrap().1);
+        assert_eq!(replies, [published(4, 1, &[]), published(5, 1, &[0])]);
+    }
+}
