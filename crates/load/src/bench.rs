@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use anstream::{print, println};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use quorate_client::Client;
 use quorate_values::{Size, duration};
 
 use crate::BoxFuture;
+use crate::amqp::Url;
 use crate::disk_space;
 use crate::progress::{Progress, grouped, short};
 use crate::report::{Latency, Phase, Report};
 use crate::usage::Meter;
-use crate::workload::{Counts, Shape, WINDOW_MAX, Workload};
+use crate::workload::{Counts, Shape, Target, WINDOW_MAX, Workload};
 
 /// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -27,6 +27,9 @@ pub struct BenchArgs {
     /// Client addresses of the cluster to measure; without this, three temporary local nodes are started
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub endpoint: Vec<String>,
+    /// Measure any AMQP 0-9-1 broker instead, on a quorum queue; publishers and consumers are spread over the URLs
+    #[arg(long, value_name = "URL,…", value_delimiter = ',', conflicts_with_all = ["endpoint", "connections"])]
+    pub amqp: Vec<String>,
     /// Number of publishers, each with its own stream
     #[arg(long, default_value_t = 4)]
     publishers: usize,
@@ -90,23 +93,29 @@ pub struct BenchArgs {
 #[inline(never)]
 pub fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> BoxFuture<'_, Result<bool>> {
     Box::pin(async move {
+        let mut clients = Vec::new();
+        for _ in 0..args.connections {
+            clients.push(cluster.clone().connect().await.context("find the leader")?);
+        }
+        run_on(args, Target::Native(clients)).await
+    })
+}
+
+/// Like [`run`], against an AMQP broker.
+#[must_use]
+pub fn run_amqp(args: &BenchArgs, urls: Vec<Url>) -> BoxFuture<'_, Result<bool>> {
+    run_on(args, Target::Amqp(urls))
+}
+
+#[inline(never)]
+fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
+    Box::pin(async move {
         // Create the plot file first, so that a bad path fails before the run.
         let plot = args.plot.as_ref().map(|path| {
             let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
             anyhow::Ok((path, file))
         });
         let plot = plot.transpose()?;
-        let client = cluster.clone().connect().await.context("find the leader")?;
-        let mut clients = vec![client.clone()];
-        for _ in 1..args.connections {
-            clients.push(
-                cluster
-                    .clone()
-                    .connect()
-                    .await
-                    .context("open another connection")?,
-            );
-        }
         let keeps_queue = args.queue.is_some() || args.fill.is_some() || args.drain;
         let queue = args.queue.clone().unwrap_or_else(|| {
             if keeps_queue {
@@ -115,29 +124,14 @@ pub fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> BoxFuture<'_, 
                 format!("bench-{:08x}", rand::random::<u32>())
             }
         });
-        // No attempt limit, so that a message redelivered many times is not dead-lettered and counted as lost.
-        client
-            .declare_queue(queue.as_str())
-            .max_deliveries(0)
-            .send()
-            .await
-            .context("declare the queue")?;
-        let ready = async || {
-            anyhow::Ok(
-                client
-                    .describe_queue(queue.as_str())
-                    .await
-                    .context("describe the queue")?
-                    .counts
-                    .ready,
-            )
-        };
+        target.declare(&queue).await.context("declare the queue")?;
+        let ready = async || target.ready(&queue).await.context("describe the queue");
         let ready_before = ready().await?;
 
         let mut bench = Bench {
-            workload: Workload::spread(clients, queue.as_str(), args.shape()),
+            workload: Workload::on(target.clone(), queue.as_str(), args.shape()),
             progress: Progress::new(args.json),
-            client: &client,
+            target: &target,
             body_bytes: usize::try_from(args.size.0)?,
             phases: Vec::new(),
         };
@@ -167,11 +161,7 @@ pub fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> BoxFuture<'_, 
             // Nothing was consumed, so every confirmed message must be in the queue.
             checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
         } else if !keeps_queue {
-            client
-                .delete_queue(queue.as_str())
-                .send()
-                .await
-                .context("delete the queue")?;
+            target.delete(&queue).await.context("delete the queue")?;
         }
         let report = Report {
             shape: args.shape(),
@@ -220,7 +210,7 @@ impl BenchArgs {
 struct Bench<'a> {
     workload: Workload,
     progress: Progress,
-    client: &'a Client,
+    target: &'a Target,
     body_bytes: usize,
     phases: Vec<Phase>,
 }
@@ -229,7 +219,8 @@ struct Bench<'a> {
 struct Mark {
     at: Instant,
     counts: Counts,
-    meter: Meter,
+    /// Only Quorate's own protocol tells what the nodes use.
+    meter: Option<Meter>,
 }
 
 impl Bench<'_> {
@@ -303,7 +294,10 @@ impl Bench<'_> {
     }
 
     async fn mark(&self) -> Mark {
-        let meter = Meter::start(self.client).await;
+        let meter = match self.target {
+            Target::Native(clients) => Some(Meter::start(&clients[0]).await),
+            Target::Amqp(_) => None,
+        };
         Mark {
             at: Instant::now(),
             counts: self.workload.counts(),
@@ -326,13 +320,17 @@ impl Bench<'_> {
         let counts = self.workload.counts();
         let per_second = self.workload.end_measuring();
         let gap = self.workload.longest_gap();
+        let usage = match &mark.meter {
+            Some(meter) => meter.usage().await,
+            None => None,
+        };
         Phase::new(
             name,
             seconds,
             mark.counts,
             counts,
             gap,
-            mark.meter.usage().await,
+            usage,
             self.body_bytes,
             per_second,
         )

@@ -110,9 +110,15 @@ fn grouped(program: clap::Command) -> clap::Command {
 /// Nodes that are started for a bench.
 const BENCH_NODES: u64 = 3;
 
-/// Runs `bench` against `--endpoint`, or against a temporary local cluster.
+/// Runs `bench` against `--endpoint` or `--amqp`, or against a temporary local cluster.
 pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions) -> Result<(), Fatal> {
-    let kept = if args.endpoint.is_empty() {
+    if engine.log_engine.is_some() && !(args.endpoint.is_empty() && args.amqp.is_empty()) {
+        eprintln!("warning: --log-engine has no effect with --endpoint or --amqp, which start no nodes");
+    }
+    let kept = if !args.amqp.is_empty() {
+        let urls: Result<_, String> = args.amqp.iter().map(|url| url.parse()).collect();
+        quorate_load::bench::run_amqp(&args, urls.map_err(Fatal::usage)?).await?
+    } else if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
         if let Some(needed) = args.disk_needed(BENCH_NODES) {
@@ -125,9 +131,6 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
             .await?;
         quorate_load::bench::run(&args, Client::builder().endpoints(cluster.endpoints())).await?
     } else {
-        if engine.log_engine.is_some() {
-            eprintln!("warning: --log-engine has no effect with --endpoint, which starts no nodes");
-        }
         let client = login
             .apply(Client::builder().endpoints(quorate_cli::endpoints(&args.endpoint).map_err(Fatal::usage)?))
             .map_err(Fatal::usage)?;

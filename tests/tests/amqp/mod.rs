@@ -1,6 +1,7 @@
 //! AMQP against real nodes, through lapin and through raw frames. `tests/interop` runs the suites of other clients.
 
 mod access;
+mod bench;
 mod extensions;
 mod failover;
 pub(crate) mod frames;

@@ -1,20 +1,26 @@
 //! Runs publishers and consumers on one queue.
 //!
 //! Each publisher keeps up to `window` publishes unconfirmed. Each consumer leases up to `prefetch` messages and acks
-//! every one. Confirms and ack responses are awaited in request order, which is also their arrival order.
+//! every one. This file has the pacing and the bookkeeping, and `native` and `amqp` speak the protocols.
 
+mod amqp;
+mod native;
+
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use bytes::Bytes;
 use hdrhistogram::Histogram;
-use quorate_client::{Client, Confirm, Consumer, Error, SettleFuture};
+use quorate_client::Client;
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::BoxFuture;
+use crate::amqp::Url;
 use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
@@ -26,6 +32,8 @@ const LATENCY_MAX_US: u64 = 600_000_000;
 pub(crate) const WINDOW_MAX: usize = 1_000;
 /// Polling interval of the queue while it is drained.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// An AMQP broker may take this long to redeliver the messages of a lost consumer.
+const REDELIVERY_WITHIN: Duration = Duration::from_secs(15);
 /// Delay before a failed consumer or publisher retries.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -47,6 +55,13 @@ pub struct Shape {
     pub rate: Option<f64>,
     /// Total messages to publish; `None` = until stopped.
     pub count: Option<u64>,
+}
+
+/// The broker under load. Publishers and consumers are spread over the clients or URLs, of which there is at least one.
+#[derive(Clone, Debug)]
+pub(crate) enum Target {
+    Native(Vec<Client>),
+    Amqp(Vec<Url>),
 }
 
 /// A running workload. Dropping it aborts all its tasks.
@@ -96,8 +111,7 @@ enum Stop {
 
 #[derive(Debug)]
 struct Shared {
-    /// At least one.
-    clients: Vec<Client>,
+    target: Target,
     queue: String,
     shape: Shape,
     /// Distinguishes this run's messages from others in the queue.
@@ -138,8 +152,12 @@ impl Workload {
     #[must_use]
     pub fn spread(clients: Vec<Client>, queue: impl Into<String>, shape: Shape) -> Self {
         assert!(!clients.is_empty(), "a workload needs a client");
+        Self::on(Target::Native(clients), queue, shape)
+    }
+
+    pub(crate) fn on(target: Target, queue: impl Into<String>, shape: Shape) -> Self {
         let shared = Shared {
-            clients,
+            target,
             queue: queue.into(),
             run: rand::random(),
             began: Instant::now(),
@@ -172,16 +190,30 @@ impl Workload {
     /// Starts the publishers.
     pub fn publish(&mut self) {
         for index in 0..self.shared.shape.publishers {
-            self.publishers
-                .spawn(publish(Arc::clone(&self.shared), index, self.stop.subscribe()));
+            let source = Source::new(Arc::clone(&self.shared), index, self.stop.subscribe());
+            match &self.shared.target {
+                Target::Native(clients) => {
+                    let client = clients[index % clients.len()].clone();
+                    self.publishers.spawn(native::publish(client, source))
+                }
+                Target::Amqp(urls) => self.publishers.spawn(amqp::publish(urls.clone(), source)),
+            };
         }
     }
 
     /// Starts the consumers.
     pub fn consume(&mut self) {
         for index in 0..self.shared.shape.consumers {
-            self.consumers
-                .spawn(consume(Arc::clone(&self.shared), index, self.stop.subscribe()));
+            let (shared, stop) = (Arc::clone(&self.shared), self.stop.subscribe());
+            match &self.shared.target {
+                Target::Native(clients) => {
+                    let client = clients[(shared.shape.publishers + index) % clients.len()].clone();
+                    self.consumers.spawn(native::consume(client, shared, index, stop))
+                }
+                Target::Amqp(urls) => self
+                    .consumers
+                    .spawn(amqp::consume(urls.clone(), shared, index, stop)),
+            };
         }
     }
 
@@ -252,6 +284,7 @@ impl Workload {
     pub fn drain(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let give_up = Instant::now() + limit;
+            let mut progress = (0, Instant::now());
             loop {
                 let Counts {
                     confirmed,
@@ -267,8 +300,10 @@ impl Workload {
                 {
                     return Ok(());
                 }
-                let left = self.left().await;
-                match left {
+                if acked != progress.0 {
+                    progress = (acked, Instant::now());
+                }
+                match self.left(progress.1.elapsed()).await {
                     Ok(0) => return Ok(()),
                     _ if Instant::now() < give_up => tokio::time::sleep(LOOK_EVERY).await,
                     Ok(left) => bail!("{left} messages are still in the queue after {limit:?}"),
@@ -278,15 +313,25 @@ impl Workload {
         })
     }
 
-    /// Messages that the broker still has for the consumers.
-    async fn left(&self) -> Result<u64, Error> {
-        let counts = self
-            .shared
-            .client(0)
-            .describe_queue(self.shared.queue.as_str())
-            .await?
-            .counts;
-        Ok(counts.ready + counts.delayed + counts.leased)
+    /// Messages that the broker still has for the consumers, the last of which acked `idle` ago.
+    async fn left(&self, idle: Duration) -> Result<u64> {
+        let Shared {
+            target,
+            queue,
+            ledger,
+            ..
+        } = &*self.shared;
+        match target {
+            Target::Native(clients) => {
+                let counts = clients[0].describe_queue(queue.as_str()).await?.counts;
+                Ok(counts.ready + counts.delayed + counts.leased)
+            }
+            // AMQP does not tell how many messages are unacked.
+            Target::Amqp(_) if idle < REDELIVERY_WITHIN => {
+                Ok(target.ready(queue).await?.max(ledger.outstanding()))
+            }
+            Target::Amqp(_) => target.ready(queue).await,
+        }
     }
 
     /// Stops all tasks and counts the outcomes; see [`Ledger::verdict`].
@@ -305,11 +350,33 @@ impl Workload {
     }
 }
 
-impl Shared {
-    fn client(&self, number: usize) -> &Client {
-        &self.clients[number % self.clients.len()]
+impl Target {
+    /// Declares a queue without an attempt limit, so that no redelivered message is dead-lettered and counted as lost.
+    pub(crate) async fn declare(&self, queue: &str) -> Result<()> {
+        match self {
+            Self::Native(clients) => drop(clients[0].declare_queue(queue).max_deliveries(0).send().await?),
+            Self::Amqp(urls) => amqp::declare(urls, queue).await?,
+        }
+        Ok(())
     }
 
+    pub(crate) async fn ready(&self, queue: &str) -> Result<u64> {
+        match self {
+            Self::Native(clients) => Ok(clients[0].describe_queue(queue).await?.counts.ready),
+            Self::Amqp(urls) => amqp::ready(urls, queue).await,
+        }
+    }
+
+    pub(crate) async fn delete(&self, queue: &str) -> Result<()> {
+        match self {
+            Self::Native(clients) => drop(clients[0].delete_queue(queue).send().await?),
+            Self::Amqp(urls) => amqp::delete(urls, queue).await?,
+        }
+        Ok(())
+    }
+}
+
+impl Shared {
     fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).expect("a run is shorter than 500 years")
     }
@@ -332,223 +399,140 @@ impl Shared {
             .is_none_or(|count| self.taken.fetch_add(1, Relaxed) < count)
     }
 
-    fn failed(&self, what: &str, error: &Error) {
-        lock(&self.problem).get_or_insert_with(|| format!("{what}: {error}"));
+    fn failed(&self, what: &str, error: &dyn Display) {
+        lock(&self.problem).get_or_insert_with(|| format!("{what}: {error:#}"));
+    }
+
+    fn on_confirmed(&self, sent: &Sent, message_id: &str) {
+        let now_ns = self.now_ns();
+        self.ledger.confirmed(sent.publisher, sent.number, message_id);
+        self.confirmed.fetch_add(1, Relaxed);
+        let latency_us = now_ns.saturating_sub(sent.due_ns) / 1_000;
+        self.series.confirmed(now_ns, latency_us);
+        if self.measuring.load(Relaxed) {
+            self.gaps.confirm(now_ns);
+            lock(&self.confirm_latency).saturating_record(latency_us);
+        }
+    }
+
+    fn on_not_confirmed(&self, sent: &Sent, may_have_applied: bool, error: &dyn Display) {
+        self.ledger
+            .not_confirmed(sent.publisher, sent.number, may_have_applied);
+        self.not_confirmed.fetch_add(1, Relaxed);
+        self.failed("publish", error);
+    }
+
+    /// Returns the message's stamp and the number of its earlier deliveries, or `None` for another run's message.
+    fn on_delivered(&self, body: &[u8], message_id: &str) -> Option<(Stamp, u32)> {
+        self.delivered.fetch_add(1, Relaxed);
+        let stamp = Stamp::of(body).filter(|stamp| stamp.run == self.run);
+        let before = stamp.and_then(|stamp| self.ledger.delivered(stamp.publisher, stamp.number, message_id));
+        let Some((stamp, before)) = stamp.zip(before) else {
+            self.foreign.fetch_add(1, Relaxed);
+            return None;
+        };
+        self.redelivered.fetch_add(u64::from(before > 0), Relaxed);
+        let now_ns = self.now_ns();
+        let latency_us = now_ns.saturating_sub(stamp.due_ns) / 1_000;
+        self.series.delivered(now_ns, latency_us);
+        if self.measuring.load(Relaxed) {
+            lock(&self.end_to_end).saturating_record(latency_us);
+        }
+        Some((stamp, before))
+    }
+
+    fn on_acked(&self, stamp: Option<Stamp>, outcome: AckOutcome) {
+        let counts = match stamp {
+            Some(stamp) => self.ledger.acked(stamp.publisher, stamp.number, outcome),
+            None => outcome == AckOutcome::Done,
+        };
+        if counts {
+            self.acked.fetch_add(1, Relaxed);
+            self.series.acked(self.now_ns());
+        }
     }
 }
 
 /// A publish in flight.
 struct Sent {
+    publisher: usize,
     number: u64,
     due_ns: u64,
-    confirm: Confirm,
     /// Its slot in the window.
     _place: OwnedSemaphorePermit,
 }
 
-async fn publish(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>) {
-    // The window is enforced here rather than by the client, so that latency excludes the wait for a slot.
-    let publisher = shared
-        .client(index)
-        .publisher(shared.queue.as_str())
-        .window(WINDOW_MAX)
-        .start();
-    let places = Arc::new(Semaphore::new(shared.shape.window));
-    // Bounded by the places.
-    let (sender, mut sent) = mpsc::unbounded_channel();
+/// The messages of one publisher. It enforces the window, so that latency excludes the wait for a slot.
+struct Source {
+    shared: Arc<Shared>,
+    index: usize,
+    stop: watch::Receiver<Stop>,
+    places: Arc<Semaphore>,
+    filler: Vec<u8>,
+    /// With a rate: the time between two messages, and when the next is due.
+    pace_ns: Option<(u64, u64)>,
+}
 
-    let send = async {
-        let filler = filler(shared.shape.body_bytes);
-        let pause_ns = shared
-            .shape
-            .rate
-            .map(|rate| (shared.shape.publishers as f64 * 1e9 / rate) as u64);
+impl Source {
+    fn new(shared: Arc<Shared>, index: usize, stop: watch::Receiver<Stop>) -> Self {
+        let Shape { publishers, rate, .. } = shared.shape;
+        let pause_ns = rate.map(|rate| (publishers as f64 * 1e9 / rate) as u64);
         // Paced publishers are staggered evenly.
-        let mut next_ns =
-            shared.now_ns() + pause_ns.unwrap_or(0) * index as u64 / shared.shape.publishers as u64;
-        loop {
-            if let Some(pause_ns) = pause_ns {
-                // Overdue messages are sent immediately, in a burst.
-                if next_ns > shared.now_ns() {
-                    shared
-                        .timer
-                        .wait_until(shared.began + Duration::from_nanos(next_ns))
-                        .await;
-                }
-                next_ns += pause_ns;
-            }
-            let place = Arc::clone(&places)
-                .acquire_owned()
-                .await
-                .expect("the places are never closed");
-            if *stop.borrow() > Stop::Nothing || !shared.take() {
-                break;
-            }
-            let due_ns = pause_ns.map_or_else(|| shared.now_ns(), |pause_ns| next_ns - pause_ns);
-            let number = shared.ledger.sent(index);
-            let body = Stamp {
-                run: shared.run,
-                publisher: index as u64,
-                number,
-                due_ns,
-            }
-            .body(&filler);
-            let confirm = publisher.send(body).await;
-            let waiting = Sent {
-                number,
-                due_ns,
-                confirm,
-                _place: place,
-            };
-            sender.send(waiting).expect("its receiver is in the same task");
+        let first_ns = |pause_ns| shared.now_ns() + pause_ns * index as u64 / publishers as u64;
+        Self {
+            index,
+            stop,
+            places: Arc::new(Semaphore::new(shared.shape.window)),
+            filler: filler(shared.shape.body_bytes),
+            pace_ns: pause_ns.map(|pause_ns| (pause_ns, first_ns(pause_ns))),
+            shared,
         }
-        drop(sender);
-    };
-    let confirm = async {
-        let mut latencies = latencies();
-        let mut paused_up_to = 0;
-        while let Some(Sent {
+    }
+
+    fn is_stopped(&self) -> bool {
+        *self.stop.borrow() > Stop::Nothing
+    }
+
+    /// Waits until the next message is due and the window has space. `None` at the end. Cancel safe.
+    async fn next(&mut self) -> Option<(Sent, Bytes)> {
+        let shared = &self.shared;
+        // Overdue messages are sent immediately, in a burst.
+        if let Some((_, next_ns)) = self.pace_ns.filter(|(_, next_ns)| *next_ns > shared.now_ns()) {
+            let due = shared.began + Duration::from_nanos(next_ns);
+            shared.timer.wait_until(due).await;
+        }
+        let place = Arc::clone(&self.places).acquire_owned().await.ok()?;
+        if self.is_stopped() || !shared.take() {
+            return None;
+        }
+        let due_ns = match &mut self.pace_ns {
+            Some((pause_ns, next_ns)) => {
+                *next_ns += *pause_ns;
+                *next_ns - *pause_ns
+            }
+            None => shared.now_ns(),
+        };
+        let number = shared.ledger.sent(self.index);
+        let stamp = Stamp {
+            run: shared.run,
+            publisher: self.index as u64,
             number,
             due_ns,
-            confirm,
-            _place,
-        }) = sent.recv().await
-        {
-            let measuring = shared.measuring.load(Relaxed);
-            match confirm.await {
-                Ok(published) => {
-                    let now_ns = shared.now_ns();
-                    shared.ledger.confirmed(index, number, published.message_id());
-                    shared.confirmed.fetch_add(1, Relaxed);
-                    shared.terms.confirm(published.commit.term, now_ns);
-                    let latency_us = now_ns.saturating_sub(due_ns) / 1_000;
-                    shared.series.confirmed(now_ns, latency_us);
-                    if measuring {
-                        shared.gaps.confirm(now_ns);
-                        latencies.saturating_record(latency_us);
-                    }
-                }
-                Err(error) => {
-                    shared
-                        .ledger
-                        .not_confirmed(index, number, error.may_have_applied());
-                    shared.not_confirmed.fetch_add(1, Relaxed);
-                    shared.failed("publish", &error);
-                    // Publishes that were in flight together fail together, so they share one pause.
-                    if number >= paused_up_to {
-                        paused_up_to = number + shared.shape.window as u64;
-                        tokio::time::sleep(RETRY_AFTER).await;
-                    }
-                }
-            }
-        }
-        latencies
-    };
-    let ((), latencies) = tokio::join!(send, confirm);
-    lock(&shared.confirm_latency)
-        .add(latencies)
-        .expect("both have the same bounds");
-    publisher.close().await;
-}
-
-/// An ack in flight. `message` is the publisher and number, or `None` for another run's message.
-struct Acking {
-    message: Option<(u64, u64)>,
-    settling: SettleFuture,
-}
-
-async fn consume(shared: Arc<Shared>, index: usize, mut stop: watch::Receiver<Stop>) {
-    while *stop.borrow() < Stop::All {
-        let name = format!("load-{index}");
-        let consumer = shared
-            .client(shared.shape.publishers + index)
-            .consume(shared.queue.as_str())
-            .prefetch(shared.shape.prefetch)
-            .name(name);
-        match consumer.open().await {
-            Ok(consumer) => consume_from(&shared, consumer, &mut stop).await,
-            Err(error) => {
-                shared.failed("consume", &error);
-                tokio::time::sleep(RETRY_AFTER).await;
-            }
-        }
+        };
+        let sent = Sent {
+            publisher: self.index,
+            number,
+            due_ns,
+            _place: place,
+        };
+        Some((sent, stamp.body(&self.filler)))
     }
 }
 
-/// Receives and acks until told to stop, or until the consumer ends.
-async fn consume_from(shared: &Shared, mut consumer: Consumer, stop: &mut watch::Receiver<Stop>) {
-    // Bounded by the prefetch.
-    let (sender, mut acking) = mpsc::unbounded_channel();
-    let receive = async {
-        let mut latencies = latencies();
-        let mut stopped = std::pin::pin!(async {
-            let _ = stop.wait_for(|stop| *stop == Stop::All).await;
-        });
-        loop {
-            let next = tokio::select! {
-                next = consumer.next() => next,
-                () = &mut stopped => None,
-            };
-            let delivery = match next {
-                None => break,
-                Some(Ok(delivery)) => delivery,
-                Some(Err(error)) => {
-                    shared.failed("consume", &error);
-                    break;
-                }
-            };
-            shared.delivered.fetch_add(1, Relaxed);
-            let stamp = Stamp::of(delivery.body()).filter(|stamp| stamp.run == shared.run);
-            let known = stamp.and_then(|stamp| {
-                let before = shared
-                    .ledger
-                    .delivered(stamp.publisher, stamp.number, delivery.message_id())?;
-                Some((stamp, before))
-            });
-            match known {
-                Some((stamp, before)) => {
-                    shared.redelivered.fetch_add(u64::from(before > 0), Relaxed);
-                    let now_ns = shared.now_ns();
-                    let latency_us = now_ns.saturating_sub(stamp.due_ns) / 1_000;
-                    shared.series.delivered(now_ns, latency_us);
-                    if shared.measuring.load(Relaxed) {
-                        latencies.saturating_record(latency_us);
-                    }
-                }
-                None => _ = shared.foreign.fetch_add(1, Relaxed),
-            }
-            let message = known.map(|(stamp, _)| (stamp.publisher, stamp.number));
-            let waiting = Acking {
-                message,
-                settling: delivery.ack(),
-            };
-            sender.send(waiting).expect("its receiver is in the same task");
-        }
-        drop(sender);
-        consumer.close().await;
-        latencies
-    };
-    let acknowledge = async {
-        while let Some(Acking { message, settling }) = acking.recv().await {
-            let outcome = match settling.await {
-                Ok(_) => AckOutcome::Done,
-                Err(error) if error.may_have_applied() => AckOutcome::Unknown,
-                Err(_) => AckOutcome::Stale,
-            };
-            let counts = match message {
-                Some((publisher, number)) => shared.ledger.acked(publisher, number, outcome),
-                None => outcome == AckOutcome::Done,
-            };
-            if counts {
-                shared.acked.fetch_add(1, Relaxed);
-                shared.series.acked(shared.now_ns());
-            }
-        }
-    };
-    let (latencies, ()) = tokio::join!(receive, acknowledge);
-    lock(&shared.end_to_end)
-        .add(latencies)
-        .expect("both have the same bounds");
+/// Resolves when the consumers must stop.
+async fn stopped(stop: &mut watch::Receiver<Stop>) {
+    // An error means that the workload was dropped.
+    let _ = stop.wait_for(|stop| *stop == Stop::All).await;
 }
 
 /// The longest time between two confirms of any publishers.
