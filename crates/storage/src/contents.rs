@@ -37,6 +37,7 @@ mod run;
 mod volume;
 mod volume_cache;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -270,15 +271,15 @@ impl Contents {
     /// them must be durable. Returns the ids in other segments, which the caller must still copy.
     ///
     /// Links nothing if the log is in sled, if [`Options::split`] is unset, or if the file system has no hard links.
-    pub fn keep(
+    pub fn keep<'a>(
         &self,
         log: &Log,
-        live: &[(u64, u32)],
+        live: &'a [(u64, u32)],
         bytes: &BTreeMap<u64, u64>,
-    ) -> Result<Vec<(u64, u32)>, StorageError> {
+    ) -> Result<Cow<'a, [(u64, u32)]>, StorageError> {
         let inner = &self.inner;
         if inner.volume_cache.split.is_none() {
-            return Ok(live.to_vec());
+            return Ok(live.into());
         }
         let _writing = inner.writing.lock();
         let log = log.engine();
@@ -295,7 +296,7 @@ impl Contents {
                 let path = list::path_of(&inner.dir, number);
                 let Some(volume) = Volume::keep(&inner.volume_cache, path, number, log, linked)? else {
                     kept.iter().for_each(Volume::remove_when_dropped);
-                    return Ok(live.to_vec());
+                    return Ok(live.into());
                 };
                 kept.push(volume);
             }

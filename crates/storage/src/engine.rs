@@ -29,7 +29,7 @@ mod suite;
 /// Maximum length of a value, in bytes. sled moves pages larger than a quarter of a segment into separate files that it
 /// never syncs. A leaf has at most 20 items, and 20 values of this size stay below a quarter of a 2 MiB segment.
 pub(crate) const VALUE_LEN_MAX: usize = 16 * 1024;
-/// The same for the [slots](indirect), where at most 7 of a leaf's 20 items have a value.
+/// The same for the [slots](indirect), where at most 5 of a leaf's 20 items have a value.
 pub(crate) const SLOT_LEN_MAX: usize = 3 * VALUE_LEN_MAX;
 
 /// One ordered map of an engine, identified by its index in the list of names given at open.

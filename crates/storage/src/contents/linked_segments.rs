@@ -4,6 +4,7 @@
 //! message twice. So a segment that is at least half live is hard-linked as a volume: its live contents stay where they
 //! were written, and the rest is freed when the volume is dropped.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::Id;
@@ -30,11 +31,11 @@ pub(super) struct LinkedSegment {
 
 /// Splits live contents, given in ascending order, into segments worth linking and the remaining ids. `bytes` has the
 /// live bytes of each entry.
-pub(super) fn divide(
+pub(super) fn divide<'a>(
     log: &dyn Engine,
-    live: &[Id],
+    live: &'a [Id],
     bytes: &BTreeMap<u64, u64>,
-) -> Result<(Vec<LinkedSegment>, Vec<Id>), StorageError> {
+) -> Result<(Vec<LinkedSegment>, Cow<'a, [Id]>), StorageError> {
     let (mut linked, mut others) = (Vec::new(), Vec::new());
     let mut rest = live;
     if let Some((first, _)) = live.first() {
@@ -69,8 +70,11 @@ pub(super) fn divide(
             rest = &rest[to..];
         }
     }
+    if others.is_empty() {
+        return Ok((linked, rest.into()));
+    }
     others.extend_from_slice(rest);
-    Ok((linked, others))
+    Ok((linked, others.into()))
 }
 
 /// The first and last index of the entries that lie entirely in a file, and their chunks. `None` without a next file.

@@ -5,13 +5,13 @@
 //! one of two places:
 //!
 //! - A *slot* is a key in the space `slots` of the same database. Slots are created empty and ahead of time, so their
-//!   leaf has split before it holds a chunk. Two of three keys stay empty, so a leaf takes three chunks and empties
+//!   leaf has split before it holds a chunk. Three of four keys stay empty, so a leaf takes two chunks and empties
 //!   them again in fewer than ten updates. The keys are removed when their neighbours are empty too.
 //! - Longer chunks, which [hold only large bodies](Engine::chunk_bytes_max), go to a second database, of segment files.
 //!
 //! ```text
 //! reference   u8 format (3 a slot, 4 the files), u64 BE number
-//! slots       u64 BE 3 × number -> a chunk, or empty; the next two keys -> empty
+//! slots       u64 BE 4 × number -> a chunk, or empty; the next three keys -> empty
 //! files       u64 BE number -> a chunk
 //! ```
 //!
@@ -35,9 +35,9 @@ use crate::meta::{LOG, SLOTS};
 /// Chunks of up to this many bytes stay under their own key.
 const INLINE_BYTES_MAX: usize = 4 << 10;
 const FILE_CHUNK_BYTES_MAX: usize = 512 << 10;
-const KEYS_PER_SLOT: u64 = 3;
+const KEYS_PER_SLOT: u64 = 4;
 /// Empty slots on either side of those in use: more keys than a leaf has.
-const SPARE_SLOTS: u64 = 8;
+const SPARE_SLOTS: u64 = 6;
 /// The only space of the files.
 const FILES: Space = Space(0);
 

@@ -4,7 +4,7 @@
 //!
 //! - single writes and one blocking `flush`; never `flush_async` (deadlocks), `apply_batch` and
 //!   `transaction` (a lock over the whole process and extra syncs) or `clear`;
-//! - segments of 2 MiB and leaves of at most 336 KiB, so that no page is ever moved into a *blob file*:
+//! - segments of 2 MiB and leaves of at most 320 KiB, so that no page is ever moved into a *blob file*:
 //!   sled does not sync those, and a lost one makes the database unreadable;
 //! - no background flusher: a flush happens only when a caller waits for it;
 //! - `snap.*.generating`, left by a crash during open, is removed before opening, because sled mistakes it for a
@@ -34,7 +34,7 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 /// sled evicts from a shard of its cache only at every 64th access to that shard, so pages of long values would take up to
 /// 2 GiB. Each value is therefore looked up once more for every so many of its bytes.
-const BYTES_PER_ACCESS: usize = 4 << 10;
+const BYTES_PER_ACCESS: usize = 2 << 10;
 
 /// One sled database.
 pub(crate) struct SledEngine {
@@ -212,8 +212,10 @@ impl Engine for SledEngine {
             "a value of {} bytes could become a blob file",
             value.len()
         );
-        self.call("write", || self.space(space).insert(key, value))
-            .map(|_previous| ())
+        self.call("write", || {
+            self.space(space).insert(key, value)?;
+            self.count_accesses(space, key, value.len())
+        })
     }
 
     /// sled rewrites a leaf when it splits, and updating an existing key never splits one. So the keys are inserted

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::backend::Backend;
-use crate::engine::{Engine, Pair, Space, VALUE_LEN_MAX};
+use crate::engine::{Engine, Pair, Space};
 use crate::error::{OpenError, StorageError};
 use crate::meta;
 
@@ -18,8 +18,9 @@ const HEADER_KEY: &str = "header";
 
 const FORMAT: u8 = 1;
 const HEAD: usize = 1 + 4;
-/// Bytes of the image in each chunk but the last.
-pub(super) const CHUNK_BYTES: usize = VALUE_LEN_MAX - HEAD;
+/// Bytes of the image that are written as one chunk; a reader takes any length. sled caches at least 256 leaves of
+/// eight chunks, so they are short.
+pub(super) const CHUNK_BYTES: usize = 2 << 10;
 
 /// What the header says.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -109,8 +109,8 @@ fn round(store: &Store, forgotten: u64, covered: u64, end: u64, rng: &mut Rng) -
     let bytes: BTreeMap<_, _> = ids.iter().map(|id| (id.0, content(id.0).len() as u64)).collect();
     let others = store.contents.keep(&store.log, &ids, &bytes)?;
     let mut others = others
-        .into_iter()
-        .map(|(index, number)| (index, number, content(index)));
+        .iter()
+        .map(|&(index, number)| (index, number, content(index)));
     store.contents.put_all(&mut others)?;
     store.contents.flush()?;
     if upto > covered {

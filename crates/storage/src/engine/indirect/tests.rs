@@ -48,7 +48,7 @@ fn references_look_like_this_and_are_written_only_once_enabled() {
         b"\x04\0\0\0\0\0\0\0\0",
     ];
     assert!(all(&*db, LOG).into_values().eq(stored));
-    assert_eq!(db.get(SLOTS, &3_u64.to_be_bytes()).unwrap().unwrap(), long[..]);
+    assert_eq!(db.get(SLOTS, &4_u64.to_be_bytes()).unwrap().unwrap(), long[..]);
 
     files.remove(FILES, &[0; 8]).unwrap();
     let lost = log.get(LOG, b"d").unwrap_err();
@@ -88,6 +88,6 @@ proptest! {
         let found = all(&log, LOG);
         prop_assert!(possible.contains(&found));
         let long = found.values().filter(|chunk| chunk.len() > INLINE_BYTES_MAX).count();
-        prop_assert_eq!(all(&*db, SLOTS).len() / 3 + all(&*files, FILES).len(), long);
+        prop_assert_eq!(all(&*db, SLOTS).len() / 4 + all(&*files, FILES).len(), long);
     }
 }
