@@ -10,8 +10,8 @@
 //! A client's command carries its caller, and the leader authorizes it. Settlements of the leases that a connection was
 //! given, and the cleanup of its session, are the node's own commands.
 //!
-//! A publisher that sends its next message on each confirm would find the ack of its last one in flight, and pay two
-//! rounds. Once that has happened, acks wait briefly for that publish.
+//! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
+//! two rounds. Once that has happened, a small batch waits briefly for the publishers that were just confirmed.
 //!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
@@ -189,27 +189,31 @@ fn stopped() -> BrokerError {
 impl Commands {
     pub(crate) async fn run(mut self, broker: Broker) {
         let mut client: Option<Client> = None;
-        // Whether a publish has waited for a batch of acks, and whether the next batch has.
-        let (mut awaits_publishes, mut follows_acks) = (false, false);
-        let mut confirmed_at = Instant::now();
+        // Whether a publish has waited for another batch, since a wait for publishes last timed out.
+        let (mut awaits_publishes, mut has_waited) = (false, false);
+        // How many publishes were confirmed last, and when.
+        let mut confirmed = (0, Instant::now());
         loop {
             let mut batch = Batch::default();
             if !self.fill(&mut batch, &broker).await {
                 return;
             }
-            let until = confirmed_at + LINGER_FOR_PUBLISHERS;
-            while awaits_publishes && batch.has_only_acks() && self.next.is_none() && Instant::now() < until {
+            let waiting = if has_waited { batch.publishes } else { 0 };
+            awaits_publishes |= waiting > 0;
+            let (expected, until) = (waiting + confirmed.0, confirmed.1 + LINGER_FOR_PUBLISHERS);
+            while awaits_publishes
+                && batch.may_wait_for(expected)
+                && self.next.is_none()
+                && Instant::now() < until
+            {
                 let filled = tokio::time::timeout_at(until, self.fill(&mut batch, &broker)).await;
                 awaits_publishes = filled == Ok(true);
             }
-            let (publishes, has_only_acks) =
-                (batch.items.iter().any(Item::is_publish), batch.has_only_acks());
-            awaits_publishes |= follows_acks && publishes;
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
             send(&broker, client.get_or_insert_with(Client::new), batch.items).await;
-            follows_acks = has_only_acks && !self.queue.is_empty();
-            if publishes {
-                confirmed_at = Instant::now();
+            has_waited = !self.queue.is_empty();
+            if batch.publishes > 0 {
+                confirmed = (batch.publishes, Instant::now());
             }
         }
     }

@@ -68,10 +68,10 @@ impl Lanes {
         }
     }
 
-    /// Records that `answered` publishers were just confirmed. If other requests are waiting, the next batch
-    /// waits for those publishers; otherwise the two groups would keep alternating, with one round each.
+    /// Records that `answered` publishers were just confirmed. If they are several, or other requests are waiting, the
+    /// next batch waits for those publishers; otherwise two groups would keep alternating, with one round each.
     pub(super) fn expect_back(&mut self, answered: usize, now: Instant) {
-        if !self.publish.is_empty() || !self.control.is_empty() {
+        if answered > 1 || !self.publish.is_empty() || !self.control.is_empty() {
             self.expected = Some((self.publish.len() + answered, now + LINGER_FOR_PUBLISHERS));
         }
     }

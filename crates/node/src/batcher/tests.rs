@@ -99,6 +99,14 @@ fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
     assert_eq!(lanes.linger(0, made), None, "nobody is expected any more");
     add_publish(&mut lanes, ROUND_WEIGHT);
     assert_eq!(lanes.linger(1, made), None, "it is worth a round");
+
+    next_entry(&mut lanes);
+    lanes.expect_back(2, answered);
+    add_publish(&mut lanes, 100);
+    assert!(
+        lanes.linger(0, made).is_some(),
+        "the first of two waits for the other"
+    );
 }
 
 #[test]

@@ -15,6 +15,8 @@ use crate::access::Caller;
 use crate::budget::Reservation;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 
+/// A batch does not wait for more publishes than this, because their clients need too long.
+const AWAITED_PUBLISHES_MAX: usize = 8;
 /// A longer message is not worth merging.
 const MERGED_CONTENT_BYTES_MAX: usize = 16 << 10;
 
@@ -39,16 +41,24 @@ pub(super) struct Waiter {
 pub(super) struct Batch {
     pub(super) items: Vec<Item>,
     pub(super) weight: usize,
+    /// Counts merged publishes too.
+    pub(super) publishes: usize,
 }
 
 impl Batch {
-    pub(super) fn has_only_acks(&self) -> bool {
-        self.items.iter().all(Item::is_unawaited_ack)
+    /// Whether it has fewer than a few `expected` publishes, and nothing else that a caller waits for.
+    pub(super) fn may_wait_for(&self, expected: usize) -> bool {
+        (self.publishes + 1..=AWAITED_PUBLISHES_MAX).contains(&expected)
+            && self
+                .items
+                .iter()
+                .all(|item| item.is_publish() || item.is_unawaited_ack())
     }
 
     /// `is_unlimited` tells whether a queue has [no length limit](has_no_length_limit).
     pub(super) fn add(&mut self, mut item: Item, is_unlimited: impl FnOnce(&QueueName) -> bool) {
         self.weight += item.weight;
+        self.publishes += usize::from(item.is_publish());
         if item.is_unawaited_ack()
             && let Some(Command::Settle { settlements }) = &mut item.command
             && let Some(earlier) = self.items.iter_mut().rev().find(|earlier| !earlier.is_publish())
@@ -77,7 +87,7 @@ impl Batch {
 }
 
 impl Item {
-    pub(super) fn is_publish(&self) -> bool {
+    fn is_publish(&self) -> bool {
         matches!(self.command, Some(Command::Publish(_) | Command::Offer(_)))
     }
 
