@@ -107,7 +107,10 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         idle_ttl: arguments.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
         priority_max: Some(match arguments.integer("x-max-priority", 0..=255) {
             // RabbitMQ does not read it when a quorum queue is redeclared.
-            Err(_) if is_quorum == Some(true) => 0,
+            Err(_) if is_quorum == Some(true) => {
+                arguments.read.remove("x-max-priority");
+                0
+            }
             max => max?.unwrap_or(0),
         }),
         single_active_consumer: arguments.boolean("x-single-active-consumer")?,
@@ -394,7 +397,7 @@ pub(crate) mod tests {
     fn only_a_quorum_queue_accepts_an_invalid_priority() {
         assert!(declared(r#"{"x-max-priority": 256}"#).is_err());
         let quorum = declared(r#"{"x-max-priority": 256, "x-queue-type": "quorum"}"#).unwrap();
-        assert_eq!((quorum.priority_max, quorum.two_priorities), (0, true));
+        assert_eq!(quorum, declared(r#"{"x-queue-type": "quorum"}"#).unwrap());
     }
 
     #[test]
