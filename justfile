@@ -81,6 +81,11 @@ upgrade:
     cargo test --workspace --no-run
     for release in 7afcaf0 fff3a33; do QUORATE_BIN_OLD=$(.ci/released $release) cargo test --workspace released_binary -- --ignored || exit; done
 
+# Installs and packages the last commit as a user would, and runs the result
+install-test:
+    cargo build --release
+    .ci/install
+
 # Packages the client, the server and the crates that they need
 package:
     cargo package --workspace --exclude 'jepsen-lite*' --exclude quorate-tests --exclude quorate-disk-shim
