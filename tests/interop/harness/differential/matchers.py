@@ -73,15 +73,15 @@ def quorum_queue_over_its_limit(case: Difference) -> bool:
 
 
 def requeued_to_quorum_queue(case: Difference) -> bool:
-    """Without a delivery limit, RabbitMQ requeues to the tail. Only its count tells a request from another."""
+    """Without a delivery limit, RabbitMQ requeues to the tail. Requests differ only in their counts."""
     messages = {
         path[:4]
         for path in case.paths
         if path[4:] == ("body",) or (path[-1] == "x-delivery-count" and _body(case.ours, path) == "request")
     }
-    requeued = [[facts.get((*each, "redelivered")) for each in messages] for facts in (case.theirs, case.ours)]
+    requeued = [facts.get((*each, "redelivered")) for each in messages for facts in (case.theirs, case.ours)]
     is_unlimited = any(isinstance(limit, int) and limit < 0 for limit in _numbers(case, "x-delivery-limit"))
-    has_effect = any(requeued[0] + requeued[1]) if is_unlimited else all(requeued[0] + requeued[1])
+    has_effect = any(requeued) if is_unlimited else all(requeued)
     return _has_quorum_queue(case) and bool(messages) and has_effect and _only_deliveries_differ(case)
 
 
