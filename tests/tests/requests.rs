@@ -116,9 +116,19 @@ async fn a_deposed_leader_does_not_release_a_lease_that_a_retry_has_got() -> Res
     cluster.pause(old)?;
     waiting.abort();
 
-    let mut broker = raw::broker(&cluster.endpoint(cluster.new_leader(old).await?)).await?;
-    broker.publish(raw::publish("jobs", "held")).await?;
-    broker.lease(lease).await?;
+    // The new leader ends the waits at a silent node after a second, so there is no time to ask the paused node who leads.
+    let publish_at_a_survivor = async || {
+        for node in (0..3).filter(|node| *node != old) {
+            let mut broker = raw::broker(&cluster.endpoint(node)).await.ok()?;
+            if broker.publish(raw::publish("jobs", "held")).await.is_ok() {
+                return Some(broker);
+            }
+        }
+        None
+    };
+    let mut broker = cluster.wait_until("a new leader", publish_at_a_survivor).await?;
+    let retried = broker.lease(lease).await?.into_inner();
+    assert_eq!(retried.deliveries.len(), 1, "the wait ended before the publish");
     cluster.resume(old)?;
     for _ in 0..5 {
         applies(client.publish("jobs", "later").await?.commit.log_index).await?;
