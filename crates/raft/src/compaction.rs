@@ -35,7 +35,7 @@ const LOOK_WHEN_IDLE: Duration = Duration::from_secs(1);
 /// Minimum interval between snapshots under a disk alarm.
 const WRITE_WHEN_LOW: Duration = Duration::from_secs(2);
 /// Under a disk alarm a snapshot is written if the log has grown by this many bytes, or an eighth of the
-/// contents is dead. Close to a watermark it is the most that makes a snapshot due, and twice what is kept behind one.
+/// contents is dead. Close to a watermark, the snapshot threshold is capped at this, and the retained log at half of it.
 const LOG_BYTES_WHEN_LOW: u64 = 8 << 20;
 /// Extra bytes of log kept for a follower that is catching up, or twice the snapshot's contents if that is
 /// more.
@@ -61,7 +61,7 @@ const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// Runs until the node stops.
 pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
-    let pressed = Config {
+    let reduced = Config {
         snapshot_log_bytes: config.snapshot_log_bytes.min(LOG_BYTES_WHEN_LOW),
         replay_bytes_max: config.replay_bytes_max.min(LOG_BYTES_WHEN_LOW),
         log_keep_bytes: config.log_keep_bytes.min(LOG_BYTES_WHEN_LOW / 2),
@@ -86,8 +86,8 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
                 tracing::warn!(%error, "raise the format of the data directory; the next start tries again");
             }
         }
-        let is_pressed = shared.is_under_pressure.load(Ordering::Relaxed);
-        let config = if is_pressed { &pressed } else { &config };
+        let is_under_pressure = shared.is_under_pressure.load(Ordering::Relaxed);
+        let config = if is_under_pressure { &reduced } else { &config };
         let is_disk_low = shared.alarm.lock().as_ref().is_some_and(|alarm| alarm.disk);
         let is_urgent = is_disk_low && written_at.elapsed() >= WRITE_WHEN_LOW && frees_something(&shared);
         if is_urgent || is_due(&shared, config) {
@@ -97,7 +97,7 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
             written_at = Instant::now();
         }
         let index = shared.snapshot_index.load(Ordering::Acquire);
-        if index == 0 || (index, is_pressed) <= purged_for {
+        if index == 0 || (index, is_under_pressure) <= purged_for {
             continue;
         }
         let wanted = purge_point(&shared, config, index);
@@ -105,7 +105,7 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
         if needed_after.is_some_and(|matched| wanted.is_some_and(|upto| matched < upto)) {
             continue;
         }
-        purged_for = (index, is_pressed);
+        purged_for = (index, is_under_pressure);
         if let Some(upto) = wanted
             && raft.trigger().purge_log(upto).await.is_err()
         {

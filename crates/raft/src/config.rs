@@ -58,7 +58,7 @@ pub struct Config {
     /// A snapshot is due when the log since the last one exceeds both this many bytes and a threshold that
     /// grows with the last image (see `compaction`).
     pub snapshot_log_bytes: u64,
-    /// Lowers the bytes of log beyond which that threshold is one image.
+    /// Caps the part of that threshold that exceeds the size of the last image, in bytes.
     pub replay_bytes_max: u64,
     /// Bytes of log kept behind a snapshot, so that a briefly absent follower does not need the snapshot.
     pub log_keep_bytes: u64,

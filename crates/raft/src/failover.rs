@@ -74,7 +74,7 @@ impl Contact {
 /// Most rounds for one dead leader, before the ordinary timeout takes over.
 const ROUNDS: u32 = 8;
 /// The time for a dying process to close its port, and for the other voters to notice.
-const SETTLE: Duration = Duration::from_millis(5);
+const CLOSE_DELAY: Duration = Duration::from_millis(5);
 
 /// Watches for ended streams until the node stops.
 pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: Config) {
@@ -83,10 +83,13 @@ pub(crate) async fn run(raft: Raft, contact: Arc<Contact>, pool: Pool, config: C
         let Some((leader, ended)) = contact.ended.lock().take() else {
             continue;
         };
-        for after in [SETTLE, config.heartbeat / 3, config.heartbeat * 3 / 2] {
+        for after in [CLOSE_DELAY, config.heartbeat / 3, config.heartbeat * 3 / 2] {
             tokio::time::sleep_until(ended + after).await;
             // Streams also end in normal operation, and then requests continue.
-            if contact.heard_at(leader).is_some_and(|at| at > ended + SETTLE) {
+            if contact
+                .heard_at(leader)
+                .is_some_and(|at| at > ended + CLOSE_DELAY)
+            {
                 break;
             }
             campaign(&raft, &pool, &config, leader).await;
@@ -126,7 +129,7 @@ async fn campaign(raft: &Raft, pool: &Pool, config: &Config, leader: u64) {
             .voter_ids()
             .filter(|id| *id != leader && *id < metrics.id);
         let ahead = ahead.fold(Duration::ZERO, |wait, _| wait + config.heartbeat / 3);
-        tokio::time::sleep(SETTLE + ahead).await;
+        tokio::time::sleep(CLOSE_DELAY + ahead).await;
         if following().is_none() || raft.trigger().elect(true).await.is_err() {
             return;
         }

@@ -5,9 +5,9 @@ use quorate_storage::Store;
 use crate::config::Config;
 use crate::error::StartError;
 
-/// The lowest memory watermark, in bytes, below which a node stays while its consumers keep up.
+/// The lowest memory watermark, in bytes, that a new node accepts.
 const MEMORY_BYTES_MIN: u64 = 128 << 20;
-/// The smallest file system, in bytes, on which it does.
+/// The smallest file system, in bytes, that a new node accepts.
 const DISK_BYTES_MIN: u64 = 200 << 20;
 
 impl Config {

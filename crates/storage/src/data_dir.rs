@@ -2,8 +2,8 @@
 //!
 //! These checks open no database, and no data is changed until they pass.
 //!
-//! `IDENTITY` is written as the last step of creating a directory, or of raising its format. Every future format keeps its first line and
-//! its last line, which is the checksum of all lines before it:
+//! `IDENTITY` is written as the last step of creating a directory, or of raising its format. Every future format keeps
+//! its first line and its last line, which is the checksum of all lines before it:
 //!
 //! ```text
 //! quorate data directory
@@ -28,8 +28,8 @@ use crate::{LogEngine, files};
 
 /// The newest format that this program reads.
 pub(crate) const FORMAT: u32 = 7;
-/// The first format with a log in sled.
-const FORMAT_SLED: u32 = 6;
+/// The first format with a log in sled, and the only one without references.
+pub(crate) const FORMAT_SLED: u32 = 6;
 /// The oldest format that this program reads. No release wrote earlier ones: formats 1 to 3 store the log or contents
 /// differently, and a log of format 4 was applied under other rules.
 const FORMAT_SEGMENTS: u32 = 5;

@@ -62,7 +62,7 @@ pub(crate) fn open(dir: &Path, options: &Options) -> Result<Opened, OpenError> {
     let (reached, contents_reached) = look_around(&paths, &*backend)?;
     let contents = OpenVolumes::open(&backend, &paths.contents, node, contents_reached, options)?;
     // As late as possible, because sled writes to a database while it opens it.
-    let open_sled = || sled_log::open(&paths, format == data_dir::FORMAT, options).map(Arc::new);
+    let open_sled = || sled_log::open(&paths, format > data_dir::FORMAT_SLED, options).map(Arc::new);
     let mut sled_log = (log_engine == LogEngine::Sled).then(open_sled).transpose()?;
     let mut log: Arc<dyn Engine> = match &sled_log {
         Some(log) => log.clone(),

@@ -164,8 +164,8 @@ impl Indirect {
         Ok(())
     }
 
-    /// The state, after the writes that waited have reached sled.
-    fn settled(&self) -> Result<MutexGuard<'_, State>, StorageError> {
+    /// Flushes the files if writes wait for that, passes those writes to sled, and returns the locked state.
+    fn write_waiting(&self) -> Result<MutexGuard<'_, State>, StorageError> {
         let mut state = self.state.lock();
         if let Some(files) = self.files.get().filter(|_| !state.waiting.is_empty()) {
             files.flush()?;
@@ -242,7 +242,7 @@ impl Indirect {
     }
 
     fn walk<'a>(&'a self, space: Space, start: impl FnOnce() -> SpaceIter<'a>) -> SpaceIter<'a> {
-        if let Err(error) = self.settled() {
+        if let Err(error) = self.write_waiting() {
             return Box::new(std::iter::once(Err(error)));
         }
         Box::new(start().filter_map(move |pair| {
@@ -280,14 +280,14 @@ impl Engine for Indirect {
     }
 
     fn remove(&self, space: Space, key: &[u8]) -> Result<(), StorageError> {
-        let mut state = self.settled()?;
+        let mut state = self.write_waiting()?;
         let removed = self.db.get(space, key)?.filter(|_| space == LOG);
         self.db.remove(space, key)?;
         self.release(&mut state, removed)
     }
 
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        drop(self.settled()?);
+        drop(self.write_waiting()?);
         let value = self.db.get(space, key)?;
         value.map_or(Ok(None), |value| self.resolve(space, key, value))
     }
@@ -301,12 +301,12 @@ impl Engine for Indirect {
     }
 
     fn keys(&self, space: Space, from: &[u8], count_max: usize) -> Result<Vec<Bytes>, StorageError> {
-        drop(self.settled()?);
+        drop(self.write_waiting()?);
         self.db.keys(space, from, count_max)
     }
 
     fn flush(&self) -> Result<(), StorageError> {
-        let unreferenced = std::mem::take(&mut self.settled()?.unreferenced);
+        let unreferenced = std::mem::take(&mut self.write_waiting()?.unreferenced);
         self.db.flush()?;
         let Some(files) = self.files.get() else {
             return Ok(());
