@@ -4,9 +4,8 @@ mod common;
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use common::{Acks, append, copy_dir, record, with};
+use common::{Acks, append, copy_dir, record, wait_until, with};
 use quorate_storage::{LogEngine, Options, Record, Store};
 use tempfile::{TempDir, tempdir};
 
@@ -30,14 +29,6 @@ fn log_bytes(dir: &Path) -> u64 {
         .filter_map(|file| file.metadata().ok())
         .map(|file| file.len())
         .sum()
-}
-
-fn wait_until(what: &str, is_done: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_done() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }
 
 #[test]

@@ -2,11 +2,14 @@
 
 #![allow(clippy::print_stdout)] // it tells its seed
 
+mod common;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use common::wait_until;
 use quorate_storage::{Content, LogEngine, Options, Record, StorageError, Store};
 use tempfile::{TempDir, tempdir};
 
@@ -171,8 +174,12 @@ fn a_kept_segment_that_is_damaged_is_an_error_when_it_is_read() {
         store.log.flush().unwrap();
     }
     cover(&store, &written);
-    drop(store);
     let first = dir.path().join("data/contents/0000000000000002/0000000000000001");
+    // While the log still has its link to the file, the open would find the damage.
+    wait_until("the log to retire the segment", || {
+        std::fs::metadata(&first).unwrap().nlink() == 1
+    });
+    drop(store);
     let mut bytes = std::fs::read(&first).unwrap();
     let at = bytes
         .windows(100)
