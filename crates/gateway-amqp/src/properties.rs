@@ -7,7 +7,7 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use bytes::Bytes;
 use quorate_node::broker::Publication;
 use quorate_node::content::Content;
-use quorate_node::types::{LeaseDetails, Leased, Millis, SPAN_MAX, UserName};
+use quorate_node::types::{LeaseDetails, Leased, Millis, ROUTING_KEY_BYTES_MAX, SPAN_MAX, UserName};
 use quorate_rabbitmq::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
 use quorate_rabbitmq::exchanges::shown;
 use quorate_rabbitmq::table::{as_integer, field, label, short, string, table, text, typed_text};
@@ -146,7 +146,8 @@ fn expiration(text: &[u8]) -> Result<Millis> {
     span.map(arguments::ttl).ok_or_else(invalid)
 }
 
-/// The strings in an array of routing keys. One that is not UTF-8 can still match a wildcard.
+/// The strings in an array of routing keys. One that is not UTF-8 can still match a wildcard, and is ignored if its
+/// replacement characters make it too long.
 pub(crate) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
     match field(headers, name) {
         None => Ok(Vec::new()),
@@ -155,6 +156,7 @@ pub(crate) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
             .iter()
             .filter(|key| matches!(key, AMQPValue::LongString(_) | AMQPValue::ShortString(_)))
             .map(text)
+            .filter(|key| key.len() <= ROUTING_KEY_BYTES_MAX || !key.contains(char::REPLACEMENT_CHARACTER))
             .collect()),
         Some(_) => Err(Code::PreconditionFailed
             .because(format_args!("the {name} header must be an array of routing keys"))),
@@ -328,8 +330,9 @@ mod tests {
     }
 
     #[test]
-    fn a_cc_key_that_is_not_utf_8_is_routed() {
-        let keys = vec![AMQPValue::LongString(vec![0xff].into()), AMQPValue::LongInt(1)];
+    fn a_cc_key_that_is_not_utf_8_is_routed_or_ignored_but_not_refused() {
+        let binary = |len| AMQPValue::LongString(vec![0xff; len].into());
+        let keys = vec![binary(1), binary(100), AMQPValue::LongInt(1)];
         let inbound = published(&[], &[("CC", AMQPValue::FieldArray(keys.into()))]).unwrap();
         assert_eq!(inbound.extra_keys.len(), 1);
     }

@@ -122,7 +122,8 @@ pub mod types {
         SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{
-        CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, SPAN_MAX,
+        CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX,
+        SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::quota::{Quota, QuotaOwner};
