@@ -34,6 +34,50 @@ async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bodies_of_both_formats()
+-> Result<()> {
+    let folder = unpacked("format-6/sled")?;
+    let builder = Cluster::builder(1)
+        .data_dir(folder.path())
+        .setting_of(0, HOLD, "2");
+    let mut cluster = AmqpCluster::of(builder, 1).await?;
+    let identity = cluster.nodes.node_dir(0).join("IDENTITY");
+    let has_format = |line: &str| fs::read_to_string(&identity).is_ok_and(|text| text.contains(line));
+    // Format 7 keeps the first under its key, the second in a slot, and the third in a file.
+    let bodies = |letter: &str| [100, 10_000, 1_000_000].map(|len| letter.repeat(len));
+
+    let (_connection, channel) = cluster.channel(0).await?;
+    program::run(&cluster.nodes, &["queue", "declare", "sizes"])?.exits(0)?;
+    for body in bodies("6") {
+        amqp::publish(&channel, "sizes", &body, table([])).await?;
+    }
+    assert!(has_format("format 6\n"), "0.2.0 must still open it");
+
+    cluster.nodes.set_setting(0, HOLD, NEWEST.to_string());
+    cluster.nodes.restart(0).await?;
+    let is_raised = async || has_format("format 7\n").then_some(());
+    cluster.nodes.wait_until("format 7", is_raised).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    for body in bodies("7") {
+        amqp::publish(&channel, "sizes", &body, table([])).await?;
+    }
+
+    cluster.nodes.restart(0).await?;
+    cluster.nodes.ready().await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    for body in [bodies("6"), bodies("7")].concat() {
+        let got = channel.basic_get("sizes".into(), BasicGetOptions { no_ack: true });
+        let data = got.await?.context("a message is missing")?.delivery.data;
+        ensure!(
+            data == body.as_bytes(),
+            "the body of {} bytes differs",
+            body.len()
+        );
+    }
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_segments_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
     let (cluster, _folder) = opens_whole("format-6/segments").await?;
     serves_the_amqp_sample(&cluster).await
@@ -57,6 +101,13 @@ fn sample(name: &str) -> PathBuf {
 
 /// Starts a node on a copy of a sample's data directory.
 async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
+    let folder = unpacked(name)?;
+    let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
+    holds_the_sample(&mut cluster.nodes, name).await?;
+    Ok((cluster, folder))
+}
+
+fn unpacked(name: &str) -> Result<TempDir> {
     let folder = tempfile::tempdir()?;
     let data = folder.path().join("node-0");
     fs::create_dir(&data)?;
@@ -66,9 +117,7 @@ async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
         .arg("-C")
         .arg(&data);
     ensure!(tar.status()?.success(), "{tar:?} failed");
-    let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
-    holds_the_sample(&mut cluster.nodes, name).await?;
-    Ok((cluster, folder))
+    Ok(folder)
 }
 
 async fn holds_the_sample(cluster: &mut Cluster, name: &str) -> Result<()> {
