@@ -17,7 +17,7 @@ use crate::config::Limits;
 use crate::counters::Counters;
 use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
-use crate::forward::{self, Submission};
+use crate::forward::{self, IdleStream, Submission};
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::request_ids::RequestIds;
@@ -29,6 +29,7 @@ pub(crate) struct Shard {
     pub(crate) observers: Arc<Observers>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) pipeline: Pipeline,
+    pub(crate) forward_stream: IdleStream,
     pub(crate) request_ids: RequestIds,
     /// Set once this node has applied the entry that records its current incarnation.
     pub(crate) announced: watch::Sender<bool>,
@@ -53,6 +54,7 @@ impl Shard {
             observers,
             counters,
             pipeline,
+            forward_stream: IdleStream::default(),
             request_ids: RequestIds::new(),
             announced: watch::Sender::new(false),
             backup: Arc::default(),
@@ -100,7 +102,7 @@ impl Shard {
                         .propose(Proposal::clone(&own.proposal), deadline)
                         .await
                 }
-                false => forward::propose(&self.consensus, &own, deadline)
+                false => forward::propose(self, &own, deadline)
                     .await
                     .map(|decided| decided.committed),
             };

@@ -171,6 +171,15 @@ impl Forward for Echo {
         Err(Status::unimplemented("this test only proposes"))
     }
 
+    type ProposeEachStream = tonic::Streaming<ForwardResponse>;
+
+    async fn propose_each(
+        &self,
+        _: Request<tonic::Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ProposeEachStream>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
     async fn propose(&self, request: Request<ForwardRequest>) -> Result<Response<ForwardResponse>, Status> {
         let bytes = request.into_inner().batch;
         let pause = rand::random_range(0..5);

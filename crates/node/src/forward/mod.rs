@@ -6,9 +6,11 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `service` | serves the calls of other nodes |
+//! | `stream` | keeps a stream to the leader open between batches |
 //! | `wire` | converts to and from the messages of the peer port |
 
 mod service;
+mod stream;
 mod wire;
 
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use quorate_core::MachineVersion;
 use quorate_core::command::Request;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_core::outcome::{Rejection, Reply};
@@ -26,9 +29,10 @@ use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Code, Request as GrpcRequest, Status};
+use tonic::{Code, Response, Status};
 
 pub(crate) use self::service::Service;
+pub(crate) use self::stream::IdleStream;
 use crate::access::Caller;
 use crate::batcher::{Committed, Proposal};
 use crate::broker::{Answered, Broker};
@@ -162,25 +166,27 @@ async fn attempt(broker: &Broker, submission: &Submission) -> Result<Decided, Br
     if broker.shard().is_leading() {
         broker.decide(submission.clone(), broker.deadline()).await
     } else {
-        propose(broker.consensus(), submission, broker.deadline()).await
+        propose(broker.shard(), submission, broker.deadline()).await
     }
 }
 
 /// Sends requests to the leader once, and waits until they are applied there.
 pub(crate) async fn propose(
-    consensus: &Consensus,
+    shard: &Shard,
     submission: &Submission,
     deadline: Instant,
 ) -> Result<Decided, BrokerError> {
-    let (mut client, envelope) = to_leader(consensus)?;
-    let version = consensus.with_state(quorate_core::Broker::machine_version);
+    let (mut client, envelope) = to_leader(&shard.consensus)?;
+    let (leader, version) = (envelope.to_node, shard.machine_version());
     let request = wire::request(envelope, version, submission);
-    let mut request = GrpcRequest::new(request);
-    let left = deadline.saturating_duration_since(Instant::now());
-    request.set_timeout(left);
-    let answer = tokio::time::timeout(left + Duration::from_millis(100), client.propose(request)).await;
-    let response = match answer {
-        Ok(Ok(response)) => response.into_inner(),
+    let call = async {
+        match version >= MachineVersion::V3 {
+            true => shard.forward_stream.call(client, leader, request).await,
+            false => client.propose(request).await.map(Response::into_inner),
+        }
+    };
+    let response = match tokio::time::timeout_at(deadline + Duration::from_millis(100), call).await {
+        Ok(Ok(response)) => response,
         Ok(Err(status)) if status.code() == Code::Unavailable && not_sent(&status) => {
             return Err(BrokerError::NoLeader);
         }

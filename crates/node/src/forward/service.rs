@@ -1,5 +1,6 @@
 //! Serves the calls that other nodes make on the peer port.
 
+use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, SessionId};
@@ -18,6 +19,7 @@ use crate::broker::Broker;
 const PROMPT_BYTES_MAX: usize = 16 * 1024;
 
 /// Serves the requests that other nodes forward.
+#[derive(Clone)]
 pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
 
 impl Service {
@@ -31,20 +33,7 @@ impl Service {
         Ok((broker, sender))
     }
 
-    pub(crate) fn into_server(self) -> ForwardServer<Self> {
-        ForwardServer::new(self)
-            .max_decoding_message_size(CALL_BYTES_MAX)
-            .max_encoding_message_size(CALL_BYTES_MAX)
-    }
-}
-
-#[tonic::async_trait]
-impl Forward for Service {
-    async fn propose(
-        &self,
-        request: GrpcRequest<ForwardRequest>,
-    ) -> Result<Response<ForwardResponse>, Status> {
-        let request = request.into_inner();
+    async fn decide(self, request: ForwardRequest) -> Result<ForwardResponse, Status> {
         let (broker, sender) = self.admit(request.envelope.as_ref())?;
         if request.batch.len() <= PROMPT_BYTES_MAX {
             broker.consensus().replicate_promptly_to(sender);
@@ -63,9 +52,38 @@ impl Forward for Service {
             Ok(()) => broker.decide(submission, broker.deadline()).await,
             Err(error) => Err(error),
         };
-        Ok(Response::new(ForwardResponse {
+        Ok(ForwardResponse {
             result: Some(wire::response(result)),
-        }))
+        })
+    }
+
+    pub(crate) fn into_server(self) -> ForwardServer<Self> {
+        ForwardServer::new(self)
+            .max_decoding_message_size(CALL_BYTES_MAX)
+            .max_encoding_message_size(CALL_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl Forward for Service {
+    async fn propose(
+        &self,
+        request: GrpcRequest<ForwardRequest>,
+    ) -> Result<Response<ForwardResponse>, Status> {
+        self.clone().decide(request.into_inner()).await.map(Response::new)
+    }
+
+    type ProposeEachStream = BoxStream<'static, Result<ForwardResponse, Status>>;
+
+    async fn propose_each(
+        &self,
+        requests: GrpcRequest<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ProposeEachStream>, Status> {
+        let service = self.clone();
+        let responses = requests
+            .into_inner()
+            .and_then(move |request| service.clone().decide(request));
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn read_index(
