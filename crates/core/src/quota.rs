@@ -78,6 +78,17 @@ impl Broker {
         &self.access.quotas
     }
 
+    /// Whether the messages of a queue count toward a byte quota.
+    #[must_use]
+    pub fn counts_toward_byte_quota(&self, name: &QueueName, settings: &Settings) -> bool {
+        let limits_bytes = |owner| {
+            self.quotas()
+                .get(&owner)
+                .is_some_and(|quota| quota.bytes.is_some())
+        };
+        self.usage.bytes.is_some() && QuotaOwner::of_queue(name, settings).any(limits_bytes)
+    }
+
     /// One more queue is allowed.
     pub(crate) fn check_queue_quotas(&self, name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
         for owner in QuotaOwner::of_queue(name, settings) {

@@ -32,7 +32,7 @@ use quorate_raft::Consensus;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use self::batch::{Batch, Item, Waiter, has_no_length_limit};
+use self::batch::{Batch, Item, Waiter, is_unlimited};
 use crate::access::Caller;
 use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal};
 use crate::broker::{Answered, Broker, Position};
@@ -190,15 +190,18 @@ impl Commands {
     pub(crate) async fn run(mut self, broker: Broker) {
         let mut client: Option<Client> = None;
         // Whether a publish has waited for another batch, since a wait for publishes last timed out.
-        let (mut awaits_publishes, mut has_waited) = (false, false);
+        let mut awaits_publishes = false;
         // How many publishes were confirmed last, and when.
         let mut confirmed = (0, Instant::now());
         loop {
             let mut batch = Batch::default();
-            if !self.fill(&mut batch, &broker).await {
+            // Counted before any connection runs, so that no publish of those just confirmed is among them.
+            self.take_queued(&mut batch, &broker);
+            let waiting = batch.publishes;
+            if batch.items.is_empty() && !self.wait_for_command().await {
                 return;
             }
-            let waiting = if has_waited { batch.publishes } else { 0 };
+            self.fill(&mut batch, &broker).await;
             awaits_publishes |= waiting > 0;
             let (expected, until) = (waiting + confirmed.0, confirmed.1 + LINGER_FOR_PUBLISHERS);
             while awaits_publishes
@@ -206,40 +209,42 @@ impl Commands {
                 && self.next.is_none()
                 && Instant::now() < until
             {
-                let filled = tokio::time::timeout_at(until, self.fill(&mut batch, &broker)).await;
-                awaits_publishes = filled == Ok(true);
+                awaits_publishes = tokio::time::timeout_at(until, self.wait_for_command()).await == Ok(true);
+                self.fill(&mut batch, &broker).await;
             }
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
             send(&broker, client.get_or_insert_with(Client::new), batch.items).await;
-            has_waited = !self.queue.is_empty();
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
         }
     }
 
-    /// Waits for a command, and moves as many into the batch as fit. False if no more can come. Cancel safe.
-    async fn fill(&mut self, batch: &mut Batch, broker: &Broker) -> bool {
-        if self.next.is_none() {
-            self.next = self.queue.recv().await;
-            if self.next.is_none() {
-                return false;
-            }
-            // Connections that were woken together share a batch.
-            tokio::task::yield_now().await;
-        }
+    /// False if no more can come. Cancel safe.
+    async fn wait_for_command(&mut self) -> bool {
+        self.next = self.queue.recv().await;
+        self.next.is_some()
+    }
+
+    /// Lets connections that were woken together share the batch.
+    async fn fill(&mut self, batch: &mut Batch, broker: &Broker) {
+        tokio::task::yield_now().await;
+        self.take_queued(batch, broker);
+    }
+
+    /// Moves as many commands into the batch as fit.
+    fn take_queued(&mut self, batch: &mut Batch, broker: &Broker) {
+        self.next = self.next.take().or_else(|| self.queue.try_recv().ok());
         let weight_max = broker.limits().entry_bytes;
         while let Some(item) = self.next.take_if(|item| {
             batch.items.is_empty()
                 || batch.weight + item.weight <= weight_max && batch.items.len() < BATCH_COMMANDS_MAX
         }) {
             batch.add(item, |queue| {
-                let consensus = broker.consensus();
-                consensus.with_state(|state| state.settings(queue).is_some_and(has_no_length_limit))
+                broker.consensus().with_state(|state| is_unlimited(state, queue))
             });
             self.next = self.queue.try_recv().ok();
         }
-        true
     }
 }
 

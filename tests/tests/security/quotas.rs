@@ -1,10 +1,12 @@
 //! Each quota limit, per vhost and per user.
 
 use anyhow::Result;
+use futures_util::future::try_join_all;
 use quorate_client::{Quota, QuotaOwner, Reason};
 use quorate_test_cluster::Cluster;
 
 use super::{PASSWORD, login, reason, secured, user};
+use crate::amqp::AmqpCluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queues_bytes_connections_and_channels_stop_at_their_quotas() -> Result<()> {
@@ -63,5 +65,32 @@ async fn queues_bytes_connections_and_channels_stop_at_their_quotas() -> Result<
         third.declare_queue("three").send().await?;
         root.declare_queue("three").send().await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn publishes_in_a_row_are_confirmed_until_a_byte_quota_is_reached() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let client = cluster.nodes.client().await?;
+    client.declare_queue("jobs").send().await?;
+    let quota = Quota {
+        bytes: Some(50_500),
+        ..Quota::default()
+    };
+    client.set_quota(QuotaOwner::Vhost("/".to_owned()), quota).await?;
+
+    let (_connection, channel) = cluster.channel(0).await?;
+    let publish = || {
+        channel.basic_publish(
+            "".into(),
+            "jobs".into(),
+            Default::default(),
+            &[0; 10_000],
+            Default::default(),
+        )
+    };
+    let confirms = try_join_all((0..40).map(|_| publish())).await?;
+    let confirms = try_join_all(confirms).await?;
+    assert_eq!(confirms.iter().filter(|confirm| confirm.is_ack()).count(), 5);
     Ok(())
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::command::{Command, NewMessage, Publish, Settings, Target, Verdict};
+use quorate_core::command::{Command, NewMessage, Publish, Target, Verdict};
 use quorate_core::ids::{MessageId, QueueName};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
@@ -55,7 +55,7 @@ impl Batch {
                 .all(|item| item.is_publish() || item.is_unawaited_ack())
     }
 
-    /// `is_unlimited` tells whether a queue has [no length limit](has_no_length_limit).
+    /// `is_unlimited` tells whether a queue has [no limit](is_unlimited).
     pub(super) fn add(&mut self, mut item: Item, is_unlimited: impl FnOnce(&QueueName) -> bool) {
         self.weight += item.weight;
         self.publishes += usize::from(item.is_publish());
@@ -115,14 +115,17 @@ impl Item {
     }
 }
 
-/// A queue with a limit may take some messages of a merged publish and not the others.
-pub(super) fn has_no_length_limit(settings: &Settings) -> bool {
-    (
-        settings.length_max,
-        settings.bytes_max,
-        settings.ready_max,
-        settings.ready_bytes_max,
-    ) == (0, 0, None, None)
+/// A queue with a length limit or a byte quota may take some messages of a merged publish and not the others.
+pub(super) fn is_unlimited(state: &quorate_core::Broker, queue: &QueueName) -> bool {
+    state.settings(queue).is_some_and(|settings| {
+        let limits = (
+            settings.length_max,
+            settings.bytes_max,
+            settings.ready_max,
+            settings.ready_bytes_max,
+        );
+        limits == (0, 0, None, None) && !state.counts_toward_byte_quota(queue, settings)
+    })
 }
 
 /// Whether it is one message with no field for which it alone could be refused or dropped.
