@@ -35,6 +35,8 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 /// sled evicts from a shard of its cache only at every 64th access to that shard, so pages of long values would take up to
 /// 2 GiB. Each value is therefore looked up once more for every so many of its bytes.
 const BYTES_PER_ACCESS: usize = 2 << 10;
+/// A read counts this many times as much. It is rarely on the path of a message, and a snapshot reads the whole log.
+const READ_WEIGHT: usize = 8;
 
 /// One sled database.
 pub(crate) struct SledEngine {
@@ -180,7 +182,7 @@ impl SledEngine {
             let item = self.call("read", || {
                 let item = next().transpose()?;
                 if let Some((key, value)) = &item {
-                    self.count_accesses(space, key, value.len())?;
+                    self.count_accesses(space, key, READ_WEIGHT * value.len())?;
                 }
                 Ok(item)
             });
@@ -241,7 +243,11 @@ impl Engine for SledEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.call("read", || {
             let value = self.space(space).get(key)?;
-            self.count_accesses(space, key, value.as_ref().map_or(0, |value| value.len()))?;
+            self.count_accesses(
+                space,
+                key,
+                READ_WEIGHT * value.as_ref().map_or(0, |value| value.len()),
+            )?;
             Ok(value.map(|value| to_bytes(&value)))
         })
     }
