@@ -11,12 +11,13 @@
 //! given, and the cleanup of its session, are the node's own commands.
 //!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
-//! two rounds. Once that has happened, a small batch waits briefly for the publishers that were just confirmed.
+//! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
 //!
 //! Backpressure: a publisher waits for buffer space. Other commands do not wait and are bounded by their
 //! senders: a connection has one in flight at a time, plus the settlements of its deliveries.
 
 mod batch;
+mod linger;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::batch::{Batch, Item, Waiter, is_unlimited};
+use self::linger::LingerBackoff;
 use crate::access::Caller;
 use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal};
 use crate::broker::{Answered, Broker, Position};
@@ -189,8 +191,7 @@ fn stopped() -> BrokerError {
 impl Commands {
     pub(crate) async fn run(mut self, broker: Broker) {
         let mut client: Option<Client> = None;
-        // Whether a publish has waited for another batch, since a wait for publishes last timed out.
-        let mut awaits_publishes = false;
+        let mut backoff = LingerBackoff::default();
         // How many publishes were confirmed last, and when.
         let mut confirmed = (0, Instant::now());
         loop {
@@ -202,15 +203,16 @@ impl Commands {
                 return;
             }
             self.fill(&mut batch, &broker).await;
-            awaits_publishes |= waiting > 0;
             let (expected, until) = (waiting + confirmed.0, confirmed.1 + LINGER_FOR_PUBLISHERS);
-            while awaits_publishes
-                && batch.may_wait_for(expected)
-                && self.next.is_none()
-                && Instant::now() < until
-            {
-                awaits_publishes = tokio::time::timeout_at(until, self.wait_for_command()).await == Ok(true);
-                self.fill(&mut batch, &broker).await;
+            if batch.may_wait_for(expected) && Instant::now() < until && backoff.allows_wait() {
+                let linger = async {
+                    while batch.may_wait_for(expected) && self.next.is_none() && self.wait_for_command().await
+                    {
+                        self.fill(&mut batch, &broker).await;
+                    }
+                };
+                backoff.record(tokio::time::timeout_at(until, linger).await.is_err());
+                self.take_queued(&mut batch, &broker);
             }
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
             send(&broker, client.get_or_insert_with(Client::new), batch.items).await;
