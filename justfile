@@ -1,4 +1,4 @@
-# Development tasks. `just` lists them; `just verify` runs the static checks that CI starts with.
+# Development tasks. `just` lists them; `just verify` runs CI's static checks.
 
 _default:
     @just --list --unsorted
@@ -34,6 +34,10 @@ layer-0 CASES="20000":
 # Mutation tests: each planted bug must be detected by an invariant that it violates
 mutants *ARGS:
     cargo run --release -p jepsen-lite -- mutants {{ARGS}}
+
+# Generated fault schedules in the simulator; CI runs the first 40
+simulate SEEDS="0..200":
+    cargo run --release -p jepsen-lite -- sim --seeds {{SEEDS}} --load 8s
 
 # Fault tests in the simulator and on real processes, until a violation or for TIME
 soak TIME="20m":
