@@ -1,7 +1,7 @@
 //! Serves the calls that other nodes make on the peer port.
 
-use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::command::Command;
 use quorate_core::ids::{NodeId, SessionId};
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
@@ -23,12 +23,15 @@ const PROMPT_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct Service(pub(crate) std::sync::Arc<std::sync::OnceLock<Broker>>);
 
 impl Service {
+    fn broker(&self) -> Result<&Broker, Status> {
+        self.0
+            .get()
+            .ok_or_else(|| Status::unavailable("the node is starting"))
+    }
+
     /// Checks the envelope of another member's request, and returns the broker and the sender.
     fn admit(&self, envelope: Option<&Envelope>) -> Result<(&Broker, NodeId), Status> {
-        let broker = self
-            .0
-            .get()
-            .ok_or_else(|| Status::unavailable("the node is starting"))?;
+        let broker = self.broker()?;
         let sender = broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
         Ok((broker, sender))
     }
@@ -80,9 +83,11 @@ impl Forward for Service {
         requests: GrpcRequest<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ProposeEachStream>, Status> {
         let service = self.clone();
-        let responses = requests
-            .into_inner()
-            .and_then(move |request| service.clone().decide(request));
+        let mut leadership = self.broker()?.consensus().leadership();
+        // An idle stream would keep the store of a stopped node open.
+        let stopped = async move { while leadership.changed().await.is_ok() {} };
+        let requests = requests.into_inner().take_until(stopped);
+        let responses = requests.and_then(move |request| service.clone().decide(request));
         Ok(Response::new(Box::pin(responses)))
     }
 
