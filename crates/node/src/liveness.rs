@@ -20,12 +20,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_core::command::{Command, Request, Settlement, Verdict};
+use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::ids::Token;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
 
-use crate::batcher::Proposal;
 use crate::broker::Route;
 use crate::forward;
 use crate::shard::Shard;
@@ -60,15 +58,19 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
     let mut interval = tokio::time::interval(often.min(SILENT_AFTER / 4));
     let mut leading_since = None;
     let mut reported_silent = BTreeSet::new();
+    let mut looked_at = shard.consensus.clock().now();
     loop {
         interval.tick().await;
-        if shard.clock.now().is_none() {
+        let now = shard.consensus.clock().now();
+        // While this process was frozen, it could not hear the others.
+        let was_frozen =
+            now.saturating_duration_since(std::mem::replace(&mut looked_at, now)) >= SILENT_AFTER;
+        if was_frozen || shard.clock.now().is_none() {
             leading_since = None;
             reported_silent.clear();
             continue;
         }
         // A new leader has no acknowledgements yet, so it counts silence from the start of its leadership.
-        let now = shard.consensus.clock().now();
         let leading = now.saturating_duration_since(*leading_since.get_or_insert(now));
         if leading < down_after.min(SILENT_AFTER) {
             continue;
@@ -101,7 +103,10 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
             } else {
                 continue;
             };
-            shard.propose_own(command, Duration::from_secs(1)).await;
+            // A later leader may hear that node.
+            if !shard.propose_as_leader(command, Duration::from_secs(1)).await {
+                reported_silent.remove(&life);
+            }
         }
     }
 }
@@ -200,13 +205,6 @@ pub(crate) async fn release_unclaimed(
             continue;
         }
         // The caller may have got these leases by a retry at a later leader, so only this node's leadership releases them.
-        let proposal = Proposal {
-            requests: vec![Request { id: None, command }],
-            contents: Vec::new(),
-        };
-        let _ = shard
-            .batcher
-            .propose(proposal, Instant::now() + RELEASE_WITHIN)
-            .await;
+        shard.propose_as_leader(command, RELEASE_WITHIN).await;
     }
 }

@@ -120,6 +120,16 @@ impl Shard {
         }
     }
 
+    /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
+    pub(crate) async fn propose_as_leader(&self, command: Command, within: Duration) -> bool {
+        let command = command.under(self.machine_version());
+        let own = Submission::of(Request { id: None, command }, Vec::new(), None);
+        self.batcher
+            .propose(own.proposal, Instant::now() + within)
+            .await
+            .is_ok()
+    }
+
     /// Waits until the state includes everything committed so far, and returns that index. Leader only.
     #[inline(never)]
     pub(crate) fn read_barrier(&self, patience: Duration) -> BoxFuture<'_, Result<u64, BrokerError>> {

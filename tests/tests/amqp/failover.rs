@@ -1,5 +1,7 @@
 //! An AMQP client on a follower, when other nodes fail and when its own node is partitioned.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use futures_util::StreamExt as _;
 use lapin::types::FieldTable;
@@ -110,5 +112,32 @@ async fn without_a_majority_a_publisher_is_blocked_and_a_consumer_is_closed() ->
     let meanwhile = publish(&publisher, "jobs", "meanwhile", FieldTable::default());
     tokio::time::timeout(PATIENCE, async { tokio::try_join!(heal, meanwhile) }).await??;
     assert_eq!(declare(&publisher, "jobs", table([])).await?, 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_was_frozen_ends_no_session_of_the_other_nodes() -> Result<()> {
+    const DOWN_AFTER: Duration = Duration::from_secs(5);
+    let cluster = AmqpCluster::of(Cluster::builder(3).setting("node-down-after", "5s"), 3).await?;
+    let leader = cluster.nodes.leader().await?;
+    let mut workers = Vec::new();
+    for node in [(leader + 1) % 3, (leader + 2) % 3] {
+        let (connection, channel) = cluster.channel(node).await?;
+        let queue = format!("of-{node}");
+        declare(&channel, &queue, table([])).await?;
+        let consumer = consume(&channel, &queue).await?;
+        workers.push((connection, channel, queue, consumer));
+    }
+
+    cluster.nodes.pause(leader)?;
+    // The length of the freeze is the fault.
+    tokio::time::sleep(DOWN_AFTER + Duration::from_secs(1)).await;
+    cluster.nodes.resume(leader)?;
+    cluster.nodes.ready().await?;
+    let (_connection, thawed) = cluster.channel(leader).await?;
+    for (_, _, queue, consumer) in &mut workers {
+        publish(&thawed, queue, "after", FieldTable::default()).await?;
+        assert_eq!(next(consumer).await?.data, b"after");
+    }
     Ok(())
 }
