@@ -25,7 +25,7 @@ const FRAME_BYTES_MAX: usize = 128 << 10;
 /// A frame's type, channel and size.
 const HEAD_BYTES: usize = 7;
 /// The longest wait for a connection, and for the reply to a method.
-const REPLY_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const REPLY_WITHIN: Duration = Duration::from_secs(30);
 const PERSISTENT: u8 = 2;
 
 /// The address, login and vhost of a broker. Without a scheme it is `amqp://`, and without a vhost `/`.
@@ -37,9 +37,17 @@ impl FromStr for Url {
 
     /// The error does not repeat the text, which may hold a password.
     fn from_str(text: &str) -> Result<Self, String> {
-        let scheme = if text.contains("://") { "" } else { "amqp://" };
-        match format!("{scheme}{}", text.trim().trim_end_matches('/')).parse::<AMQPUri>() {
-            Ok(url) if url.scheme == AMQPScheme::AMQP => Ok(Self(url)),
+        let scheme = if text.contains(":/") { "" } else { "amqp://" };
+        let text = format!("{scheme}{}", text.trim().trim_end_matches('/'));
+        match text.parse::<AMQPUri>() {
+            Ok(mut url) if url.scheme == AMQPScheme::AMQP => {
+                // The parser replaces an IPv6 address by localhost.
+                let host = text.rsplit(['@', '/']).find(|part| part.starts_with('['));
+                if let Some((address, _)) = host.and_then(|host| host.split_once(']')) {
+                    url.authority.host = format!("{address}]");
+                }
+                Ok(Self(url))
+            }
             Ok(_) => Err("--amqp does not speak TLS: use an amqp:// URL".to_owned()),
             Err(_) => Err("--amqp takes URLs such as amqp://user:password@host:5672/vhost".to_owned()),
         }
@@ -258,7 +266,10 @@ mod tests {
                 (port, user, vhost)
             );
         }
+        let Url(url) = "me:secret@[::1]:5673/shop".parse().unwrap();
+        assert_eq!((&*url.authority.host, url.authority.port), ("[::1]", 5673));
         for text in [
+            "ftp:/secret",
             "amqps://me:secret@localhost",
             "http://me:secret@localhost",
             "me:secret@localhost:x",

@@ -20,6 +20,8 @@ use crate::workload::{Counts, Shape, Target, WINDOW_MAX, Workload};
 
 /// Polling interval of the counters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The largest body that RabbitMQ can be set to accept.
+const BODY_BYTES_MAX: u64 = 512 << 20;
 
 /// Options of `quorate bench`.
 #[derive(Clone, Debug, Args)]
@@ -50,7 +52,7 @@ pub struct BenchArgs {
     size: Size,
     /// Total publish rate in messages per second, offered even if the cluster falls behind; latency is then measured
     /// from the scheduled send time
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = rate)]
     rate: Option<f64>,
     /// Measure for this long
     #[arg(long, default_value = "10s", value_parser = duration, conflicts_with = "count")]
@@ -110,6 +112,11 @@ pub fn run_amqp(args: &BenchArgs, urls: Vec<Url>) -> BoxFuture<'_, Result<bool>>
 #[inline(never)]
 fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
     Box::pin(async move {
+        ensure!(
+            args.size.0 <= BODY_BYTES_MAX,
+            "--size is at most {}",
+            Size(BODY_BYTES_MAX)
+        );
         // Create the plot file first, so that a bad path fails before the run.
         let plot = args.plot.as_ref().map(|path| {
             let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
@@ -160,8 +167,6 @@ fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
         if stays {
             // Nothing was consumed, so every confirmed message must be in the queue.
             checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
-        } else if !keeps_queue {
-            target.delete(&queue).await.context("delete the queue")?;
         }
         let report = Report {
             shape: args.shape(),
@@ -181,8 +186,20 @@ fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
         } else {
             print!("{report}");
         }
+        if !keeps_queue {
+            target.delete(&queue).await.context("delete the queue")?;
+        }
+        ensure!(
+            counts.confirmed > 0 || counts.not_confirmed == 0,
+            "no publish was confirmed: see the problem in the report"
+        );
         Ok(report.checked.is_clean())
     })
+}
+
+fn rate(text: &str) -> Result<f64, &'static str> {
+    let rate = text.parse().ok().filter(|rate| *rate > 0.0);
+    rate.ok_or("expected a number of messages per second above 0")
 }
 
 impl BenchArgs {
@@ -381,6 +398,7 @@ mod tests {
         assert!(parse(&["--fill", "1000", "--count", "5"]).is_err());
         assert!(parse(&["--drain", "--duration", "1s"]).is_err());
         assert!(parse(&["--window", "1001"]).is_err());
+        assert!(parse(&["--rate", "0"]).is_err());
     }
 
     #[test]

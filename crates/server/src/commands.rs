@@ -116,8 +116,14 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
         eprintln!("warning: --log-engine has no effect with --endpoint or --amqp, which start no nodes");
     }
     let kept = if !args.amqp.is_empty() {
-        let urls: Result<_, String> = args.amqp.iter().map(|url| url.parse()).collect();
-        quorate_load::bench::run_amqp(&args, urls.map_err(Fatal::usage)?).await?
+        let urls = args.amqp.iter().filter(|url| !url.trim().is_empty());
+        let urls: Vec<_> = urls
+            .map(|url| url.parse().map_err(Fatal::usage))
+            .collect::<Result<_, _>>()?;
+        if urls.is_empty() {
+            return Err(Fatal::usage("--amqp needs a URL"));
+        }
+        quorate_load::bench::run_amqp(&args, urls).await?
     } else if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();

@@ -13,7 +13,7 @@ use anyhow::{Result, anyhow, bail};
 use tokio::sync::watch;
 
 use super::{Sent, Shared, Source, Stop, stopped};
-use crate::amqp::{Connection, Url};
+use crate::amqp::{Connection, REPLY_WITHIN, Url};
 use crate::ledger::AckOutcome;
 
 const RECONNECT_AFTER: Duration = Duration::from_millis(20);
@@ -115,6 +115,7 @@ async fn publish_to(url: &Url, source: &mut Source, unconfirmed: &mut BTreeMap<u
                 None => has_more = false,
             },
             exchanged = connection.exchange() => exchanged?,
+            () = tokio::time::sleep(REPLY_WITHIN), if !unconfirmed.is_empty() => bail!("the broker does not confirm"),
         }
         while let Some((method, _)) = connection.take()? {
             let (tag, multiple, is_ack) = match method {
