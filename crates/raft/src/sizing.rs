@@ -66,7 +66,7 @@ fn shortage(memory: u64, disk: u64) -> Option<String> {
     if memory < MEMORY_BYTES_MIN {
         let (is, min) = (memory >> 20, MEMORY_BYTES_MIN >> 20);
         return Some(format!(
-            "memory-max is {is} MiB, and a node needs {min} MiB: raise it, or give the node more memory"
+            "memory-max is {is} MiB, and a node needs {min} MiB: give the node 256 MiB of memory, and raise memory-max if you have set it"
         ));
     }
     let (is, min) = (disk >> 20, DISK_BYTES_MIN >> 20);
