@@ -74,6 +74,44 @@ async fn a_standalone_node_at_the_address_of_a_lost_member_waits_to_be_added() -
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standalone_node_that_starts_before_its_old_cluster_reports_the_second_cluster() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let (directory, ports) = (tempfile::tempdir()?, cluster.ports(0));
+    cluster.kill_together(&[0, 1, 2]).await?;
+    let _node = standalone(&ports, directory.path())?.spawn()?;
+    let client = Client::connect([cluster.endpoint(0)]).await?;
+    client.declare_queue("jobs").send().await?;
+    client.publish("jobs", "to be saved").await?;
+
+    assert!(cluster.start_together(&[1, 2]).await?.is_empty());
+    let problem = async || {
+        cluster
+            .http(0, "/readyz")
+            .await
+            .ok()
+            .filter(|(status, _)| *status == 503)
+    };
+    let (_, problem) = cluster.wait_until("the node to be not ready", problem).await?;
+    assert!(problem.contains("formed a second cluster"), "{problem}");
+    let refused = client.publish("jobs", "more").await.unwrap_err().to_string();
+    assert!(refused.contains("quorate cluster add"), "{refused}");
+    assert_eq!(client.lease("jobs").send().await?.len(), 1);
+
+    cluster.kill_together(&[1, 2]).await?;
+    let is_ready = async || {
+        cluster
+            .http(0, "/readyz")
+            .await
+            .ok()
+            .filter(|(status, _)| *status == 200)
+    };
+    cluster
+        .wait_until("the node to be ready", is_ready)
+        .await
+        .map(drop)
+}
+
 #[test]
 fn standalone_with_peers_is_a_usage_error() -> Result<()> {
     let arguments = [

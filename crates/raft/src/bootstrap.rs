@@ -9,7 +9,8 @@
 //!   what the operator has to do. It does not vote meanwhile, because no node requests its vote.
 //! - If the list is empty, the node waits to be added.
 //! - A standalone node may replace the first member of a cluster that has grown since. The members of that cluster call
-//!   its address once a second, so it listens for them first, and then waits to be added.
+//!   its address once a second, so it listens for them first, and then waits to be added. If they start later,
+//!   `second_cluster` detects the mistake.
 //!
 //! The nodes must agree on the set, because otherwise two nodes with different lists could each have the
 //! lowest id and form two clusters.
@@ -35,7 +36,7 @@ pub(crate) struct SeenPeers {
     pub(crate) ids: BTreeSet<u64>,
     /// Nodes in the list, this one included.
     pub(crate) peers: u32,
-    /// The address of the last member of a cluster that called while this node belonged to none.
+    /// The address of the last caller that is a member of a cluster, and not of this node's.
     pub(crate) caller: Option<String>,
 }
 

@@ -38,7 +38,7 @@
 //! | `codec` | the on-disk encodings |
 //! | `survey` | queries the other members, for `versions` and `monitor` |
 //! | `versions` | keeps the machine version within what every member supports |
-//! | `monitor` | runs `divergence`, which compares state hashes, and `addresses`, which tracks moved nodes |
+//! | `monitor` | runs `divergence`, which compares state hashes, `addresses`, which tracks moved nodes, and `second_cluster` |
 //! | `history` | refuses a leader that lacks applied entries |
 //! | `long_apply` | keeps heartbeats going while a slow entry is applied |
 //! | `backup` | the backup file |
@@ -99,6 +99,7 @@ mod monitor;
 mod network;
 mod reads;
 mod recovery;
+mod second_cluster;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod sizing;

@@ -1,4 +1,5 @@
-//! Surveys the other members once a second, to detect lag, alarms, a stuck disk, divergence and address changes.
+//! Surveys the other members once a second, to detect lag, alarms, a stuck disk, divergence, address changes and a second
+//! cluster.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use tokio::sync::watch;
 use crate::addresses::Addresses;
 use crate::divergence::{self, Divergence};
 use crate::membership::Membership;
+use crate::second_cluster::SecondCluster;
 use crate::survey::Survey;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -33,6 +35,8 @@ pub(crate) struct Findings {
     pub(crate) alarm: Option<String>,
     /// This node has an alarm, and a majority of the voters has none.
     pub(crate) is_alarm_outvoted: bool,
+    /// See [`Status::second_cluster`](crate::Status::second_cluster).
+    pub(crate) second_cluster: Option<String>,
 }
 
 /// Notices that this node's disk is stuck while those of a majority work.
@@ -47,6 +51,7 @@ struct DiskWatch {
 pub(crate) async fn run(
     cluster: Membership,
     peer_list: Vec<String>,
+    mut second_cluster: SecondCluster,
     findings: watch::Sender<Findings>,
     diverged: watch::Sender<Option<Divergence>>,
 ) -> UnsupportedVersion {
@@ -71,6 +76,7 @@ pub(crate) async fn run(
             behind: is_behind.then(|| latest.saturating_sub(applied).max(1)),
             alarm: alarms.next().filter(|_| !majority_has_room).cloned(),
             is_alarm_outvoted: has_alarm && majority_has_room,
+            second_cluster: second_cluster.update(&cluster, &survey).await,
         });
 
         if let Err(unsupported) = divergence::update(&cluster, &survey, &diverged).await {

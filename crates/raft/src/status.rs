@@ -49,6 +49,9 @@ pub struct Status {
     /// By how many entries it is behind the leader, if it lacks what that had applied three seconds ago, or had
     /// committed when this node started.
     pub behind: Option<u64>,
+    /// The problem and its remedy, while it is a cluster of its own at the address of a member of another one. That is
+    /// also an alarm.
+    pub second_cluster: Option<String>,
     /// See [`Consensus::alarm`](crate::Consensus::alarm).
     pub alarm: Option<String>,
     /// Bytes of its log in use.
@@ -78,7 +81,7 @@ pub struct Status {
 /// A node is past a watermark.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alarm {
-    /// A human-readable reason that names the node.
+    /// A human-readable reason that names the node and the remedy.
     pub reason: String,
     /// The node is short of disk space, so it writes a snapshot as soon as that frees some.
     pub disk: bool,

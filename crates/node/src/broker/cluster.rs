@@ -59,6 +59,9 @@ impl Broker {
         if let Some(found) = status.diverged {
             return Err(format!("diverged: {found}"));
         }
+        if let Some(problem) = status.second_cluster {
+            return Err(problem);
+        }
         if self.consensus().leadership().borrow().leader.is_none() {
             return Err("knows no leader".to_owned());
         }

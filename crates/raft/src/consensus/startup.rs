@@ -32,6 +32,7 @@ use crate::monitor::{self, Findings};
 use crate::network::client::Network;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
+use crate::second_cluster::SecondCluster;
 use crate::snapshot::Receiver;
 use crate::state_machine::{Observer, StateMachine};
 use crate::transport::Listener;
@@ -177,6 +178,7 @@ impl Consensus {
         let monitor = monitor::run(
             membership.clone(),
             config.peers.clone(),
+            SecondCluster::new(Arc::clone(&seen)),
             findings_in,
             divergence_in,
         );

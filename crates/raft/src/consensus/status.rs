@@ -51,6 +51,7 @@ impl Inner {
         let applied_index = self.shared.applied().map_or(0, |id| id.index);
         let committed_at_start = self.shared.committed_at_start.get();
         let lacks_since_start = committed_at_start.map(|committed| committed.saturating_sub(applied_index));
+        let findings = self.findings.borrow().clone();
         Status {
             cluster_id: self.identity.cluster(),
             node_id: NodeId(own),
@@ -68,11 +69,10 @@ impl Inner {
             machine_version,
             machine_version_max: self.config.machine_version_max,
             diverged: *self.divergence.borrow(),
-            behind: self
-                .findings
-                .borrow()
+            behind: findings
                 .behind
                 .or(lacks_since_start.filter(|entries| *entries > 0)),
+            second_cluster: findings.second_cluster,
             alarm: self.alarm(),
             log_bytes: self.store.log.log_bytes(0),
             disk_bytes: disk.iter().map(|part| part.disk_bytes).sum(),
@@ -110,6 +110,9 @@ impl Inner {
             .lock()
             .as_ref()
             .map(|alarm| alarm.reason.clone());
-        own.or_else(|| self.findings.borrow().alarm.clone())
+        own.or_else(|| {
+            let findings = self.findings.borrow();
+            findings.second_cluster.clone().or_else(|| findings.alarm.clone())
+        })
     }
 }

@@ -91,11 +91,8 @@ impl Peer for PeerService {
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let request = request.into_inner();
-        let is_from_cluster = request
-            .envelope
-            .as_ref()
-            .is_some_and(|envelope| !envelope.cluster_id.is_empty());
-        if is_from_cluster && self.identity.cluster().is_none() {
+        let cluster = request.envelope.as_ref().map(|envelope| &envelope.cluster_id);
+        if cluster.is_some_and(|id| !id.is_empty() && !self.identity.is_own_cluster(id)) {
             self.seen.lock().caller = Some(request.peer_address.clone());
         }
         let sender_found_at = self.meet(request).unwrap_or_default();
