@@ -242,9 +242,7 @@ fn problems_text(answers: &Answers) -> String {
         } else {
             "A node is low on disk space or memory"
         };
-        text.push_str(&format!(
-            "\n{effect}: {alarm}. Consume or purge messages, or give the node more disk space or memory.\n"
-        ));
+        text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }
     text.extend(lost_majority_text(answers));
     text

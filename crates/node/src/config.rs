@@ -102,11 +102,14 @@ pub struct Config {
 /// Buffer and batching limits of one node.
 #[derive(Clone, Debug)]
 pub struct Limits {
+    /// Largest body that the node accepts, at most [`BODY_BYTES_MAX`]. A 32nd of the machine's memory applies if that is
+    /// less, because a body is copied about ten times on its way through a leader.
+    pub body_bytes: usize,
     /// The [budget](crate::memory) of all client connections, in bytes. A quarter of the memory watermark applies if that
     /// is less.
     pub connection_bytes: usize,
     /// Maximum bytes of requests and contents that wait for their entry to commit. Further callers wait for a
-    /// tenth of their timeout, and are then refused as overloaded.
+    /// tenth of their timeout, and are then refused as overloaded. A 16th of the memory watermark applies if that is less.
     pub proposal_bytes: usize,
     /// Maximum encoded bytes in one log entry, counting an extra 2 KiB per message for its processing cost. A
     /// single larger request shares its entry only with requests that carry no messages.
@@ -121,9 +124,20 @@ pub struct Limits {
     pub metrics_queues_max: usize,
 }
 
+impl Limits {
+    /// Lowers the limits to what a memory watermark and a machine's memory allow, both in bytes.
+    pub(crate) fn fit(&mut self, watermark: usize, machine: usize) {
+        const MIB: usize = 1024 * 1024;
+        self.body_bytes = self.body_bytes.min((machine / 32).next_multiple_of(MIB));
+        self.connection_bytes = self.connection_bytes.min(watermark / 4);
+        self.proposal_bytes = self.proposal_bytes.min((watermark / 16).max(4 * MIB));
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            body_bytes: BODY_BYTES_MAX,
             connection_bytes: 128 * 1024 * 1024,
             proposal_bytes: 64 * 1024 * 1024,
             entry_bytes: 1024 * 1024,
@@ -170,5 +184,22 @@ impl Default for Config {
             audit: Audit::default(),
             limits: Limits::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_shrink_only_on_a_small_machine() {
+        let fitted = |watermark: usize, machine: usize| {
+            let mut limits = Limits::default();
+            limits.fit(watermark << 20, machine << 20);
+            [limits.body_bytes, limits.connection_bytes, limits.proposal_bytes].map(|bytes| bytes >> 20)
+        };
+        assert_eq!(fitted(1_200, 2_000), [16, 128, 64]);
+        assert_eq!(fitted(160, 2_000), [16, 40, 10]);
+        assert_eq!(fitted(160, 256), [8, 40, 10]);
     }
 }

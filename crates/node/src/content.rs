@@ -12,7 +12,7 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use quorate_proto::internal::Properties;
 
-use crate::config::{AMQP_HEADERS_BYTES_MAX, BODY_BYTES_MAX, HEADERS_BYTES_MAX};
+use crate::config::{AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::error::BrokerError;
 
 const LENGTH_BYTES: usize = 4;
@@ -41,14 +41,8 @@ pub struct Content {
 }
 
 impl Content {
-    /// Checks the limits and encodes the content for the log.
+    /// Checks the limit of the headers, and encodes the content for the log.
     pub fn encode(self) -> Result<Bytes, BrokerError> {
-        if self.body.len() > BODY_BYTES_MAX {
-            return Err(BrokerError::MessageTooLarge {
-                bytes: self.body.len(),
-                limit: BODY_BYTES_MAX,
-            });
-        }
         let bytes = self.headers_bytes();
         let limit = if self.amqp_properties.is_empty() {
             HEADERS_BYTES_MAX
@@ -166,14 +160,6 @@ mod tests {
 
     #[test]
     fn limits_are_named_in_the_error() {
-        let body = Bytes::from(vec![0; BODY_BYTES_MAX + 1]);
-        let error = Content {
-            body,
-            ..Content::default()
-        }
-        .encode()
-        .unwrap_err();
-        assert!(error.to_string().contains("16777216"), "{error}");
         let headers = BTreeMap::from([("n".to_owned(), "v".repeat(HEADERS_BYTES_MAX))]);
         let error = Content {
             headers,

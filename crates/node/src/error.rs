@@ -58,8 +58,8 @@ pub enum BrokerError {
     /// The client has closed its socket or does not answer.
     #[error("the client has gone")]
     ClientGone,
-    /// A node is past its disk or memory watermark.
-    #[error("publishes are refused for now: {0}; consume or purge messages, or add disk space or memory")]
+    /// A node has an alarm, usually because it is past its disk or memory watermark.
+    #[error("publishes are refused for now: {0}")]
     ResourcesLow(String),
     /// The node is shutting down.
     #[error("the node is shutting down; use another one")]

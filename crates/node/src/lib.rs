@@ -96,6 +96,7 @@ pub use error::BrokerError;
 pub use node::{Failure, Node, StartError};
 pub use quorate_raft::{Backup, LogEngine, Recovery, panic_is_caught};
 pub use reason::{Class, Reason};
+pub use watermarks::memory_limit;
 
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {

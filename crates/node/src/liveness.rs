@@ -32,6 +32,7 @@ use crate::shard::Shard;
 /// connected client only the time of a resume.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
 
+const PROPOSE_WITHIN: Duration = Duration::from_secs(1);
 const RELEASE_WITHIN: Duration = Duration::from_secs(30);
 
 /// How often the leader looks for nodes that are gone, and how long a node may take to show that it is not.
@@ -104,9 +105,11 @@ pub(crate) async fn watch(shard: Arc<Shard>, down_after: Duration) {
                 continue;
             };
             // A later leader may hear that node.
-            if !shard.propose_as_leader(command, Duration::from_secs(1)).await {
+            if !shard.propose_as_leader(command, PROPOSE_WITHIN).await {
                 reported_silent.remove(&life);
             }
+            // A slow proposal is no freeze, but time beyond its timeout is.
+            looked_at = shard.consensus.clock().now().min(looked_at + PROPOSE_WITHIN);
         }
     }
 }
@@ -121,7 +124,7 @@ pub(crate) async fn watch_processes(shard: Arc<Shard>) {
                     ?command,
                     "a node's port refuses connections: ending the sessions of its connections"
                 );
-                shard.propose_own(command, Duration::from_secs(1)).await;
+                shard.propose_own(command, PROPOSE_WITHIN).await;
             }
         }
     }

@@ -16,13 +16,10 @@ use crate::error::BrokerError;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::shard::Shard;
-use crate::watermarks::Watermarks;
+use crate::watermarks::{Watermarks, memory_limit};
 use crate::{connection, forward, liveness, socket, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
-
-/// Client connections may hold the memory watermark divided by this.
-const CONNECTION_MEMORY_DIVISOR: usize = 4;
 
 /// A running node. Dropping it does not stop it; see [`drain`](Self::drain).
 pub struct Node {
@@ -85,9 +82,8 @@ impl Node {
         observers.start(consensus.node_id());
         let (pipeline, commands) = Pipeline::new();
         let mut limits = config.limits;
-        limits.connection_bytes = limits
-            .connection_bytes
-            .min(watermarks.memory_max() / CONNECTION_MEMORY_DIVISOR);
+        let machine = memory_limit().and_then(|bytes| bytes.try_into().ok());
+        limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, pipeline, &limits);
         let broker = Broker::new(root.clone(), limits);
         let _ = forwarded.set(broker.clone());
@@ -104,10 +100,10 @@ impl Node {
             tokio::spawn(liveness::watch(root.clone(), down_after)),
             tokio::spawn(liveness::watch_processes(root.clone())),
             tokio::spawn(liveness::end_abandoned(root.clone(), down_after)),
-            tokio::spawn(liveness::release_unclaimed(root, unclaimed)),
+            tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
         ];
         if has_resources {
-            tasks.push(tokio::spawn(watermarks.watch(broker.consensus().clone())));
+            tasks.push(tokio::spawn(watermarks.watch(root)));
         }
         Ok(Self { broker, tasks })
     }

@@ -33,6 +33,8 @@ pub(crate) struct Shard {
     pub(crate) request_ids: RequestIds,
     /// Set once this node has applied the entry that records its current incarnation.
     pub(crate) announced: watch::Sender<bool>,
+    /// When the alarm that stops publishes on this node began.
+    pub(crate) alarm_since: parking_lot::Mutex<Option<Instant>>,
     /// Held while a backup is read.
     pub(crate) backup: Arc<tokio::sync::Mutex<()>>,
     request_timeout: Duration,
@@ -57,6 +59,7 @@ impl Shard {
             forward_stream: IdleStream::default(),
             request_ids: RequestIds::new(),
             announced: watch::Sender::new(false),
+            alarm_since: parking_lot::Mutex::default(),
             backup: Arc::default(),
             request_timeout: limits.request_timeout,
         })
@@ -91,8 +94,7 @@ impl Shard {
         let until = Instant::now() + give_up;
         let mut pause = Duration::from_millis(20);
         let mut leadership = self.consensus.leadership();
-        let command = command.under(self.machine_version());
-        let own = Submission::of(Request { id: None, command }, Vec::new(), None);
+        let own = self.own(command);
         loop {
             leadership.mark_unchanged();
             let deadline = Instant::now() + Duration::from_secs(2);
@@ -122,12 +124,13 @@ impl Shard {
 
     /// Proposes a command of the node itself once, and only if this node leads. Returns whether it was applied.
     pub(crate) async fn propose_as_leader(&self, command: Command, within: Duration) -> bool {
+        let (proposal, deadline) = (self.own(command).proposal, Instant::now() + within);
+        self.batcher.propose(proposal, deadline).await.is_ok()
+    }
+
+    fn own(&self, command: Command) -> Submission {
         let command = command.under(self.machine_version());
-        let own = Submission::of(Request { id: None, command }, Vec::new(), None);
-        self.batcher
-            .propose(own.proposal, Instant::now() + within)
-            .await
-            .is_ok()
+        Submission::of(Request { id: None, command }, Vec::new(), None)
     }
 
     /// Waits until the state includes everything committed so far, and returns that index. Leader only.

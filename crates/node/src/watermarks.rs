@@ -6,13 +6,16 @@
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::Broker as State;
-use quorate_raft::{Alarm, Consensus, DiskSpace};
+use quorate_raft::{Alarm, DiskSpace};
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::metrics::Usage;
+use crate::shard::Shard;
 
 const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The default for free disk space is a quarter of the file system, and at most this.
@@ -23,6 +26,10 @@ const MEMORY_DEFAULT_PERCENT: u64 = 60;
 const HYSTERESIS_PERCENT: u64 = 5;
 /// Memory is short from this share of its watermark on.
 const MEMORY_PRESSURE_PERCENT: u64 = 80;
+/// Publishes wait for the first part of an alarm instead of being refused. On a small node at full speed, an alarm lasts
+/// until the next snapshot has released the log.
+const SHORT_ALARM: Duration = Duration::from_secs(3);
+const REMEDY: &str = "consume or purge messages, or add disk space or memory";
 
 pub(crate) struct Watermarks {
     node_name: String,
@@ -64,8 +71,8 @@ impl Watermarks {
             .unwrap_or(usize::MAX)
     }
 
-    pub(crate) async fn watch(mut self, consensus: Consensus) {
-        let mut raised = false;
+    pub(crate) async fn watch(mut self, shard: Arc<Shard>) {
+        let (consensus, mut raised) = (&shard.consensus, false);
         loop {
             let node = consensus.clone();
             let measure = move || {
@@ -94,6 +101,8 @@ impl Watermarks {
             }
             raised = alarm.is_some();
             consensus.set_alarm(alarm);
+            let since = shard.alarm_since.lock().unwrap_or_else(Instant::now);
+            *shard.alarm_since.lock() = consensus.alarm().map(|_| since);
             tokio::time::sleep(MEASURE_EVERY).await;
         }
     }
@@ -110,7 +119,7 @@ impl Watermarks {
         let (node, free, min) = (&self.node_name, disk.free_bytes >> 20, min >> 20);
         self.is_disk_low.then(|| Alarm {
             reason: format!(
-                "node {node} has {free} MiB of disk space to spare, and disk-free-min is {min} MiB"
+                "node {node} has {free} MiB of disk space to spare, and disk-free-min is {min} MiB; {REMEDY}"
             ),
             disk: true,
         })
@@ -147,9 +156,19 @@ impl Watermarks {
         self.memory_full = Some(full);
         let (node, resident, max) = (&self.node_name, resident >> 20, max >> 20);
         full.ended_at.is_none().then(|| Alarm {
-            reason: format!("node {node} uses {resident} MiB of memory, and memory-max is {max} MiB"),
+            reason: format!(
+                "node {node} uses {resident} MiB of memory, and memory-max is {max} MiB; {REMEDY}"
+            ),
             disk: false,
         })
+    }
+}
+
+/// Waits for the end of an alarm that began less than [`SHORT_ALARM`] ago.
+pub(crate) async fn wait_out_short_alarm(shard: &Shard) {
+    let until = shard.alarm_since.lock().unwrap_or_else(Instant::now) + SHORT_ALARM;
+    while shard.consensus.alarm().is_some() && Instant::now() < until {
+        tokio::time::sleep(MEASURE_EVERY / 4).await;
     }
 }
 
@@ -158,7 +177,8 @@ fn hysteresis(bytes: u64) -> u64 {
 }
 
 /// The machine's memory, or the limit of this process's cgroup or of one above it if that is less. Linux only.
-fn memory_limit() -> Option<u64> {
+#[must_use]
+pub fn memory_limit() -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").ok()?;
     let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let machine = total.split_whitespace().next()?.parse::<u64>().ok()? << 10;

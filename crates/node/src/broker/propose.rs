@@ -183,7 +183,17 @@ impl Broker {
     ) -> Result<Decided, BrokerError> {
         let Submission { proposal, callers } = submission;
         let is_call = callers.iter().flatten().any(|caller| caller.is_call());
-        let alarm = if is_call { self.alarm().await? } else { None };
+        let publishes = || {
+            proposal
+                .requests
+                .iter()
+                .any(|request| is_refused_by_alarm(&request.command))
+        };
+        let alarm = if is_call && publishes() {
+            self.alarm().await?
+        } else {
+            None
+        };
         self.check_leading()?;
         let (mut refused, mut rights) = (Vec::new(), None);
         for ((ordinal, request), caller) in (0..).zip(&proposal.requests).zip(&callers) {
@@ -212,6 +222,9 @@ impl Broker {
     /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are
     /// applied, so that a retry can be distinguished from a new request.
     pub(super) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
+        if self.consensus().alarm().is_some() {
+            Box::pin(crate::watermarks::wait_out_short_alarm(self.shard())).await;
+        }
         let Some(alarm) = self.consensus().alarm() else {
             return Ok(None);
         };

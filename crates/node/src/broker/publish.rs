@@ -10,7 +10,7 @@ use quorate_core::outcome::{self, Duplicate, Reply};
 
 use super::{Answered, Broker, check_count, unexpected};
 use crate::batcher::{Committed, Proposal, Sequence, Submitted};
-use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
+use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::work;
@@ -61,7 +61,7 @@ impl Broker {
     pub async fn publish(&self, publish: Publish) -> Answered<Published> {
         let id = publish.id;
         let routed = self.queues_that_route(std::slice::from_ref(&publish));
-        let mut encoder = Encoder::new(&routed);
+        let mut encoder = Encoder::new(&routed, self.limits());
         let command = Command::Publish(encoder.publish(publish)?);
         match self.propose(id, command, encoder.contents).await? {
             (position, _, Reply::Published(published)) => Ok((position, published.into())),
@@ -89,7 +89,7 @@ impl Broker {
             && let Some(publish) = publishes.next()
         {
             let id = publish.id;
-            let mut encoder = Encoder::new(&routed);
+            let mut encoder = Encoder::new(&routed, self.limits());
             let checked = self
                 .check_alarm(
                     alarm.as_deref(),
@@ -215,14 +215,16 @@ pub(crate) struct Encoder<'a> {
     routed: &'a BTreeSet<QueueName>,
     pub(crate) contents: Vec<Bytes>,
     bytes: usize,
+    body_bytes_max: usize,
 }
 
 impl<'a> Encoder<'a> {
-    pub(crate) fn new(routed: &'a BTreeSet<QueueName>) -> Self {
+    pub(crate) fn new(routed: &'a BTreeSet<QueueName>, limits: &Limits) -> Self {
         Self {
             routed,
             contents: Vec::new(),
             bytes: 0,
+            body_bytes_max: limits.body_bytes,
         }
     }
 
@@ -246,6 +248,10 @@ impl<'a> Encoder<'a> {
     }
 
     fn message(&mut self, publication: Publication, with_headers: bool) -> Result<NewMessage, BrokerError> {
+        let (bytes, limit) = (publication.content.body.len(), self.body_bytes_max);
+        if bytes > limit {
+            return Err(BrokerError::MessageTooLarge { bytes, limit });
+        }
         let mut routing_fields = publication.content.routing_fields(with_headers);
         if with_headers && !publication.typed_headers.is_empty() {
             routing_fields
@@ -352,7 +358,7 @@ mod tests {
 
     fn routing_fields(target: Target, content: Content, routed: &[&str]) -> Option<Box<RoutingFields>> {
         let routed = routed.iter().map(|name| queue(name)).collect();
-        let publish = Encoder::new(&routed)
+        let publish = Encoder::new(&routed, &Limits::default())
             .publish(publish(target, vec![content]))
             .unwrap();
         publish.messages[0].routing_fields.clone()
@@ -392,7 +398,7 @@ mod tests {
             mandatory: true,
         };
         let none = BTreeSet::new();
-        let mut encoder = Encoder::new(&none);
+        let mut encoder = Encoder::new(&none, &Limits::default());
         let forged = Content {
             exchange: "other".to_owned(),
             ..Content::default()
@@ -404,7 +410,7 @@ mod tests {
     #[test]
     fn a_command_has_so_many_messages_and_bytes_over_all_its_publishes() {
         let none = BTreeSet::new();
-        let mut encoder = Encoder::new(&none);
+        let mut encoder = Encoder::new(&none, &Limits::default());
         let many = |count| publish(Target::Queue(queue("q")), vec![Content::default(); count]);
         assert!(encoder.publish(many(0)).is_err());
         encoder.publish(many(4_000)).unwrap();
@@ -414,7 +420,7 @@ mod tests {
             "{error}"
         );
 
-        let mut encoder = Encoder::new(&none);
+        let mut encoder = Encoder::new(&none, &Limits::default());
         let large = Content {
             body: Bytes::from(vec![0; BODY_BYTES_MAX]),
             ..Content::default()
@@ -423,6 +429,27 @@ mod tests {
         encoder.publish(large(1)).unwrap();
         let error = encoder.publish(large(1)).unwrap_err();
         assert!(error.to_string().contains("at most 16842752 bytes"), "{error}");
+    }
+
+    #[test]
+    fn a_body_above_the_limit_of_the_node_is_refused() {
+        let limits = Limits {
+            body_bytes: 3,
+            ..Limits::default()
+        };
+        let encode = |body: &'static str| {
+            let content = Content {
+                body: body.into(),
+                ..Content::default()
+            };
+            let publish = publish(Target::Queue(queue("q")), vec![content]);
+            Encoder::new(&BTreeSet::new(), &limits).publish(publish)
+        };
+        encode("abc").unwrap();
+        assert_eq!(
+            encode("abcd").unwrap_err().to_string(),
+            "the message has 4 bytes, the limit is 3"
+        );
     }
 
     #[test]

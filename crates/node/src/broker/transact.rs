@@ -37,7 +37,7 @@ impl Broker {
             check_count("settlements", settlements.len())?;
         }
         let routed = self.queues_that_route(&publishes);
-        let mut encoder = Encoder::new(&routed);
+        let mut encoder = Encoder::new(&routed, self.limits());
         let publishes = publishes
             .into_iter()
             .map(|publish| encoder.publish(publish))

@@ -262,7 +262,7 @@ impl Connection {
         publish: Publish,
     ) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
-        let mut encoder = Encoder::new(&routed);
+        let mut encoder = Encoder::new(&routed, self.broker.limits());
         let command = command(encoder.publish(publish)?);
         self.broker.enqueue(command, encoder.contents).await
     }
@@ -304,7 +304,7 @@ impl Connection {
             return Ok(Reply::Done);
         }
         let routed = self.broker.queues_that_route(&publishes);
-        let mut encoder = Encoder::new(&routed);
+        let mut encoder = Encoder::new(&routed, self.broker.limits());
         let publishes = publishes.into_iter().map(|publish| encoder.publish(publish));
         let command = Command::Transact {
             settlements,
