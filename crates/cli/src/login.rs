@@ -38,6 +38,13 @@ pub struct LoginOptions {
 }
 
 impl LoginOptions {
+    /// Whether any of them names a login or a certificate.
+    #[must_use]
+    pub fn is_given(&self) -> bool {
+        let files = [&self.api_token_file, &self.tls_ca, &self.tls_cert];
+        self.user.is_some() || self.api_token.is_some() || files.iter().any(|file| file.is_some())
+    }
+
     /// Applies these options to a client builder.
     ///
     /// # Errors

@@ -48,7 +48,7 @@ pub struct BenchArgs {
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
     prefetch: u16,
     /// Size of a message body
-    #[arg(long, default_value = "1KiB")]
+    #[arg(long, default_value = "1KiB", value_parser = body_size)]
     size: Size,
     /// Total publish rate in messages per second, offered even if the cluster falls behind; latency is then measured
     /// from the scheduled send time
@@ -83,40 +83,50 @@ pub struct BenchArgs {
     force: bool,
     /// Print the report as JSON, without progress
     #[arg(long)]
-    json: bool,
+    pub json: bool,
 }
 
+/// Resolves when the user ends a run.
+pub type Interrupted<'a> = BoxFuture<'a, anyhow::Error>;
+
 /// Runs the load against the cluster that `cluster` connects to, and prints the report. Returns whether the delivery
-/// guarantees held.
+/// guarantees held. When `interrupted` resolves, the run ends with that error, without a report.
 ///
 /// # Errors
 ///
 /// When the cluster cannot be reached, or the queue is not emptied in time.
 #[inline(never)]
-pub fn run(args: &BenchArgs, cluster: quorate_client::Builder) -> BoxFuture<'_, Result<bool>> {
+pub fn run<'a>(
+    args: &'a BenchArgs,
+    cluster: quorate_client::Builder,
+    interrupted: Interrupted<'a>,
+) -> BoxFuture<'a, Result<bool>> {
     Box::pin(async move {
         let mut clients = Vec::new();
         for _ in 0..args.connections {
             clients.push(cluster.clone().connect().await.context("find the leader")?);
         }
-        run_on(args, Target::Native(clients)).await
+        run_on(args, Target::Native(clients), interrupted).await
     })
 }
 
 /// Like [`run`], against an AMQP broker.
 #[must_use]
-pub fn run_amqp(args: &BenchArgs, urls: Vec<Url>) -> BoxFuture<'_, Result<bool>> {
-    run_on(args, Target::Amqp(urls))
+pub fn run_amqp<'a>(
+    args: &'a BenchArgs,
+    urls: Vec<Url>,
+    interrupted: Interrupted<'a>,
+) -> BoxFuture<'a, Result<bool>> {
+    run_on(args, Target::Amqp(urls), interrupted)
 }
 
 #[inline(never)]
-fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
+fn run_on<'a>(
+    args: &'a BenchArgs,
+    target: Target,
+    interrupted: Interrupted<'a>,
+) -> BoxFuture<'a, Result<bool>> {
     Box::pin(async move {
-        ensure!(
-            args.size.0 <= BODY_BYTES_MAX,
-            "--size is at most {}",
-            Size(BODY_BYTES_MAX)
-        );
         // Create the plot file first, so that a bad path fails before the run.
         let plot = args.plot.as_ref().map(|path| {
             let file = File::create(path).with_context(|| format!("create {}", path.display()))?;
@@ -132,69 +142,86 @@ fn run_on(args: &BenchArgs, target: Target) -> BoxFuture<'_, Result<bool>> {
             }
         });
         target.declare(&queue).await.context("declare the queue")?;
-        let ready = async || target.ready(&queue).await.context("describe the queue");
-        let ready_before = ready().await?;
-
-        let mut bench = Bench {
-            workload: Workload::on(target.clone(), queue.as_str(), args.shape()),
-            progress: Progress::new(args.json),
-            target: &target,
-            body_bytes: usize::try_from(args.size.0)?,
-            phases: Vec::new(),
+        let measured = tokio::select! {
+            measured = measure(args, &target, &queue) => measured,
+            error = interrupted => Err(error),
         };
-        match args.fill {
-            None if args.drain => bench.drain(args.drain_timeout).await?,
-            None => bench.steady(args).await?,
-            Some(_) => {
-                bench.fill().await;
-                if args.drain {
-                    bench.drain(args.drain_timeout).await?;
-                }
-            }
-        }
-        let Bench {
-            workload,
-            progress,
-            phases,
-            ..
-        } = bench;
-        drop(progress);
-        let counts = workload.counts();
-        let problem = workload.problem();
-        let outcome = workload.finish().await;
-        let stays = args.fill.is_some() && !args.drain;
-        let mut checked = outcome.verdict;
-        if stays {
-            // Nothing was consumed, so every confirmed message must be in the queue.
-            checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
-        }
-        let report = Report {
-            shape: args.shape(),
-            phases,
-            confirm_latency: Latency::of(&outcome.confirm_latency),
-            end_to_end_latency: Latency::of(&outcome.end_to_end),
-            foreign: counts.foreign,
-            problem,
-            checked,
+        let deleted = match keeps_queue {
+            true => Ok(()),
+            false => target.delete(&queue).await.context("delete the queue"),
         };
-        if let Some((path, mut file)) = plot {
-            file.write_all(report.plot().as_bytes())
-                .with_context(|| format!("write {}", path.display()))?;
-        }
+        let (report, counts) = measured?;
         if args.json {
             println!("{}", serde_json::to_string_pretty(&report)?);
         } else {
             print!("{report}");
         }
-        if !keeps_queue {
-            target.delete(&queue).await.context("delete the queue")?;
+        if let Some((path, mut file)) = plot {
+            file.write_all(report.plot().as_bytes())
+                .with_context(|| format!("write {}", path.display()))?;
         }
+        deleted?;
         ensure!(
             counts.confirmed > 0 || counts.not_confirmed == 0,
             "no publish was confirmed: see the problem in the report"
         );
         Ok(report.checked.is_clean())
     })
+}
+
+async fn measure(args: &BenchArgs, target: &Target, queue: &str) -> Result<(Report, Counts)> {
+    let ready = async || target.ready(queue).await.context("describe the queue");
+    let ready_before = ready().await?;
+    let mut bench = Bench {
+        workload: Workload::on(target.clone(), queue, args.shape()),
+        progress: Progress::new(args.json),
+        target,
+        body_bytes: usize::try_from(args.size.0)?,
+        phases: Vec::new(),
+    };
+    match args.fill {
+        None if args.drain => bench.drain(args.drain_timeout).await?,
+        None => bench.steady(args).await?,
+        Some(_) => {
+            bench.fill().await;
+            if args.drain {
+                bench.drain(args.drain_timeout).await?;
+            }
+        }
+    }
+    let Bench {
+        workload,
+        progress,
+        phases,
+        ..
+    } = bench;
+    drop(progress);
+    let counts = workload.counts();
+    let problem = workload.problem();
+    let outcome = workload.finish().await;
+    let stays = args.fill.is_some() && !args.drain;
+    let mut checked = outcome.verdict;
+    if stays {
+        // Nothing was consumed, so every confirmed message must be in the queue.
+        checked.lost = (checked.confirmed + ready_before).saturating_sub(ready().await?);
+    }
+    let report = Report {
+        shape: args.shape(),
+        phases,
+        confirm_latency: Latency::of(&outcome.confirm_latency),
+        end_to_end_latency: Latency::of(&outcome.end_to_end),
+        foreign: counts.foreign,
+        problem,
+        checked,
+    };
+    Ok((report, counts))
+}
+
+fn body_size(text: &str) -> Result<Size, String> {
+    let size = text.parse::<Size>()?;
+    let fits = size.0 <= BODY_BYTES_MAX;
+    fits.then_some(size)
+        .ok_or_else(|| format!("expected at most {}", Size(BODY_BYTES_MAX)))
 }
 
 fn rate(text: &str) -> Result<f64, &'static str> {
@@ -399,6 +426,7 @@ mod tests {
         assert!(parse(&["--drain", "--duration", "1s"]).is_err());
         assert!(parse(&["--window", "1001"]).is_err());
         assert!(parse(&["--rate", "0"]).is_err());
+        assert!(parse(&["--size", "1GiB"]).is_err());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The top-level command line, its grouped help, and the entry point of `bench`.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anstream::eprintln;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -16,6 +17,7 @@ use crate::demo::DemoArgs;
 use crate::dev::DevArgs;
 use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
+use crate::signals::Signals;
 use crate::tls_init::TlsCommand;
 use crate::{arguments, build_info};
 
@@ -110,20 +112,43 @@ fn grouped(program: clap::Command) -> clap::Command {
 /// Nodes that are started for a bench.
 const BENCH_NODES: u64 = 3;
 
-/// Runs `bench` against `--endpoint` or `--amqp`, or against a temporary local cluster.
+/// How long an interrupted bench may take to delete its temporary queue.
+const BENCH_CLEAN_UP_WITHIN: Duration = Duration::from_secs(3);
+
+/// Runs `bench` until it ends or a signal arrives.
 pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions) -> Result<(), Fatal> {
+    let mut signals = Signals::listen()?;
+    let out_of_time = async {
+        let interrupted = signals.at_once().await;
+        tokio::time::sleep(BENCH_CLEAN_UP_WITHIN).await;
+        Err(interrupted)
+    };
+    tokio::select! {
+        result = run_bench(args, engine, login) => result,
+        result = out_of_time => result,
+    }
+}
+
+/// Runs `bench` against `--endpoint` or `--amqp`, or against a temporary local cluster.
+async fn run_bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginOptions) -> Result<(), Fatal> {
     if engine.log_engine.is_some() && !(args.endpoint.is_empty() && args.amqp.is_empty()) {
         eprintln!("warning: --log-engine has no effect with --endpoint or --amqp, which start no nodes");
     }
+    let mut signals = Signals::listen()?;
+    let interrupted = Box::pin(async move { anyhow::Error::new(signals.at_once().await) });
     let kept = if !args.amqp.is_empty() {
-        let urls = args.amqp.iter().filter(|url| !url.trim().is_empty());
-        let urls: Vec<_> = urls
+        if login.is_given() {
+            eprintln!(
+                "warning: the login and TLS options have no effect with --amqp, whose URLs hold the login"
+            );
+        }
+        let urls: Vec<_> = quorate_values::items(&args.amqp)
             .map(|url| url.parse().map_err(Fatal::usage))
             .collect::<Result<_, _>>()?;
         if urls.is_empty() {
             return Err(Fatal::usage("--amqp needs a URL"));
         }
-        quorate_load::bench::run_amqp(&args, urls).await?
+        quorate_load::bench::run_amqp(&args, urls, interrupted).await?
     } else if args.endpoint.is_empty() {
         // Where the nodes put their data.
         let dir = std::env::temp_dir();
@@ -135,12 +160,17 @@ pub(crate) async fn bench(args: BenchArgs, engine: LogEngineArgs, login: &LoginO
             .binary(this_program()?)
             .start()
             .await?;
-        quorate_load::bench::run(&args, Client::builder().endpoints(cluster.endpoints())).await?
+        quorate_load::bench::run(
+            &args,
+            Client::builder().endpoints(cluster.endpoints()),
+            interrupted,
+        )
+        .await?
     } else {
         let client = login
             .apply(Client::builder().endpoints(quorate_cli::endpoints(&args.endpoint).map_err(Fatal::usage)?))
             .map_err(Fatal::usage)?;
-        quorate_load::bench::run(&args, client).await?
+        quorate_load::bench::run(&args, client, interrupted).await?
     };
     if kept {
         Ok(())

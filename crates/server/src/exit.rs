@@ -69,12 +69,13 @@ impl fmt::Display for Fatal {
     }
 }
 
+impl Error for Fatal {}
+
 impl From<anyhow::Error> for Fatal {
     fn from(error: anyhow::Error) -> Self {
-        Self {
-            exit: Exit::Failed,
-            message: format!("{error:#}"),
-        }
+        error
+            .downcast()
+            .unwrap_or_else(|error| Self::new(Exit::Failed, format!("{error:#}")))
     }
 }
 
@@ -93,6 +94,20 @@ pub(crate) fn report(result: Result<(), Fatal>) -> ExitCode {
             fatal.exit.into()
         }
     }
+}
+
+/// Like [`report`], as one JSON object with the fields that the operator commands use.
+pub(crate) fn report_as_json(result: Result<(), Fatal>) -> ExitCode {
+    let Err(Fatal { exit, message }) = result else {
+        return ExitCode::SUCCESS;
+    };
+    let class = match exit {
+        Exit::Usage => "usage",
+        Exit::Interrupted | Exit::Terminated => "interrupted",
+        _ => "failed",
+    };
+    eprintln!("{}", serde_json::json!({ "error": class, "message": message }));
+    exit.into()
 }
 
 /// Converts a startup error to a fatal error with its exit code.

@@ -10,6 +10,7 @@ use anstream::print;
 use quorate_node::Node;
 use tracing::info;
 
+mod allocator;
 mod arguments;
 mod build_info;
 mod commands;
@@ -36,10 +37,6 @@ use gateways::Listeners;
 use ready_file::Ready;
 use signals::Signals;
 
-/// See `docs/adr/0027-mimalloc.md`.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// A command may block on its terminal or a pipe, and a second thread keeps its connections alive.
 const OPERATOR_THREADS: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
@@ -53,13 +50,20 @@ fn main() -> ExitCode {
         Command::Completions(args) => exit::report(completions::completions(&args)),
         Command::Man(args) => exit::report(completions::man(&args)),
         Command::Bench { args, engine, login } => runtime::run(threads, async {
-            exit::report(commands::bench(args, engine, &login).await)
+            let report = if args.json {
+                exit::report_as_json
+            } else {
+                exit::report
+            };
+            report(commands::bench(args, engine, &login).await)
         }),
         Command::Operator(command) => runtime::run(OPERATOR_THREADS, quorate_cli::run(*command)),
     }
 }
 
 fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
+    // Before the configuration is read, which may come from a pipe.
+    allocator::restart_on_small_machine();
     // Load the configuration and start logging.
     if let Some(parent) = args.die_with_parent {
         signals::die_with_parent(parent)?;

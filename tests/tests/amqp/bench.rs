@@ -1,6 +1,6 @@
 //! `quorate bench --amqp`.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use futures_util::StreamExt as _;
 use quorate_tests::program;
 use serde_json::Value;
@@ -32,11 +32,34 @@ async fn a_bench_over_amqp_accounts_for_every_message_and_removes_its_queue() ->
     ensure!(cluster.nodes.client().await?.list_queues().next().await.is_none());
 
     let wrong_login = format!("--amqp=guest:secret@127.0.0.1:{}", cluster.ports[0]);
-    let refused = program::at("", &["bench", &wrong_login])?;
-    let said = &refused.error;
+    let refused = program::at("", &["bench", "--json", &wrong_login])?.exits(1)?;
+    let said = refused.json_error()?["message"].to_string();
     ensure!(
         said.contains("password is wrong") && !said.contains("secret"),
         "{said}"
     );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_bench_removes_its_queue() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let client = cluster.nodes.client().await?;
+    let mut bench = tokio::process::Command::new(program::path()?)
+        .args(["bench", "--json", "--rate=10", "--duration=10m"])
+        .arg(format!("--amqp=127.0.0.1:{}", cluster.ports[0]))
+        .kill_on_drop(true)
+        .spawn()?;
+    let has_queue = async || client.list_queues().next().await.map(drop);
+    cluster.nodes.wait_until("the queue", has_queue).await?;
+    let id = bench.id().context("the bench has ended")?.to_string();
+    ensure!(
+        std::process::Command::new("kill")
+            .args(["-INT", &id])
+            .status()?
+            .success()
+    );
+    ensure!(bench.wait().await?.code() == Some(130));
+    ensure!(has_queue().await.is_none());
     Ok(())
 }

@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::BoxFuture;
-use crate::amqp::Url;
+use crate::amqp::{REPLY_WITHIN, Url};
 use crate::ledger::{AckOutcome, Ledger, Verdict};
 use crate::series::{Second, Series};
 use crate::stamp::{Stamp, filler};
@@ -279,7 +279,7 @@ impl Workload {
     ///
     /// # Errors
     ///
-    /// If neither happens within `limit`.
+    /// If neither happens within `limit`, or if nothing is acked for 45 s and the queue cannot be described.
     #[inline(never)]
     pub fn drain(&self, limit: Duration) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
@@ -305,6 +305,10 @@ impl Workload {
                 }
                 match self.left(progress.1.elapsed()).await {
                     Ok(0) => return Ok(()),
+                    // The queue is gone, or the broker is.
+                    Err(error) if progress.1.elapsed() > REDELIVERY_WITHIN + REPLY_WITHIN => {
+                        return Err(error).context("describe the queue");
+                    }
                     _ if Instant::now() < give_up => tokio::time::sleep(LOOK_EVERY).await,
                     Ok(left) => bail!("{left} messages are still in the queue after {limit:?}"),
                     Err(error) => return Err(error).context("describe the queue"),
