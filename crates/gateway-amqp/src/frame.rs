@@ -6,6 +6,7 @@ use amq_protocol::frame::{SerializeFn, WriteContext};
 use amq_protocol::protocol::constants::{FRAME_BODY, FRAME_END, FRAME_HEADER, FRAME_HEARTBEAT, FRAME_METHOD};
 use amq_protocol::protocol::{AMQPClass, gen_class, parse_class};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use quorate_rabbitmq::message::NESTING_MAX;
 
 use crate::error::{Code, Fault, MethodId, Result};
 
@@ -14,8 +15,6 @@ const HEAD_BYTES: usize = 7;
 /// The head and the end octet.
 const OVERHEAD_BYTES: usize = HEAD_BYTES + 1;
 const BASIC_CLASS: u16 = 60;
-/// Tables and arrays within one another. The parser recurses, and must not run out of stack.
-pub(crate) const NESTING_MAX: usize = 32;
 
 pub(crate) struct Frame {
     pub(crate) channel: u16,

@@ -14,9 +14,7 @@
 //! | `topology` | exchanges, queues and bindings |
 //! | `publish` | publishes, confirms, returns, transactions |
 //! | `consume` | consumers, deliveries, `basic.get`, acks |
-//! | `property_list` | the encoding of message properties |
 //! | `properties` | message properties, in and out |
-//! | `deaths` | the `x-death` headers |
 //! | `error` | the table of reply codes |
 
 #![forbid(unsafe_code)]
@@ -26,12 +24,10 @@
 mod channel;
 mod connection;
 mod consume;
-mod deaths;
 mod error;
 mod frame;
 mod handshake;
 mod properties;
-mod property_list;
 mod publish;
 mod topology;
 mod wire;

@@ -6,25 +6,25 @@ use std::cmp::Reverse;
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
 use quorate_node::types::{Death, History, LeaseDetails, Leased, Route};
-use quorate_rabbitmq::exchanges::shown;
-use quorate_rabbitmq::table::{as_integer, field, short, string, table};
 
-use crate::error::Result;
-use crate::properties::keys;
-use crate::property_list::{Property, PropertyList};
+use super::Result;
+use super::properties::keys;
+use super::property_list::{Property, PropertyList};
+use crate::exchanges::shown;
+use crate::table::{as_integer, field, short, string, table};
 
 /// Most entries of `x-death` that are looked at; older ones are dropped.
 const ENTRIES_MAX: usize = 256;
 
 /// Where a message was published to.
-pub(crate) struct Published<'a> {
-    pub(crate) exchange: &'a str,
-    pub(crate) routing_key: &'a str,
+pub(super) struct Published<'a> {
+    pub(super) exchange: &'a str,
+    pub(super) routing_key: &'a str,
 }
 
 impl<'a> Published<'a> {
     /// Exchange and routing key once dead-lettering has changed them.
-    pub(crate) fn after(&self, route: &'a Route) -> (&'a str, &'a str) {
+    pub(super) fn after(&self, route: &'a Route) -> (&'a str, &'a str) {
         let exchange = route
             .exchange
             .as_ref()
@@ -34,7 +34,7 @@ impl<'a> Published<'a> {
 }
 
 /// A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
-pub(crate) fn history(leased: &Leased, details: &LeaseDetails) -> History {
+pub(super) fn history(leased: &Leased, details: &LeaseDetails) -> History {
     let mut history = details.history.clone().unwrap_or_default();
     if let Some(letter) = leased.dead_letter.as_ref().filter(|_| history.deaths.is_empty()) {
         history.deaths.push(Death {
@@ -50,7 +50,7 @@ pub(crate) fn history(leased: &Leased, details: &LeaseDetails) -> History {
 }
 
 /// Changes properties into those of a dead letter. It loses its expiration, or it would expire again in its new queue.
-pub(crate) fn describe(
+pub(super) fn describe(
     properties: &mut PropertyList<'_>,
     history: &History,
     published: &Published<'_>,

@@ -9,14 +9,13 @@ use amq_protocol::types::generation::gen_value;
 use amq_protocol::types::parsing::parse_value;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_rabbitmq::table::short;
 
-use crate::error::{Code, Fault, Result};
-use crate::frame::{self, NESTING_MAX};
+use super::{Error, NESTING_MAX, Result};
+use crate::table::short;
 
 /// The properties that the broker reads or writes, by their places in the list.
 #[derive(Clone, Copy)]
-pub(crate) enum Property {
+pub(super) enum Property {
     Headers = 2,
     DeliveryMode = 3,
     Priority = 4,
@@ -29,7 +28,7 @@ pub(crate) enum Property {
 }
 
 #[derive(Clone, Copy)]
-enum Size {
+pub(super) enum Size {
     Fixed(usize),
     /// After a length of this many bytes.
     Prefixed(usize),
@@ -38,14 +37,14 @@ enum Size {
 const SHORT: Size = Size::Prefixed(1);
 const LONG: Size = Size::Prefixed(4);
 #[rustfmt::skip]
-const SIZES: [Size; 14] = [
+pub(super) const SIZES: [Size; 14] = [
     SHORT, SHORT, LONG, Size::Fixed(1), Size::Fixed(1), SHORT, SHORT,
     SHORT, SHORT, Size::Fixed(8), SHORT, SHORT, SHORT, SHORT,
 ];
 
 /// The value of each property, without its length.
 #[derive(Default)]
-pub(crate) struct PropertyList<'a>([Option<Cow<'a, [u8]>>; SIZES.len()]);
+pub struct PropertyList<'a>(pub(super) [Option<Cow<'a, [u8]>>; SIZES.len()]);
 
 /// One field of a table.
 struct Field<'a> {
@@ -56,18 +55,18 @@ struct Field<'a> {
 
 impl<'a> PropertyList<'a> {
     /// Does not look into the headers.
-    pub(crate) fn parse(mut encoded: &'a [u8]) -> Result<Self> {
-        let flags = encoded.try_get_u16().map_err(|_| malformed())?;
+    pub fn parse(mut encoded: &'a [u8]) -> Result<Self> {
+        let flags = encoded.try_get_u16().map_err(|_| Error::Malformed)?;
         let mut list = Self::default();
         for (place, size) in SIZES.into_iter().enumerate() {
             if flags & flag(place) != 0 {
                 list.0[place] = Some(take(&mut encoded, size)?.into());
             }
         }
-        encoded.is_empty().then_some(list).ok_or_else(malformed)
+        encoded.is_empty().then_some(list).ok_or(Error::Malformed)
     }
 
-    pub(crate) fn encode(&self) -> Bytes {
+    pub(super) fn encode(&self) -> Bytes {
         let (mut flags, mut encoded) = (0, vec![0; 2]);
         for (place, value) in self.0.iter().enumerate() {
             let Some(value) = value else { continue };
@@ -81,22 +80,22 @@ impl<'a> PropertyList<'a> {
         encoded.into()
     }
 
-    pub(crate) fn get(&self, property: Property) -> Option<&[u8]> {
+    pub(super) fn get(&self, property: Property) -> Option<&[u8]> {
         self.0[property as usize].as_deref()
     }
 
     /// The value must have the property's size, or fit its length.
-    pub(crate) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
+    pub(super) fn set(&mut self, property: Property, value: Option<Vec<u8>>) {
         self.0[property as usize] = value.map(Cow::Owned);
     }
 
     /// The headers. Bytes of a name that are not UTF-8 are replaced.
-    pub(crate) fn headers(&self) -> Result<FieldTable> {
+    pub(super) fn headers(&self) -> Result<FieldTable> {
         table(self.get(Property::Headers).unwrap_or_default(), 0)
     }
 
     /// Removes the headers of some names, and adds or replaces others.
-    pub(crate) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
+    pub(super) fn change_headers(&mut self, removed: &[&str], set: &FieldTable) -> Result<()> {
         let is_changed = |name: &str| removed.contains(&name) || set.contains_key(name);
         let mut encoded = Vec::new();
         for field in fields(self.get(Property::Headers).unwrap_or_default(), 0)? {
@@ -107,7 +106,9 @@ impl<'a> PropertyList<'a> {
         for (name, value) in set {
             encoded.put_uint(name.as_str().len() as u64, 1);
             encoded.put_slice(name.as_str().as_bytes());
-            encoded = frame::generate(encoded, gen_value(value));
+            encoded = gen_value(value)(encoded.into())
+                .map_err(|_| Error::Malformed)?
+                .write;
         }
         self.set(Property::Headers, Some(encoded));
         Ok(())
@@ -121,13 +122,13 @@ fn flag(place: usize) -> u16 {
 fn take<'a>(input: &mut &'a [u8], size: Size) -> Result<&'a [u8]> {
     let length = match size {
         Size::Fixed(bytes) => bytes,
-        Size::Prefixed(bytes) => input.try_get_uint(bytes).map_err(|_| malformed())? as usize,
+        Size::Prefixed(bytes) => input.try_get_uint(bytes).map_err(|_| Error::Malformed)? as usize,
     };
-    input.split_off(..length).ok_or_else(malformed)
+    input.split_off(..length).ok_or(Error::Malformed)
 }
 
 /// `encoded` is a table without its length.
-pub(crate) fn table(encoded: &[u8], depth: usize) -> Result<FieldTable> {
+pub fn table(encoded: &[u8], depth: usize) -> Result<FieldTable> {
     let mut table = FieldTable::default();
     for Field { name, value, .. } in fields(encoded, depth)? {
         table.insert(short(&String::from_utf8_lossy(name)), value);
@@ -148,12 +149,12 @@ fn fields(mut input: &[u8], depth: usize) -> Result<Vec<Field<'_>>> {
 
 fn value(input: &mut &[u8], depth: usize) -> Result<AMQPValue> {
     let Some(kind @ (b'F' | b'A')) = input.first().copied() else {
-        let (rest, value) = parse_value(*input).map_err(|_| malformed())?;
+        let (rest, value) = parse_value(*input).map_err(|_| Error::Malformed)?;
         *input = rest;
         return Ok(value);
     };
     if depth == NESTING_MAX {
-        return Err(frame::nested_too_deeply());
+        return Err(Error::NestedTooDeeply);
     }
     input.advance(1);
     let mut inner = take(input, LONG)?;
@@ -167,14 +168,10 @@ fn value(input: &mut &[u8], depth: usize) -> Result<AMQPValue> {
     Ok(AMQPValue::FieldArray(values.into()))
 }
 
-fn malformed() -> Fault {
-    Code::FrameError.because("the message properties are malformed")
-}
-
 #[cfg(test)]
 mod tests {
+    use crate::table::{field, string, table};
     use amq_protocol::protocol::basic::{AMQPProperties, gen_properties};
-    use quorate_rabbitmq::table::{field, string, table};
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
 
@@ -200,7 +197,7 @@ mod tests {
             .with_timestamp(258)
             .with_user_id("guest".into())
             .with_cluster_id("last".into());
-        frame::generate(Vec::new(), gen_properties(&properties))
+        gen_properties(&properties)(Vec::new().into()).unwrap().write
     }
 
     #[test]
@@ -223,10 +220,7 @@ mod tests {
         let read = read.map(|property| list.get(property).unwrap()).join(&b'|');
         assert_eq!(read, b"\x02|\x07|call|me|50|one|\0\0\0\0\0\0\x01\x02|guest");
         let headers = AMQPValue::FieldTable(list.headers().unwrap());
-        assert_eq!(
-            quorate_rabbitmq::table::text(&headers),
-            "{a: -1, t: {list: [, b]}}"
-        );
+        assert_eq!(crate::table::text(&headers), "{a: -1, t: {list: [, b]}}");
         assert_eq!(list.encode(), encoded);
     }
 

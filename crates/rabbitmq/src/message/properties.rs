@@ -1,0 +1,382 @@
+//! Converts the properties of published and delivered messages.
+//!
+//! They are stored as they came and delivered byte for byte, unless the broker has something to change in them. The
+//! headers are also stored as text, which is what other protocols and `browse` see.
+
+use std::sync::Arc;
+
+use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
+use bytes::Bytes;
+use quorate_node::access::REPLY_TO;
+use quorate_node::broker::Publication;
+use quorate_node::content::Content;
+use quorate_node::types::{LeaseDetails, Leased, Millis, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName};
+
+use super::property_list::{Property, PropertyList};
+use super::{Error, Result, deaths};
+use crate::arguments::{self, DEDUPLICATION_HEADER, HASHED_PROPERTIES, PROPERTY_PREFIX};
+use crate::exchanges::shown;
+use crate::table::{as_integer, field, label, short, string, table, text, typed_text};
+
+const DELAY: &str = "x-delay";
+const GROUP: &str = "x-group";
+const DEDUP_ID: &str = "x-dedup-id";
+/// A user with this tag may publish with any `user_id`, as a shovel does.
+const IMPERSONATOR: &str = "impersonator";
+const PERSISTENT: u8 = 2;
+
+/// A message as a publisher sent it.
+pub struct Inbound {
+    /// The message to publish.
+    pub publication: Publication,
+    /// From the headers `CC` and `BCC`.
+    pub extra_keys: Vec<String>,
+}
+
+/// A message as a consumer gets it.
+#[allow(missing_docs, reason = "named as in AMQP")]
+pub struct Outbound {
+    pub exchange: ShortString,
+    pub routing_key: ShortString,
+    pub properties: Bytes,
+    pub body: Bytes,
+}
+
+/// `own_user` looks up `user`. `reply_queue` is the queue of the channel's consumer of direct replies.
+/// `is_hashed` says whether an exchange hashes properties.
+pub fn inbound(
+    encoded: &Bytes,
+    body: Bytes,
+    routing_key: String,
+    user: &UserName,
+    own_user: impl FnOnce() -> Option<Arc<User>>,
+    reply_queue: Option<ShortString>,
+    is_hashed: impl FnOnce() -> bool,
+) -> Result<Inbound> {
+    let mut properties = PropertyList::parse(encoded)?;
+    if let Some(claimed) = properties
+        .get(Property::UserId)
+        .filter(|claimed| *claimed != user.as_str().as_bytes())
+        && !own_user().is_some_and(|user| user.tags.iter().any(|tag| tag == IMPERSONATOR))
+    {
+        return Err(Error::Invalid(format!(
+            "user_id property set to '{}' but authenticated user was '{user}'",
+            String::from_utf8_lossy(claimed)
+        )));
+    }
+    let headers = &properties.headers()?;
+    let label_of = |name| {
+        field(headers, name)
+            .filter(|value| **value != AMQPValue::Void)
+            .map(label)
+    };
+    let visible = || headers.into_iter().filter(|(name, _)| name.as_str() != "BCC");
+    let delay = delay(headers);
+    let extra_keys = [keys(headers, "CC")?, keys(headers, "BCC")?].concat();
+    let mut publication = Publication {
+        delay: Millis(delay.unsigned_abs()),
+        ttl: properties
+            .get(Property::Expiration)
+            .map_or(Ok(Millis(0)), expiration)?,
+        typed_headers: visible()
+            .filter_map(|(name, value)| typed_text(value).map(|text| (name.to_string(), text)))
+            .collect(),
+        content: Content {
+            headers: visible()
+                .map(|(name, value)| (name.to_string(), text(value)))
+                .collect(),
+            body,
+            routing_key,
+            priority: properties
+                .get(Property::Priority)
+                .map_or(0, |priority| priority[0]),
+            group: label_of(GROUP).unwrap_or_default(),
+            dedup_id: label_of(DEDUP_ID)
+                .or_else(|| label_of(DEDUPLICATION_HEADER))
+                .unwrap_or_default(),
+            amqp_properties: encoded.clone(),
+            ..Content::default()
+        },
+        ..Publication::default()
+    };
+
+    let hashed = [Property::CorrelationId, Property::MessageId, Property::Timestamp]
+        .map(|property| properties.get(property));
+    if hashed.iter().any(Option::is_some) && is_hashed() {
+        let named = HASHED_PROPERTIES.iter().zip(hashed);
+        let as_header = |(name, value): (_, Option<&[u8]>)| {
+            Some((
+                format!("{PROPERTY_PREFIX}{name}"),
+                value?.escape_ascii().to_string(),
+            ))
+        };
+        publication.typed_headers.extend(named.filter_map(as_header));
+    }
+
+    let changes_headers = delay > 0 || headers.contains_key("BCC");
+    if changes_headers {
+        // As the delayed-message plugin does, so that a consumer who publishes it again does not delay it again.
+        let negated = (delay > 0).then_some((DELAY, AMQPValue::LongLongInt(-delay)));
+        properties.change_headers(&["BCC"], &table(negated))?;
+    }
+    let wants_direct_reply = properties.get(Property::ReplyTo) == Some(REPLY_TO.as_bytes());
+    if wants_direct_reply {
+        let queue =
+            reply_queue.ok_or_else(|| Error::Invalid("fast reply consumer does not exist".to_owned()))?;
+        properties.set(Property::ReplyTo, Some(queue.as_str().into()));
+    }
+    if changes_headers || wants_direct_reply {
+        publication.content.amqp_properties = properties.encode();
+    }
+    Ok(Inbound {
+        publication,
+        extra_keys,
+    })
+}
+
+/// In milliseconds. The plugin reads numbers and numeric strings, and takes anything else for no delay.
+fn delay(headers: &FieldTable) -> i64 {
+    let delay = field(headers, DELAY)
+        .and_then(|value| as_integer(value).or_else(|| Some(text(value).trim().parse::<f64>().ok()? as i64)));
+    delay.unwrap_or(0).max(0)
+}
+
+fn expiration(text: &[u8]) -> Result<Millis> {
+    let text = String::from_utf8_lossy(text);
+    let span = text.parse().ok().map(Millis).filter(|span| *span <= SPAN_MAX);
+    let invalid = || {
+        Error::Invalid(format!(
+            "invalid expiration '{text}': expected milliseconds from 0 to {}",
+            SPAN_MAX.0
+        ))
+    };
+    span.map(arguments::ttl).ok_or_else(invalid)
+}
+
+/// The strings in an array of routing keys. One that is not UTF-8 can still match a wildcard, and is ignored if its
+/// replacement characters make it too long.
+pub(super) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
+    match field(headers, name) {
+        None => Ok(Vec::new()),
+        Some(AMQPValue::FieldArray(keys)) => Ok(keys
+            .as_slice()
+            .iter()
+            .filter(|key| matches!(key, AMQPValue::LongString(_) | AMQPValue::ShortString(_)))
+            .map(text)
+            .filter(|key| key.len() <= ROUTING_KEY_BYTES_MAX || !key.contains(char::REPLACEMENT_CHARACTER))
+            .collect()),
+        Some(_) => Err(Error::Invalid(format!(
+            "the {name} header must be an array of routing keys"
+        ))),
+    }
+}
+
+/// `details` are needed of a message that was redelivered or dead-lettered.
+pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Outbound {
+    let published_to = leased
+        .dead_letter
+        .as_ref()
+        .map_or(&leased.queue, |letter| &letter.origin);
+    let published = deaths::Published {
+        exchange: shown(&content.exchange),
+        // A native publish to a queue is one through the default exchange.
+        routing_key: match (content.exchange.as_str(), content.routing_key.as_str()) {
+            ("", "") => published_to.as_str(),
+            (_, key) => key,
+        },
+    };
+    let history = deaths::history(leased, details);
+    let (exchange, routing_key) = published.after(&history.route);
+    let counts_deliveries = leased.redelivered && details.is_durable;
+    let is_native = content.amqp_properties.is_empty();
+    let changed = || -> Result<Bytes> {
+        let mut properties = if is_native {
+            of_native(&content)?
+        } else {
+            PropertyList::parse(&content.amqp_properties)?
+        };
+        if !history.deaths.is_empty() {
+            deaths::describe(&mut properties, &history, &published)?;
+        }
+        if counts_deliveries {
+            let count = AMQPValue::LongLongInt(i64::from(details.deliveries) - 1);
+            properties.change_headers(&[], &table([("x-delivery-count", count)]))?;
+        }
+        Ok(properties.encode())
+    };
+    let is_changed = is_native || counts_deliveries || !history.deaths.is_empty();
+    let properties = is_changed
+        .then(changed)
+        .and_then(Result::ok)
+        .unwrap_or_else(|| content.amqp_properties.clone());
+    Outbound {
+        exchange: short(exchange),
+        routing_key: short(routing_key),
+        properties,
+        body: content.body,
+    }
+}
+
+/// The properties of a message that another protocol published.
+fn of_native(content: &Content) -> Result<PropertyList<'static>> {
+    let labels = [(GROUP, &content.group), (DEDUP_ID, &content.dedup_id)]
+        .into_iter()
+        .filter(|(_, value)| !value.is_empty());
+    let headers = content
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value))
+        .chain(labels);
+    let headers = table(headers.map(|(name, value)| (name, string(value))));
+    let mut properties = PropertyList::default();
+    properties.set(Property::DeliveryMode, Some(vec![PERSISTENT]));
+    properties.set(
+        Property::Priority,
+        (content.priority > 0).then(|| vec![content.priority]),
+    );
+    if !headers.inner().is_empty() {
+        properties.change_headers(&[], &headers)?;
+    }
+    Ok(properties)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_node::types::{DeadLetter, DeadReason, QueueName, Timestamp};
+
+    use super::*;
+
+    const BINARY: &[u8] = b"\xf0\xf1";
+
+    fn published(set: &[(Property, &[u8])], headers: &[(&str, AMQPValue)]) -> Result<Inbound> {
+        let mut properties = PropertyList::default();
+        for (property, value) in set {
+            properties.set(*property, Some(value.to_vec()));
+        }
+        properties.change_headers(&[], &table(headers.iter().cloned()))?;
+        let user = UserName::new("guest").unwrap();
+        inbound(
+            &properties.encode(),
+            Bytes::new(),
+            "jobs".to_owned(),
+            &user,
+            || None,
+            None,
+            || true,
+        )
+    }
+
+    fn dead_letter_of(origin: &str) -> Leased {
+        let token: quorate_node::types::Token = "1.0.1.1".parse().unwrap();
+        Leased {
+            token,
+            message: "1-0".parse().unwrap(),
+            queue: QueueName::new("failed").unwrap(),
+            content_bytes: 0,
+            redelivered: true,
+            leased_until: Timestamp(0),
+            published_at: Timestamp(0),
+            last_error: String::new(),
+            dead_letter: Some(DeadLetter {
+                origin: QueueName::new(origin).unwrap(),
+                origin_id: token.queue,
+                reason: DeadReason::DeliveriesMax,
+                attempts: 1,
+                first_error: String::new(),
+                last_error: String::new(),
+                at: Timestamp(0),
+            }),
+        }
+    }
+
+    #[test]
+    fn a_dead_letter_keeps_its_binary_ids_and_loses_its_expiration() {
+        let set = [
+            (Property::CorrelationId, BINARY),
+            (Property::MessageId, BINARY),
+            (Property::Expiration, b"50"),
+        ];
+        let publication = published(&set, &[]).unwrap().publication;
+        assert_eq!(publication.ttl, Millis(50));
+        assert_eq!(
+            publication.typed_headers["x-hash-property-message_id"],
+            r"\xf0\xf1"
+        );
+
+        let details = LeaseDetails {
+            deliveries: 3,
+            is_durable: true,
+            history: None,
+        };
+        let delivered = outbound(&dead_letter_of("jobs"), publication.content, &details).properties;
+        let properties = PropertyList::parse(&delivered).unwrap();
+        assert_eq!(
+            set.map(|(property, _)| properties.get(property)),
+            [Some(BINARY), Some(BINARY), None]
+        );
+        let headers = properties.headers().unwrap();
+        let header = |name| text(field(&headers, name).unwrap());
+        assert_eq!(
+            ["x-first-death-reason", "x-last-death-queue", "x-delivery-count"].map(header),
+            ["delivery_limit", "jobs", "2"]
+        );
+        assert!(header("x-death").contains("original-expiration: 50"));
+    }
+
+    #[test]
+    fn binary_and_long_groups_and_dedup_ids_stay_different() {
+        let labels = |bytes: &[u8]| {
+            let value = || AMQPValue::LongString(bytes.to_vec().into());
+            let inbound = published(&[], &[(GROUP, value()), (DEDUPLICATION_HEADER, value())]).unwrap();
+            let Content { group, dedup_id, .. } = inbound.publication.content;
+            assert!(group == dedup_id && group.len() <= 255, "{group}");
+            group
+        };
+        assert_eq!(labels("größe".as_bytes()), "größe");
+        assert_ne!(labels(&[0, 200]), labels(&[0, 201]));
+        assert_ne!(labels(&[b'a'; 300]), labels(&[b'a'; 301]));
+    }
+
+    #[test]
+    fn a_cc_key_that_is_not_utf_8_is_routed_or_ignored_but_not_refused() {
+        let binary = |len| AMQPValue::LongString(vec![0xff; len].into());
+        let keys = vec![binary(1), binary(100), AMQPValue::LongInt(1)];
+        let inbound = published(&[], &[("CC", AMQPValue::FieldArray(keys.into()))]).unwrap();
+        assert_eq!(inbound.extra_keys.len(), 1);
+    }
+
+    #[test]
+    fn bcc_routes_and_is_removed_and_a_delay_is_negated() {
+        let keys = |key| AMQPValue::FieldArray(vec![string(key)].into());
+        let Inbound {
+            publication,
+            extra_keys,
+        } = published(
+            &[],
+            &[("CC", keys("a")), ("BCC", keys("b")), (DELAY, string("20"))],
+        )
+        .unwrap();
+        assert_eq!(
+            (extra_keys.join(" "), publication.delay),
+            ("a b".to_owned(), Millis(20))
+        );
+        let stored = PropertyList::parse(&publication.content.amqp_properties)
+            .unwrap()
+            .headers()
+            .unwrap();
+        assert_eq!(text(&AMQPValue::FieldTable(stored)), "{CC: [a], x-delay: -20}");
+    }
+
+    #[test]
+    fn a_wrong_property_is_invalid_but_not_malformed() {
+        for wrong in [
+            (Property::UserId, BINARY),
+            (Property::Expiration, BINARY),
+            (Property::Expiration, b"-1"),
+            (Property::ReplyTo, REPLY_TO.as_bytes()),
+        ] {
+            let refused = published(&[wrong], &[]);
+            assert!(matches!(refused, Err(Error::Invalid(_))));
+        }
+    }
+}
