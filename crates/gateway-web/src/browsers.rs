@@ -66,7 +66,7 @@ impl Sites {
             name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
                 || !name.contains('.')
                 || name.ends_with(".localhost")
-                || self.hosts.contains(&name)
+                || self.hosts.iter().any(|known| *known == name || known == "*")
         })
     }
 
@@ -227,6 +227,11 @@ mod tests {
         ] {
             assert!(!sites.has_page(page, "localhost:7407"), "{page}");
         }
+        assert!(
+            Sites::new([].iter(), ["*".to_owned()].iter())
+                .unwrap()
+                .has_host("other.example")
+        );
         assert!(Sites::new(["*".to_owned()].iter(), [].iter()).is_err());
     }
 }

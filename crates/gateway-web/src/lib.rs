@@ -12,7 +12,7 @@
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
 //! | `socket`, `frames` | the WebSocket's requests, and its frames |
-//! | `management` | the read-only part of RabbitMQ's management API |
+//! | `management` | RabbitMQ's management API |
 //! | `dashboard` | the files of the dashboard |
 
 #![forbid(unsafe_code)]

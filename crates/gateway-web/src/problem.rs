@@ -20,11 +20,11 @@ pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 pub(crate) struct Problem {
     /// The name of the status.
     title: &'static str,
-    status: u16,
+    pub(crate) status: u16,
     /// For programs, such as `QUEUE_FULL`.
     reason: &'static str,
     /// For people.
-    detail: String,
+    pub(crate) detail: String,
     /// The same request may succeed later.
     retryable: bool,
     /// The outcome is unknown: the request may have taken effect.
@@ -59,7 +59,7 @@ impl Problem {
         Self::new(Reason::InvalidArgument, detail.to_string())
     }
 
-    fn with_status(status: StatusCode, reason: Reason, detail: String) -> Self {
+    pub(crate) fn with_status(status: StatusCode, reason: Reason, detail: String) -> Self {
         Self {
             title: status.canonical_reason().unwrap_or_default(),
             status: status.as_u16(),
@@ -130,7 +130,7 @@ pub(crate) async fn describe(response: Response) -> Response {
         || response
             .headers()
             .get(header::CONTENT_TYPE)
-            .is_some_and(|kind| kind == CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().ends_with(b"json"))
     {
         return response;
     }

@@ -12,12 +12,14 @@ use crate::journal::Journal;
 use crate::metrics::Flow;
 use crate::position::Position;
 use crate::pubsub::Subscriptions;
+use crate::rates::Meter;
 
 /// Everything in a node that follows the log.
 pub(crate) struct Observers {
     pub(crate) dispatch: Arc<Dispatch>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) flow: Flow,
+    pub(crate) meter: Meter,
     pub(crate) subscriptions: Subscriptions,
     audit: Audit,
 }
@@ -28,6 +30,7 @@ impl Observers {
             dispatch,
             journal: Arc::default(),
             flow: Flow::default(),
+            meter: Meter::default(),
             subscriptions: Subscriptions::default(),
             audit,
         }
@@ -67,6 +70,7 @@ impl Observer for Observers {
         };
         self.dispatch.applied(position, entry.effects);
         self.flow.applied(entry.events);
+        self.meter.applied(position.at, entry.events);
         self.journal.applied(entry.index, entry.events, state);
     }
 

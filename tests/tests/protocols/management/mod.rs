@@ -1,5 +1,7 @@
 //! RabbitMQ's management API, and the dashboard's files and summaries.
 
+mod requests;
+
 use std::time::Duration;
 
 use anyhow::Result;
@@ -24,7 +26,7 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
     let lengths = json!({ "messages": 3, "messages_ready": 2, "messages_unacknowledged": 1 });
     for node in 0..3 {
         let get = async |path: &str| nodes.http(node, &format!("GET /api/{path}"), "").await;
-        let queue = get("queues/%2F/eu%2Fjobs?columns=messages").await?.json;
+        let queue = get("queues/%2F/eu%2Fjobs?lengths_age=60").await?.json;
         assert!(
             lengths
                 .as_object()
@@ -34,11 +36,14 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
             "{queue}"
         );
         assert_eq!((&queue["consumers"], &queue["vhost"]), (&json!(0), &json!("/")));
-        assert_eq!(get("queues/%2f").await?.json, json!([queue]));
+        let listed = json!([{ "name": "eu/jobs", "messages": 3 }]);
+        assert_eq!(get("queues/%2f?columns=name,messages").await?.json, listed);
         assert_eq!(get("queues").await?.json.as_array().map(Vec::len), Some(2));
         assert_eq!(
-            get("queues?page=1&use_regex=true&name=%5Eeu.*s$").await?.json["items"],
-            json!([queue])
+            get("queues?page=1&use_regex=true&name=%5Eeu.*s$&columns=name,messages")
+                .await?
+                .json["items"],
+            listed
         );
         assert_eq!(get("overview").await?.json["queue_totals"], lengths);
         assert_eq!(get("health/checks/alarms").await?.json, json!({ "status": "ok" }));

@@ -1,0 +1,171 @@
+//! Bindings, with the implicit ones of the default exchange.
+
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_node::types::{Binding, Destination, ExchangeKind, QueueName, QueueView, VhostName};
+use quorate_rabbitmq::exchanges::{DEFAULT_EXCHANGE, name as exchange_name, shown};
+use quorate_rabbitmq::table::field_table;
+use quorate_rabbitmq::{arguments, declared};
+use serde_json::{Value, json};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::answer::{Answer, done, not_found};
+use super::listing::Row;
+use super::{Call, exchanges};
+use crate::problem::Result;
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
+
+pub(super) async fn list(call: &Call) -> Answer {
+    let row = |(binding, kind)| Row {
+        name: String::new(),
+        json: Box::new(move || json(&binding, kind)),
+    };
+    call.list_rows(selected(call).await?.into_iter().map(row).collect())
+        .await
+}
+
+pub(super) async fn show(call: &Call) -> Answer {
+    let (binding, kind) = with_key(call).await?;
+    call.show(json(&binding, kind))
+}
+
+pub(super) async fn add(call: &Call) -> Answer {
+    let vhost = call.vhost().await?;
+    let source = exchanges::one(call, &vhost, &call.exchange(&vhost)?).await?;
+    let binding = Binding {
+        source: source.name,
+        destination: destination(call, &vhost)?,
+        routing_key: call.text("routing_key")?.unwrap_or_default().to_owned(),
+        headers: arguments::header_match(&field_table(&call.object("arguments")?), Some(source.kind))?,
+    };
+    // It is relative to the request's path.
+    let location = format!(
+        "{}/{}",
+        escaped(end(&binding).1),
+        escaped(&properties_key(&binding)).replace("%7E", "~")
+    );
+    exchanges::declare_standard(call, &vhost).await?;
+    call.broker.bind(None, binding).await?;
+    Ok((StatusCode::CREATED, [(header::LOCATION, location)]).into_response())
+}
+
+pub(super) async fn delete(call: &Call) -> Answer {
+    call.broker.unbind(None, with_key(call).await?.0).await?;
+    done()
+}
+
+async fn with_key(call: &Call) -> Result<(Binding, ExchangeKind)> {
+    let (mut all, key) = (selected(call).await?, call.parameter("key"));
+    let exact = all.iter().position(|(binding, _)| properties_key(binding) == key);
+    // Some tools give the routing key without escaping it twice.
+    let plain = || {
+        all.iter()
+            .position(|(binding, _)| binding.headers.is_none() && binding.routing_key == key)
+    };
+    let place = exact.or_else(plain).ok_or_else(not_found)?;
+    Ok(all.swap_remove(place))
+}
+
+/// The bindings with the vhost, the source and the destination that the path names, each with its source's kind.
+async fn selected(call: &Call) -> Result<Vec<(Binding, ExchangeKind)>> {
+    let vhost = call.optional_vhost().await?.unwrap_or_default();
+    let to = (call.has("queue") || call.has("to"))
+        .then(|| destination(call, &vhost))
+        .transpose()?;
+    let sources = match call.has("exchange") {
+        false => exchanges::all(call).await?,
+        true => match exchanges::one(call, &vhost, &call.exchange(&vhost)?).await {
+            Err(problem) if problem.status == 404 => Vec::new(),
+            source => vec![source?],
+        },
+    };
+    let mut bindings = Vec::new();
+    if sources
+        .iter()
+        .any(|source| source.name.as_str() == DEFAULT_EXCHANGE)
+    {
+        bindings = implicit(call, to.as_ref()).await?;
+    }
+    for source in sources {
+        let is_selected = |binding: &Binding| to.as_ref().is_none_or(|to| *to == binding.destination);
+        bindings.extend(
+            source
+                .bindings
+                .into_iter()
+                .filter(is_selected)
+                .map(|binding| (binding, source.kind)),
+        );
+    }
+    Ok(bindings)
+}
+
+async fn implicit(call: &Call, to: Option<&Destination>) -> Result<Vec<(Binding, ExchangeKind)>> {
+    let mut queues = Vec::new();
+    match to {
+        Some(Destination::Queue(name)) => queues.push(call.broker.queue(name).await?.1.name),
+        Some(Destination::Exchange(_)) => {}
+        None => {
+            call.broker
+                .visit_queues(|queue: QueueView| queues.push(queue.name))
+                .await?;
+        }
+    }
+    queues.retain(|queue| call.selects("vhost", queue.vhost()));
+    let binding = |queue: QueueName| {
+        let binding = Binding {
+            source: exchange_name(&VhostName::new(queue.vhost()).ok()?, "").ok()?,
+            routing_key: queue.to_string(),
+            destination: Destination::Queue(queue),
+            headers: None,
+        };
+        Some((binding, ExchangeKind::Direct))
+    };
+    Ok(queues.into_iter().filter_map(binding).collect())
+}
+
+fn destination(call: &Call, vhost: &VhostName) -> Result<Destination> {
+    Ok(match call.has("queue") {
+        true => Destination::Queue(call.queue(vhost)?),
+        false => Destination::Exchange(exchange_name(vhost, call.parameter("to"))?),
+    })
+}
+
+/// The type and the name of the destination.
+fn end(binding: &Binding) -> (&'static str, &str) {
+    match &binding.destination {
+        Destination::Queue(name) => ("queue", name.as_str()),
+        Destination::Exchange(name) => ("exchange", name.as_str()),
+    }
+}
+
+/// Distinguishes the bindings between two ends. Terraform stores it, so it must not change between releases.
+fn properties_key(binding: &Binding) -> String {
+    let key = escaped(&binding.routing_key).replace("%20", "+");
+    match &binding.headers {
+        None if key.is_empty() => "~".to_owned(),
+        None => key,
+        Some(wanted) => format!(
+            "{key}~{:016x}",
+            xxh3_64(json!([wanted.any, wanted.headers]).to_string().as_bytes())
+        ),
+    }
+}
+
+fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+fn json(binding: &Binding, kind: ExchangeKind) -> Value {
+    let (destination_type, destination) = end(binding);
+    json!({
+        "vhost": binding.source.vhost(),
+        "source": shown(binding.source.as_str()),
+        "destination": destination,
+        "destination_type": destination_type,
+        "routing_key": binding.routing_key,
+        "arguments": declared::binding_arguments(binding, kind),
+        "properties_key": properties_key(binding),
+    })
+}

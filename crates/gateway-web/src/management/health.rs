@@ -1,0 +1,115 @@
+//! Health checks. A check that fails answers 503.
+
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
+use serde_json::{Value, json};
+
+use super::Call;
+use super::answer::{Answer, json_text, merged, not_found};
+use super::nodes::{self, Node};
+use crate::problem::Problem;
+
+pub(super) async fn alarms(call: &Call) -> Answer {
+    let details = nodes::selected(call)
+        .await?
+        .into_iter()
+        .filter_map(|node| node.details);
+    without_alarms(
+        details
+            .map(|(address, details)| (address, details.alarm))
+            .collect(),
+    )
+}
+
+pub(super) async fn local_alarms(call: &Call) -> Answer {
+    without_alarms(vec![(nodes::own_name(call), call.broker.status().alarm)])
+}
+
+pub(super) async fn ready(call: &Call) -> Answer {
+    let problem = match call.has("node") {
+        true => why_not_ready(&nodes::selected(call).await?.pop().ok_or_else(not_found)?).map(str::to_owned),
+        false => call.broker.ready().err(),
+    };
+    verdict(problem.map(|reason| json!({ "reason": reason })))
+}
+
+pub(super) async fn quorum_critical(call: &Call) -> Answer {
+    let (mut voters, own) = (nodes::selected(call).await?, call.broker.status().node_id.0);
+    voters.retain(|node| node.is_voter);
+    let others = voters.iter().filter_map(|node| node.details.as_ref());
+    let others = others.filter(|(_, details)| details.node_id != own && details.not_ready.is_none());
+    // As in RabbitMQ, a single node passes.
+    let is_critical = voters.len() > 1 && others.count() <= voters.len() / 2;
+    let reason = "all queues would lose their quorum if this node were shut down";
+    verdict(is_critical.then(|| json!({ "reason": reason, "queues": [] })))
+}
+
+pub(super) async fn port_listener(call: &Call) -> Answer {
+    let port: u16 = call
+        .parameter("port")
+        .parse()
+        .map_err(|_| Problem::invalid("port: not a port number"))?;
+    let ports: Vec<_> = nodes::listeners(call)
+        .map(|(_, address)| address.port())
+        .collect();
+    if ports.contains(&port) {
+        return call.show(json!({ "status": "ok", "port": port }));
+    }
+    verdict(Some(
+        json!({ "reason": "No active listener", "missing": port, "ports": ports }),
+    ))
+}
+
+pub(super) async fn protocol_listener(call: &Call) -> Answer {
+    let active: Vec<_> = nodes::listeners(call).map(|(protocol, _)| protocol).collect();
+    let asked = call.parameter("protocols").to_lowercase();
+    let asked = asked.split(',').map(|protocol| match protocol {
+        "amqp091" | "amqp0-9-1" | "amqp0.9.1" => "amqp",
+        "amqps" => "amqp/ssl",
+        "prometheus" => "http/prometheus",
+        other => other,
+    });
+    let (found, missing): (Vec<_>, Vec<_>) = asked.partition(|protocol| active.contains(protocol));
+    if missing.is_empty() {
+        return call.show(json!({ "status": "ok", "protocols": found }));
+    }
+    verdict(Some(
+        json!({ "reason": "No active listener", "missing": missing, "protocols": active }),
+    ))
+}
+
+/// A linearizable read shows that this node reaches a leader with a majority.
+pub(super) async fn aliveness(call: &Call) -> Answer {
+    call.broker.vhosts().await?;
+    call.vhost().await?;
+    verdict(None)
+}
+
+fn why_not_ready(node: &Node) -> Option<&str> {
+    node.details
+        .as_ref()
+        .map_or(Some("does not answer"), |(_, details)| {
+            details.not_ready.as_deref()
+        })
+}
+
+fn without_alarms(nodes: Vec<(String, Option<String>)>) -> Answer {
+    let alarms = nodes
+        .into_iter()
+        .filter_map(|(node, alarm)| Some(json!({ "node": node, "resource": alarm? })));
+    let alarms: Vec<_> = alarms.collect();
+    verdict(
+        (!alarms.is_empty()).then(|| json!({ "reason": "resource alarm(s) in effect", "alarms": alarms })),
+    )
+}
+
+fn verdict(failure: Option<Value>) -> Answer {
+    let (status, body) = match failure {
+        None => (StatusCode::OK, json!({ "status": "ok" })),
+        Some(failure) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            merged(failure, json!({ "status": "failed" })),
+        ),
+    };
+    Ok((status, json_text(body.to_string())?).into_response())
+}

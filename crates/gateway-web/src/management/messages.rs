@@ -1,0 +1,181 @@
+//! Publish and get. As in RabbitMQ, each uses a connection of its own, and so behaves as it does over AMQP.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use quorate_node::BrokerError;
+use quorate_node::broker::Publish;
+use quorate_node::connection::{Availability, Connection};
+use quorate_node::memory::Use;
+use quorate_node::types::{QueueName, Rejection, Reply, Settlement, Target, Verdict, VhostName};
+use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
+use quorate_rabbitmq::message::{self, Inbound, Outbound};
+use quorate_rabbitmq::requeue::Requeue;
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+
+use super::answer::{Answer, json_text, merged};
+use super::call::missing;
+use super::{Call, exchanges};
+use crate::problem::{Problem, Result};
+
+/// A get takes no further message once it has this many, or this many bytes of JSON, or has run for this long.
+const GET_COUNT_MAX: usize = 1_000;
+const GET_BYTES_MAX: usize = 16 << 20;
+const GET_WITHIN: Duration = Duration::from_secs(10);
+/// A connection's commands wait for a leader without a limit of their own.
+const CALL_WITHIN: Duration = Duration::from_secs(15);
+
+struct Get {
+    queue: QueueName,
+    count: usize,
+    is_base64: bool,
+    payload_bytes_max: usize,
+    verdict: Verdict,
+}
+
+pub(super) async fn publish(call: &Call) -> Answer {
+    let vhost = call.vhost().await?;
+    let (name, payload) = (call.exchange(&vhost)?, call.required_text("payload")?);
+    let body = match call.required_text("payload_encoding")? {
+        "string" => payload.into(),
+        "base64" => STANDARD
+            .decode(payload.replace(['\r', '\n'], ""))
+            .map_err(|error| Problem::invalid(format_args!("payload: {error}")))?,
+        _ => return Err(Problem::invalid("payload_encoding must be string or base64")),
+    };
+    let connection = connect(call, &vhost).await?;
+    let Inbound {
+        publication,
+        extra_keys,
+    } = message::inbound(
+        &message::from_json(&call.object("properties")?).map_err(Problem::invalid)?,
+        body.into(),
+        call.required_text("routing_key")?.to_owned(),
+        &connection.client().user,
+        || connection.own_user(),
+        None,
+        || connection.routes_by_header(PROPERTY_PREFIX),
+    )
+    .map_err(Problem::invalid)?;
+    if let Availability::Blocked(why) = &*connection.availability().borrow() {
+        return Err(connection.blocked_error(why).into());
+    }
+    let publish = Publish {
+        id: None,
+        target: Target::ExchangeWithKeys { name, extra_keys },
+        messages: vec![publication],
+    };
+    let offered = timeout(CALL_WITHIN, async { connection.offer(publish).await?.await });
+    match offered.await.map_err(|_| no_answer())? {
+        Ok(Reply::Published(published)) => call.show(json!({ "routed": published.unroutable.is_empty() })),
+        Ok(_) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
+            Err(Problem::invalid("Unable to publish message. Check queue limits."))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+pub(super) async fn get(call: &Call) -> Answer {
+    let vhost = call.vhost().await?;
+    let (_, queue) = call.broker.queue(&call.queue(&vhost)?).await?;
+    let size = |name| {
+        let size = call.integer(name)?.map(usize::try_from).transpose();
+        size.map_err(|_| Problem::invalid(format_args!("{name} must not be negative")))
+    };
+    let get = Get {
+        count: size("count")?.ok_or_else(|| missing("count"))?.min(GET_COUNT_MAX),
+        payload_bytes_max: size("truncate")?.unwrap_or(usize::MAX),
+        is_base64: match call.required_text("encoding")? {
+            "auto" => false,
+            "base64" => true,
+            _ => return Err(Problem::invalid("encoding must be auto or base64")),
+        },
+        verdict: match call.required_text("ackmode")? {
+            "ack_requeue_false" => Verdict::Ack,
+            "ack_requeue_true" => Requeue::Recover.verdict(&queue.settings),
+            "reject_requeue_true" => Requeue::Reject.verdict(&queue.settings),
+            "reject_requeue_false" => Verdict::DeadLetter {
+                reason: String::new(),
+            },
+            _ => {
+                return Err(Problem::invalid(
+                    "ackmode must be ack_requeue_true, ack_requeue_false, reject_requeue_true or reject_requeue_false",
+                ));
+            }
+        },
+        queue: queue.name,
+    };
+    let mut connection = connect(call, &vhost).await?;
+    let taken = async {
+        let taken = get.take(call, &mut connection).await;
+        connection.close().await;
+        taken
+    };
+    json_text(
+        timeout(GET_WITHIN + CALL_WITHIN, taken)
+            .await
+            .map_err(|_| no_answer())??,
+    )
+}
+
+impl Get {
+    /// Settles only after the last message, so that a requeued one is not taken twice.
+    async fn take(&self, call: &Call, connection: &mut Connection) -> Result<String> {
+        let (mut messages, mut settlements, start) = (Vec::new(), Vec::new(), Instant::now());
+        let mut memory = call.broker.account().charge(Use::Work, 0);
+        while messages.len() < self.count
+            && memory.bytes() < GET_BYTES_MAX
+            && start.elapsed() < GET_WITHIN
+            && let Some(leased) = connection.get(self.queue.clone()).await?
+            && let Some(content) = connection.content(&leased).await
+        {
+            let details = connection.lease_details(leased.token).unwrap_or_default();
+            let left = connection.queue_counts(&self.queue).unwrap_or_default().ready;
+            let delivery = json!({ "redelivered": leased.redelivered, "message_count": left });
+            let text = merged(
+                self.json(&message::outbound(&leased, content, &details))?,
+                delivery,
+            )
+            .to_string();
+            memory.set(memory.bytes() + text.len());
+            messages.push(text);
+            settlements.push(Settlement {
+                token: leased.token,
+                verdict: self.verdict.clone(),
+            });
+        }
+        connection.settle(&settlements);
+        Ok(format!("[{}]", messages.join(",")))
+    }
+
+    fn json(&self, message: &Outbound) -> Result<Value> {
+        let payload = message
+            .body
+            .get(..self.payload_bytes_max)
+            .unwrap_or(&message.body);
+        let (payload, encoding) = match str::from_utf8(payload) {
+            Ok(text) if !self.is_base64 => (text.to_owned(), "string"),
+            _ => (STANDARD.encode(payload), "base64"),
+        };
+        Ok(json!({
+            "exchange": message.exchange.as_str(),
+            "routing_key": message.routing_key.as_str(),
+            "properties": message::to_json(&message.properties).map_err(Problem::invalid)?,
+            "payload": payload,
+            "payload_bytes": message.body.len(),
+            "payload_encoding": encoding,
+        }))
+    }
+}
+
+async fn connect(call: &Call, vhost: &VhostName) -> Result<Connection> {
+    let connection = call.broker.connect(vhost.clone(), String::new()).await?;
+    exchanges::declare_standard(call, vhost).await?;
+    Ok(connection)
+}
+
+fn no_answer() -> BrokerError {
+    BrokerError::Unknown("no answer in time".to_owned())
+}

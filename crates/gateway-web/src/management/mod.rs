@@ -1,0 +1,71 @@
+//! RabbitMQ's management API, as a translation onto the node's handle. `docs/management-api.md` describes it.
+//!
+//! The handle checks all permissions. As in RabbitMQ, unknown query parameters and fields are ignored. All routes share one
+//! axum handler, because each further one costs build time.
+//!
+//! | file | what it is |
+//! | --- | --- |
+//! | `routes` | the table of paths |
+//! | `call` | a request: its caller, path parameters and fields |
+//! | `answer` | responses, and RabbitMQ's status codes and error bodies |
+//! | `listing` | `columns`, sorting, filtering and paging |
+//! | `stats` | message counts and rates |
+//! | the others | the resources of their names |
+
+mod answer;
+mod bindings;
+mod call;
+mod connections;
+mod consumers;
+mod definitions;
+mod exchanges;
+mod features;
+mod health;
+mod limits;
+mod listing;
+mod messages;
+mod nodes;
+mod overview;
+mod parameters;
+mod permissions;
+mod policies;
+mod queues;
+mod routes;
+mod stats;
+mod users;
+mod vhosts;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::any;
+
+use self::call::Call;
+use crate::Web;
+use crate::caller::Visitor;
+
+/// The release whose API this is. Tools choose their requests by it.
+const RABBITMQ_VERSION: &str = "4.2.0";
+
+pub(crate) fn router() -> Router<Arc<Web>> {
+    Router::new().route("/api/{*path}", any(serve))
+}
+
+async fn serve(visitor: Visitor, request: Request) -> Response {
+    let path = request.uri().path().strip_prefix("/api/").unwrap_or_default();
+    if path.split('/').next() == Some("v1") {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let method = request.method().clone();
+    let route = match routes::find(&method, path) {
+        Ok(route) => route,
+        Err(problem) => return answer::error(problem, &method, false),
+    };
+    let answered = async { (route.handler)(&Call::new(visitor, route.parameters, request).await?).await };
+    answered
+        .await
+        .unwrap_or_else(|problem| answer::error(problem, &method, route.has_problem_format))
+}

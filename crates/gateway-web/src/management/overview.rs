@@ -1,0 +1,60 @@
+//! The overview: versions, totals and listeners.
+
+use std::time::Duration;
+
+use quorate_node::types::QueueView;
+use serde_json::json;
+
+use super::answer::Answer;
+use super::stats::Stats;
+use super::{Call, RABBITMQ_VERSION, exchanges, nodes, parameters};
+
+/// A node that does not answer must not delay the overview, which frameworks read when they start.
+const CONNECTIONS_WITHIN: Duration = Duration::from_secs(1);
+
+pub(super) async fn show(call: &Call) -> Answer {
+    let mut stats = Stats::default();
+    call.broker
+        .visit_queues(|queue: QueueView| stats.add(&call.broker, &queue))
+        .await?;
+    let exchanges = exchanges::all(call).await?.len();
+    let mut totals =
+        json!({ "queues": stats.queues, "consumers": stats.counts.consumers, "exchanges": exchanges });
+    let client = call.visitor.login().await?;
+    if let Ok(Ok(all)) = tokio::time::timeout(CONNECTIONS_WITHIN, client.list_connections()).await {
+        totals["connections"] = (all.connections.len() as u64 + all.omitted).into();
+        totals["channels"] = all.connections.iter().map(|one| one.channels).sum::<u64>().into();
+    }
+    let (parameters, node) = (parameters::all(call).await?, nodes::own_name(call));
+    let (mut listeners, mut contexts) = (Vec::new(), Vec::new());
+    for (protocol, address) in nodes::listeners(call) {
+        let port = address.port();
+        listeners
+            .push(json!({ "node": node, "protocol": protocol, "ip_address": address.ip(), "port": port }));
+        if matches!(protocol, "http" | "https") {
+            contexts.push(
+                json!({ "node": node, "description": "Quorate", "path": "/", "port": port.to_string() }),
+            );
+        }
+    }
+    call.show(json!({
+        "product_name": "Quorate",
+        "product_version": env!("CARGO_PKG_VERSION"),
+        "rabbitmq_version": RABBITMQ_VERSION,
+        "management_version": RABBITMQ_VERSION,
+        "erlang_version": "",
+        "erlang_full_version": "",
+        "cluster_name": parameters::cluster_name(&parameters),
+        "cluster_tags": parameters.get("cluster_tags").filter(|tags| tags.is_object()).unwrap_or(&json!({})),
+        "node": node,
+        "rates_mode": "basic",
+        "disable_stats": false,
+        "enable_queue_totals": true,
+        "is_op_policy_updating_enabled": true,
+        "object_totals": totals,
+        "queue_totals": stats.lengths(),
+        "message_stats": stats.message_stats(),
+        "listeners": listeners,
+        "contexts": contexts,
+    }))
+}

@@ -1,0 +1,53 @@
+//! Policies and operator policies.
+
+use quorate_node::types::{PolicyId, PolicyKind, PolicyName};
+use quorate_rabbitmq::policy;
+
+use super::answer::{Answer, done, not_found, stored};
+use super::{Call, exchanges};
+use crate::problem::{Problem, Result};
+
+pub(super) async fn get(call: &Call) -> Answer {
+    call.optional_vhost().await?;
+    let (_, mut policies) = call.broker.policies().await?;
+    policies.retain(|policy| {
+        let id = &policy.id;
+        id.kind == kind(call)
+            && call.selects("vhost", id.vhost.as_str())
+            && call.selects("name", id.name.as_str())
+    });
+    call.show_or_list("name", policies.iter().map(|found| policy::json(found)).collect())
+        .await
+}
+
+pub(super) async fn put(call: &Call) -> Answer {
+    let policy = policy::parse(
+        id(call).await?,
+        call.required_text("pattern")?,
+        call.text("apply-to")?.unwrap_or_default(),
+        call.integer("priority")?.unwrap_or(0),
+        &call.object("definition")?,
+    )?;
+    exchanges::declare_standard(call, &policy.id.vhost).await?;
+    stored(call.broker.set_policy(None, policy).await?.1)
+}
+
+pub(super) async fn delete(call: &Call) -> Answer {
+    let (_, existed) = call.broker.clear_policy(None, id(call).await?).await?;
+    if existed { done() } else { Err(not_found()) }
+}
+
+async fn id(call: &Call) -> Result<PolicyId> {
+    Ok(PolicyId {
+        vhost: call.vhost().await?,
+        kind: kind(call),
+        name: PolicyName::new(call.parameter("name")).map_err(Problem::invalid)?,
+    })
+}
+
+fn kind(call: &Call) -> PolicyKind {
+    match call.head.uri.path().starts_with("/api/operator-policies") {
+        true => PolicyKind::Operator,
+        false => PolicyKind::Regular,
+    }
+}

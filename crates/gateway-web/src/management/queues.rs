@@ -1,0 +1,107 @@
+//! Queues.
+
+use std::sync::Arc;
+
+use quorate_node::types::{Command, Policy, PurgeStates, QueueView, SettingsPatch};
+use quorate_rabbitmq::exchanges::RESERVED_PREFIX;
+use quorate_rabbitmq::table::field_table;
+use quorate_rabbitmq::{arguments, declared, policy};
+use serde_json::{Value, json};
+
+use super::answer::{Answer, done, merged, stored};
+use super::listing::Row;
+use super::stats::Stats;
+use super::{Call, consumers, exchanges, nodes};
+
+pub(super) async fn list(call: &Call) -> Answer {
+    let vhost = match call.optional_vhost().await {
+        // `queues/detailed` lists all queues, unless a vhost has that name.
+        Err(_) if call.parameter("vhost") == "detailed" => None,
+        vhost => vhost?,
+    };
+    let (replicas, mut rows) = (Arc::new(nodes::replicas(call)), Vec::new());
+    let collect = |queue: QueueView| {
+        if vhost
+            .as_ref()
+            .is_none_or(|vhost| vhost.as_str() == queue.name.vhost())
+        {
+            rows.push(row(call, queue, replicas.clone()));
+        }
+    };
+    call.broker.visit_queues(collect).await?;
+    call.list_rows(rows).await
+}
+
+pub(super) async fn show(call: &Call) -> Answer {
+    let (_, queue) = call.broker.queue(&call.queue(&call.vhost().await?)?).await?;
+    let consumers: Vec<_> = consumers::of_queue(call, &queue).await?.into_values().collect();
+    let queue = (row(call, queue, Arc::new(nodes::replicas(call))).json)();
+    call.show(merged(queue, json!({ "consumer_details": consumers })))
+}
+
+pub(super) async fn put(call: &Call) -> Answer {
+    let vhost = call.vhost().await?;
+    let name = call.queue(&vhost)?;
+    let mut settings = SettingsPatch {
+        transient: Some(!call.flag("durable")?.unwrap_or(false)),
+        auto_delete: Some(call.flag("auto_delete")?.unwrap_or(false)),
+        ..arguments::queue_settings(&vhost, &field_table(&call.object("arguments")?))?
+    };
+    match call.broker.queue(&name).await {
+        Ok((_, existing)) => arguments::keep_consumer_timeout(&mut settings, &existing.settings),
+        Err(error) if error.is_retryable() => return Err(error.into()),
+        Err(_) if name.as_str().starts_with(RESERVED_PREFIX) => {
+            return Err(exchanges::reserved(name.as_str()));
+        }
+        Err(_) => {}
+    }
+    exchanges::declare_standard(call, &vhost).await?;
+    stored(call.broker.declare_queue(None, name, settings).await?.1)
+}
+
+pub(super) async fn delete(call: &Call) -> Answer {
+    let command = Command::DeleteQueueIgnoringLeases {
+        name: call.queue(&call.vhost().await?)?,
+        if_empty: call.asks("if-empty"),
+        if_unused: call.asks("if-unused"),
+    };
+    call.broker.execute(command).await?;
+    done()
+}
+
+pub(super) async fn purge(call: &Call) -> Answer {
+    let name = call.queue(&call.vhost().await?)?;
+    call.broker.purge_queue(None, name, PurgeStates::WAITING).await?;
+    done()
+}
+
+fn row(call: &Call, queue: QueueView, replicas: Arc<Value>) -> Row {
+    let mut stats = Stats::default();
+    stats.add(&call.broker, &queue);
+    Row {
+        name: queue.name.to_string(),
+        json: Box::new(move || merged(merged(json(&queue), stats.json()), Value::clone(&replicas))),
+    }
+}
+
+fn json(queue: &QueueView) -> Value {
+    let settings = &queue.settings;
+    let name = |policy: &Arc<Policy>| policy.id.name.to_string();
+    json!({
+        "name": queue.name.as_str(),
+        "vhost": queue.name.vhost(),
+        "type": if settings.is_quorum() { "quorum" } else { "classic" },
+        "durable": !settings.transient,
+        "auto_delete": settings.auto_delete,
+        "exclusive": settings.owner.is_some(),
+        "arguments": declared::queue_arguments(settings),
+        "policy": queue.policies.regular.as_ref().map(name),
+        "operator_policy": queue.policies.operator.as_ref().map(name),
+        "effective_policy_definition": policy::effective_definition(&queue.policies),
+        "delivery_limit": settings.deliveries_max.checked_sub(1).map_or_else(|| "unlimited".into(), Value::from),
+        "state": if queue.paused { "paused" } else { "running" },
+        "consumers": queue.counts.consumers,
+        "single_active_consumer_tag": queue.active_consumer,
+        "message_bytes": queue.counts.bytes,
+    })
+}
