@@ -1,4 +1,4 @@
-//! Measures the cost of ten thousand queues: declaring them, idling, and restarting all nodes at once.
+//! Measures the cost of ten thousand queues: declaring them, a policy for all, idling, and restarting all nodes at once.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example many_queues -- --queues 10000
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
+use quorate_client::Policy;
 use quorate_test_cluster::Cluster;
 use quorate_tests::many_queues;
 
@@ -35,6 +36,17 @@ async fn main() -> Result<()> {
     println!(
         "declare   {queues} queues in {seconds:.2} s, {:.0} per second",
         queues as f64 / seconds
+    );
+
+    let set = |definition| client.set_policy(Policy::new("all", r"^(?!amq\.)", definition));
+    let start = Instant::now();
+    let first = set(r#"{"max-length": 5}"#).await?.commit;
+    let seconds = start.elapsed().as_secs_f64();
+    let second = set(r#"{"max-length": 5}"#).await?.commit;
+    println!(
+        "policy    applied in {seconds:.2} s and {} entries, with {} elections",
+        second.index - first.index,
+        second.term - first.term
     );
 
     println!("idle      CPU over {idle} s, in % of one core");

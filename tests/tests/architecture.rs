@@ -51,6 +51,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "quorate-gateway-http",
             "quorate-json",
             "quorate-node",
+            "quorate-rabbitmq",
         ],
     ),
     ("quorate-json", &["quorate-client"]),
@@ -165,6 +166,8 @@ const CORE_LIBRARIES: &[&str] = &[
     "postcard",
     "xxhash-rust",
     "bytes",
+    "regex-lite",
+    "fancy-regex",
     "thiserror",
     "quorate-mutants",
 ];

@@ -1,8 +1,7 @@
-//! Vhosts, users and permissions.
+//! Users, their permissions and tokens, and the other things that only an administrator changes.
 //!
-//! A vhost is a namespace of queues and exchanges; bindings and dead letters never cross vhosts. The state stores
-//! password hashes, token digests and permission patterns, but never computes or matches them: a node does that before
-//! it proposes a command.
+//! The state stores password hashes, token digests and permission patterns, but never computes or matches them: a node
+//! does that before it proposes a command.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,29 +10,35 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
-use crate::ids::{ExchangeName, Millis, QueueName, Timestamp, TokenName, UserName, VhostName};
+use crate::ids::{ExchangeName, Millis, Timestamp, TokenName, UserName, VhostName};
 use crate::limits::{
-    API_TOKENS_MAX, PASSWORD_HASH_BYTES_MAX, PATTERN_BYTES_MAX, PERMISSIONS_MAX, USERS_MAX, VHOSTS_MAX,
+    API_TOKENS_MAX, METADATA_BYTES_MAX, PARAMETERS_MAX, PASSWORD_HASH_BYTES_MAX, PATTERN_BYTES_MAX,
+    PERMISSIONS_MAX, USERS_MAX,
 };
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{check_span, invalid};
 use crate::quota::{Quota, QuotaOwner};
+use crate::vhost::VhostInfo;
 
 /// The first user, whose password is its name. It cannot log in while authentication is enabled.
 pub const GUEST: &str = "guest";
 const GUEST_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$Yrs3shOq/03UaeduuiLcIQ$OB5caiUWUgww16dRXRo4vV3CQ+TL2OBYgG5u2p7EwIE";
 
-/// Persisted in snapshots.
+/// Persisted in snapshots. The skipped fields, also those of users, have frames of their own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Access {
     is_enabled: bool,
-    vhosts: BTreeSet<VhostName>,
-    users: BTreeMap<UserName, Arc<User>>,
+    pub(crate) vhosts: BTreeSet<VhostName>,
+    pub(crate) users: BTreeMap<UserName, Arc<User>>,
     /// By the digest of the token.
     tokens: BTreeMap<Secret<[u8; 32]>, ApiToken>,
     /// Only those that have a limit.
     pub(crate) quotas: BTreeMap<QuotaOwner, Quota>,
+    #[serde(skip)]
+    pub(crate) vhost_infos: BTreeMap<VhostName, VhostInfo>,
+    #[serde(skip)]
+    pub(crate) parameters: BTreeMap<String, String>,
 }
 
 /// A value that `Debug` does not show.
@@ -52,6 +57,12 @@ pub struct User {
     pub role: Role,
     /// A vhost that is not here is closed to the user.
     pub permissions: BTreeMap<VhostName, Permissions>,
+    /// RabbitMQ's tags, as they were given. See [`all_tags`](Self::all_tags).
+    #[serde(skip)]
+    pub tags: Vec<String>,
+    /// A topic exchange that is not here is open to every routing key.
+    #[serde(skip)]
+    pub topic_permissions: BTreeMap<ExchangeName, TopicPermissions>,
 }
 
 /// Each role includes those before it.
@@ -74,6 +85,15 @@ pub struct Permissions {
     /// Put messages in.
     pub write: String,
     /// Take messages out, or look at them.
+    pub read: String,
+}
+
+/// Regular expressions over the routing keys of one topic exchange.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TopicPermissions {
+    /// Publish.
+    pub write: String,
+    /// Bind and unbind.
     pub read: String,
 }
 
@@ -144,6 +164,35 @@ pub enum AccessChange {
     SetQuota(QuotaOwner, Quota),
     /// Turns the enforcement of logins and permissions on or off.
     SetEnabled(bool),
+    /// Adds or changes a user, with the role that follows from its tags. The reply says whether it was created.
+    PutUser {
+        /// The user.
+        name: UserName,
+        /// For a new user: see [`User::key`].
+        key: Secret<[u8; 32]>,
+        /// None = as it is; empty = no password.
+        password_hash: Option<Secret<String>>,
+        /// See [`User::tags`].
+        tags: Vec<String>,
+    },
+    /// Sets the routing keys that a user may use on a topic exchange.
+    SetTopicPermissions {
+        /// The user.
+        user: UserName,
+        /// It need not exist.
+        exchange: ExchangeName,
+        /// None allows every key.
+        permissions: Option<TopicPermissions>,
+    },
+    /// Replaces the properties of a vhost.
+    SetVhostInfo(VhostName, VhostInfo),
+    /// Sets a global parameter: a value that tools keep in the broker, without any effect on it.
+    SetParameter {
+        /// Its name.
+        name: String,
+        /// None removes it.
+        json: Option<String>,
+    },
 }
 
 impl Default for Access {
@@ -158,28 +207,13 @@ impl Default for Access {
             users: [(UserName::new(GUEST).expect("it is a name"), Arc::new(guest))].into(),
             tokens: BTreeMap::new(),
             quotas: BTreeMap::new(),
+            vhost_infos: BTreeMap::new(),
+            parameters: BTreeMap::new(),
         }
     }
 }
 
 impl Broker {
-    /// All vhosts, by name.
-    pub fn vhosts(&self) -> impl Iterator<Item = &VhostName> {
-        self.access.vhosts.iter()
-    }
-
-    /// Ok if the vhost exists.
-    ///
-    /// # Errors
-    ///
-    /// If it does not.
-    pub fn check_vhost(&self, vhost: &VhostName) -> Result<(), Rejection> {
-        if self.access.vhosts.contains(vhost) {
-            return Ok(());
-        }
-        Err(Rejection::VhostNotFound(vhost.clone()))
-    }
-
     /// Whether logins and permissions are enforced.
     #[must_use]
     pub fn is_auth_enabled(&self) -> bool {
@@ -198,66 +232,30 @@ impl Broker {
         &self.access.tokens
     }
 
-    /// The vhost of a queue or an exchange exists, and the names that it refers to are in the same one.
-    pub(crate) fn check_scope(&self, vhost: &str, others: &[Option<&str>]) -> Result<(), Rejection> {
-        self.check_vhost(&VhostName::new(vhost).expect("it was checked with its name"))?;
-        match others.iter().flatten().find(|other| **other != vhost) {
-            Some(other) => Err(invalid("vhost", format!("{vhost} cannot refer to vhost {other}"))),
-            None => Ok(()),
-        }
-    }
-
-    pub(crate) fn declare_vhost(&mut self, name: &VhostName) -> Outcome {
-        let vhosts = &mut self.access.vhosts;
-        if !vhosts.contains(name) {
-            check_count(vhosts.len(), VHOSTS_MAX, "vhosts")?;
-        }
-        Ok(Reply::Created(vhosts.insert(name.clone())))
-    }
-
-    pub(crate) fn delete_vhost(&mut self, name: &VhostName, if_empty: bool) -> Outcome {
-        self.check_vhost(name)?;
-        if *name == VhostName::default() {
-            return Err(invalid("vhost", "the default vhost cannot be deleted".to_owned()));
-        }
-        let queues: Vec<QueueName> = self.queue_names_in(name, None).cloned().collect();
-        if if_empty {
-            for queue in &queues {
-                self.check_empty(queue)?;
-            }
-        }
-        let mut count = 0;
-        for queue in &queues {
-            count += self.remove_queue(self.names[queue]);
-        }
-        let exchanges: Vec<ExchangeName> = self.exchange_names_in(name, None).cloned().collect();
-        for exchange in &exchanges {
-            self.remove_exchange(self.exchanges.names[exchange]);
-        }
-        self.access.vhosts.remove(name);
-        self.access.quotas.remove(&QuotaOwner::Vhost(name.clone()));
-        self.follow_quotas();
-        for user in self
-            .access
-            .users
-            .values_mut()
-            .filter(|user| user.permissions.contains_key(name))
-        {
-            Arc::make_mut(user).permissions.remove(name);
-        }
-        Ok(Reply::Deleted { count })
+    /// The JSON of each global parameter.
+    #[must_use]
+    pub fn parameters(&self) -> &BTreeMap<String, String> {
+        &self.access.parameters
     }
 
     pub(crate) fn change_access(&mut self, change: &AccessChange) -> Outcome {
         if let AccessChange::SetPermissions { vhost, .. }
+        | AccessChange::SetVhostInfo(vhost, _)
         | AccessChange::SetQuota(QuotaOwner::Vhost(vhost), _) = change
         {
             self.check_vhost(vhost)?;
         }
+        if let AccessChange::SetTopicPermissions { exchange, .. } = change {
+            self.check_scope(exchange.vhost(), &[])?;
+        }
+        let reply = match change {
+            AccessChange::PutUser { name, .. } => Reply::Created(!self.access.users.contains_key(name)),
+            _ => Reply::Done,
+        };
         self.ignored_by_quotas = None;
         self.access.change(change, self.now)?;
         self.follow_quotas();
-        Ok(Reply::Done)
+        Ok(reply)
     }
 }
 
@@ -294,6 +292,7 @@ impl Access {
                 }
                 let user = self.user_mut(name)?;
                 user.role = role.unwrap_or(user.role);
+                user.tags.retain(|tag| Role::of_tags([tag]) <= user.role);
                 user.password_hash = password_hash.clone().or(user.password_hash.take());
             }
             AccessChange::DeleteUser(name) => {
@@ -381,7 +380,86 @@ impl Access {
                 }
                 self.is_enabled = *is_enabled;
             }
+            AccessChange::PutUser {
+                name,
+                key,
+                password_hash,
+                tags,
+            } => self.put_user(name, *key, password_hash.as_ref(), tags)?,
+            AccessChange::SetTopicPermissions {
+                user,
+                exchange,
+                permissions,
+            } => self.set_topic_permissions(user, exchange, permissions.as_ref())?,
+            AccessChange::SetVhostInfo(vhost, info) => {
+                check_metadata(
+                    "description and tags",
+                    info.tags.iter().chain([&info.description]),
+                )?;
+                self.vhost_infos.insert(vhost.clone(), info.clone());
+            }
+            AccessChange::SetParameter { name, json: None } => drop(self.parameters.remove(name)),
+            AccessChange::SetParameter {
+                name,
+                json: Some(json),
+            } => {
+                check_metadata("parameter", [name, json])?;
+                if !self.parameters.contains_key(name) {
+                    check_count(self.parameters.len(), PARAMETERS_MAX, "global parameters")?;
+                }
+                self.parameters.insert(name.clone(), json.clone());
+            }
         }
+        Ok(())
+    }
+
+    fn put_user(
+        &mut self,
+        name: &UserName,
+        key: Secret<[u8; 32]>,
+        password_hash: Option<&Secret<String>>,
+        tags: &[String],
+    ) -> Result<(), Rejection> {
+        check_hash(password_hash)?;
+        check_metadata("tags", tags)?;
+        let mut user = if let Some(known) = self.users.get(name) {
+            User::clone(known)
+        } else {
+            check_count(self.users.len(), USERS_MAX, "users")?;
+            User {
+                key,
+                ..User::default()
+            }
+        };
+        user.password_hash = password_hash
+            .cloned()
+            .or(user.password_hash)
+            .filter(|hash| !hash.0.is_empty());
+        (user.role, user.tags) = (Role::of_tags(tags), tags.to_vec());
+        if self.is_enabled && (user.role != Role::Admin || user.password_hash.is_none()) {
+            self.check_has_admin(Some(name))?;
+        }
+        self.users.insert(name.clone(), Arc::new(user));
+        Ok(())
+    }
+
+    fn set_topic_permissions(
+        &mut self,
+        user: &UserName,
+        exchange: &ExchangeName,
+        permissions: Option<&TopicPermissions>,
+    ) -> Result<(), Rejection> {
+        let count = self.users.values().map(|user| user.topic_permissions.len()).sum();
+        let granted = &mut self.user_mut(user)?.topic_permissions;
+        let Some(permissions) = permissions else {
+            granted.remove(exchange);
+            return Ok(());
+        };
+        check_metadata("write and read", [&permissions.write, &permissions.read])?;
+        if !granted.contains_key(exchange) {
+            check_count(count, PERMISSIONS_MAX, "topic permissions")?;
+        }
+        granted.insert(exchange.clone(), permissions.clone());
         Ok(())
     }
 
@@ -410,11 +488,25 @@ impl Access {
     }
 }
 
-fn check_count(count: usize, max: usize, what: &str) -> Result<(), Rejection> {
+pub(crate) fn check_count(count: usize, max: usize, what: &str) -> Result<(), Rejection> {
     if count >= max {
         return Err(Rejection::LimitExceeded(format!("{max} {what}")));
     }
     Ok(())
+}
+
+/// Each text counts for at least one byte.
+pub(crate) fn check_metadata<'a>(
+    field: &str,
+    texts: impl IntoIterator<Item = &'a String>,
+) -> Result<(), Rejection> {
+    match texts.into_iter().map(|text| text.len().max(1)).sum() {
+        0..=METADATA_BYTES_MAX => Ok(()),
+        bytes => Err(invalid(
+            field,
+            format!("at most {METADATA_BYTES_MAX} bytes, not {bytes}"),
+        )),
+    }
 }
 
 fn check_hash(hash: Option<&Secret<String>>) -> Result<(), Rejection> {
@@ -439,7 +531,37 @@ impl Permissions {
     }
 }
 
+impl User {
+    /// Its tags, including the one for its role.
+    #[must_use]
+    pub fn all_tags(&self) -> Vec<String> {
+        let missing = Role::TAGS
+            .into_iter()
+            .filter(|(tag, role)| *role == self.role && !self.has_tag(tag));
+        missing
+            .map(|(tag, _)| tag.to_owned())
+            .chain(self.tags.iter().cloned())
+            .collect()
+    }
+
+    /// Whether it was given this tag.
+    #[must_use]
+    pub fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|given| given == tag)
+    }
+}
+
 impl Role {
+    const TAGS: [(&str, Self); 2] = [("administrator", Self::Admin), ("monitoring", Self::Monitor)];
+
+    /// The highest role that RabbitMQ's tags give.
+    pub fn of_tags<'a>(tags: impl IntoIterator<Item = &'a String>) -> Self {
+        let known = tags
+            .into_iter()
+            .filter_map(|tag| Self::TAGS.into_iter().find(|(known, _)| known == tag));
+        known.map(|(_, role)| role).max().unwrap_or_default()
+    }
+
     /// As the public API spells it.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -498,6 +620,27 @@ impl fmt::Display for AccessChange {
             Self::AddToken { user, name, .. } => write!(f, "add token {name} of user {user}"),
             Self::RevokeToken { user, name } => write!(f, "revoke token {name} of user {user}"),
             Self::SetQuota(owner, quota) => write!(f, "set the quota of {owner} to {quota:?}"),
+            Self::PutUser {
+                name,
+                password_hash,
+                tags,
+                ..
+            } => {
+                let password = password_hash.as_ref().map_or("unchanged", |_| "set");
+                write!(f, "set user {name}: password {password}, tags {tags:?}")
+            }
+            Self::SetTopicPermissions {
+                user,
+                exchange,
+                permissions,
+            } => write!(
+                f,
+                "set the topic permissions of user {user} for exchange {exchange} in vhost {} to {permissions:?}",
+                exchange.vhost()
+            ),
+            Self::SetVhostInfo(vhost, info) => write!(f, "set vhost {vhost} to {info:?}"),
+            Self::SetParameter { name, json: None } => write!(f, "clear the global parameter {name:?}"),
+            Self::SetParameter { name, .. } => write!(f, "set the global parameter {name:?}"),
             Self::SetEnabled(true) => f.write_str("enable authentication"),
             Self::SetEnabled(false) => f.write_str("disable authentication"),
         }

@@ -21,6 +21,7 @@ use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
+use crate::policy::PolicyTable;
 use crate::queue::{Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
@@ -89,6 +90,7 @@ pub struct Broker {
     pub(crate) requests: Requests,
     pub(crate) pending_deletes: PendingDeletes,
     pub(crate) access: Access,
+    pub(crate) policies: PolicyTable,
     /// The latest ones, oldest first.
     pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
@@ -168,6 +170,10 @@ impl Broker {
             outcomes.push(self.request(request, ordinal, content));
             self.assign_dirty_queues();
         }
+        if !self.policies.sweeps.is_empty() {
+            self.sweep_policies();
+            self.assign_dirty_queues();
+        }
         let version = self.version;
         if let Some(to) = self.upgrade.take() {
             self.upgrade_to(to);
@@ -197,11 +203,15 @@ impl Broker {
     /// Any entry with a later timestamp processes it, even an empty one.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let deleted = (!self.pending_deletes.queue.is_empty()).then_some(self.now);
-        [self.deadlines.next(), self.requests.next_deadline(), deleted]
-            .into_iter()
-            .flatten()
-            .min()
+        let has_work = !self.pending_deletes.queue.is_empty() || !self.policies.sweeps.is_empty();
+        [
+            self.deadlines.next(),
+            self.requests.next_deadline(),
+            has_work.then_some(self.now),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Index of the last entry.
@@ -382,6 +392,8 @@ impl Broker {
             Command::DeclareVhost { name } => self.declare_vhost(name),
             Command::DeleteVhost { name, if_empty } => self.delete_vhost(name, *if_empty),
             Command::ChangeAccess(change) => self.change_access(change),
+            Command::SetPolicy(policy) => self.set_policy(policy),
+            Command::ClearPolicy(id) => self.clear_policy(id),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
             Command::SetCredit {
                 session,

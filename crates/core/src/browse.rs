@@ -11,6 +11,7 @@ use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
 use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp};
 use crate::outcome::MessageState;
+use crate::policy::Policies;
 use crate::queue::{Holder, Lease, Queue, Record, State};
 
 /// A message in a queue.
@@ -112,6 +113,8 @@ pub struct ExchangeView {
     pub kind: crate::command::ExchangeKind,
     /// Its settings.
     pub settings: crate::command::ExchangeSettings,
+    /// The policies that its settings include.
+    pub policies: Policies,
     /// Messages published to it, or routed through it.
     pub received: u64,
     /// Messages that it had no route for.

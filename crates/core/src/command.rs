@@ -10,6 +10,8 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
     Timestamp, Token, VhostName,
 };
+use crate::policy::{Policy, PolicyId};
+pub use crate::setting_value::Given;
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
 };
@@ -17,6 +19,9 @@ use crate::version::MachineVersion;
 
 /// The name of a vhost's exchange that routes by queue name.
 pub const DEFAULT_EXCHANGE: &str = "amq.default";
+
+/// The queues of direct replies have this name, a dot and a random suffix.
+pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 
 /// A command, and the request id under which its outcome is remembered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -324,6 +329,10 @@ pub enum Command {
         /// Its name.
         name: ExchangeName,
     },
+    /// Adds or replaces a policy. In a large vhost, later entries apply it.
+    SetPolicy(Box<Policy>),
+    /// Removes a policy, if it is there.
+    ClearPolicy(PolicyId),
 }
 
 impl Command {
@@ -506,6 +515,17 @@ impl PurgeStates {
 }
 
 impl Publish {
+    /// The routing keys of its messages, and the further ones of its target.
+    pub fn routing_keys(&self) -> impl Iterator<Item = &str> {
+        let own = self.messages.iter().map(|message| {
+            message
+                .routing_fields
+                .as_ref()
+                .map_or("", |fields| &fields.routing_key)
+        });
+        own.chain(self.target.extra_keys().into_iter().flatten().map(String::as_str))
+    }
+
     /// To one queue.
     #[must_use]
     pub fn to_queue(queue: QueueName, messages: Vec<NewMessage>) -> Self {

@@ -74,8 +74,12 @@ impl Broker {
         reason: DeadReason,
         evictions: &mut Evictions,
     ) {
-        let discards =
-            self.held(queue).head.settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
+        let settings = &self.held(queue).head.settings;
+        // Its own routing key, which was not kept, might have had a route.
+        let lacks_key = settings.dead_letter_exchange.is_some()
+            && settings.dead_letter_routing_key.is_none()
+            && Some(position) < settings.keys_kept_from;
+        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax && !lacks_key;
         match self.dead_letter_route(queue, position, reason, evictions) {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.

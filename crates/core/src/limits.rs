@@ -87,6 +87,16 @@ pub const API_TOKENS_MAX: usize = 5_000;
 pub const PERMISSIONS_MAX: usize = 10_000;
 /// Most bytes of one permission pattern.
 pub const PATTERN_BYTES_MAX: usize = 1_024;
+/// A pattern with look-around does not match a name on which it backtracks more often than this.
+pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
+/// Most policies and operator policies of all vhosts. Some frameworks set one for each of their queues.
+pub const POLICIES_MAX: usize = 10_000;
+/// The work that one entry spends on applying changed policies, in matches of a short pattern.
+pub const POLICY_WORK_PER_ENTRY: usize = 20_000;
+/// Most global parameters.
+pub const PARAMETERS_MAX: usize = 1_000;
+/// Most bytes of a policy's definition, of a global parameter, of a user's tags, and of a vhost's description and tags.
+pub const METADATA_BYTES_MAX: usize = 4 * 1024;
 /// Most bytes of a password hash.
 pub const PASSWORD_HASH_BYTES_MAX: usize = 255;
 /// Most sessions.

@@ -152,6 +152,17 @@ name! {
     UserName, "a user name", new
 }
 
+name! {
+    /// Name of a policy; the same rules as for queues.
+    PolicyName, "a policy name", new
+}
+
+impl std::borrow::Borrow<str> for VhostName {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
 impl Default for VhostName {
     fn default() -> Self {
         Self(DEFAULT_VHOST.into())

@@ -11,6 +11,7 @@ use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::{Head, Queue, Recipient, State, Totals};
 use crate::session::Ending;
+use crate::version::MachineVersion;
 
 impl Broker {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
@@ -34,7 +35,7 @@ impl Broker {
             let queue = name.clone();
             return Err(Rejection::QueueConflict { queue, differing });
         }
-        let adopted = settings.adopting(patch);
+        let adopted = settings.declared().adopting(patch);
         Ok((patch.arguments.is_some() && adopted != SettingsPatch::default()).then_some(adopted))
     }
 
@@ -52,7 +53,10 @@ impl Broker {
             self.note_use(existing);
             return Ok(Reply::Declared { created: false });
         }
-        let settings = Settings::default().patched(patch);
+        let mut settings = Settings::default().patched(patch);
+        if patch.arguments.is_some() && patch.two_priorities.is_none() {
+            settings.two_priorities = self.is_quorum_by_default(name.vhost(), &settings);
+        }
         settings.check()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
         if self.queues.len() >= limits::QUEUES_MAX {
@@ -66,7 +70,7 @@ impl Broker {
         let head = Head {
             name: name.clone(),
             id,
-            settings: Arc::new(settings),
+            settings: Arc::new(self.policies.effective(name.vhost(), name.as_str(), settings)),
             next_position: 0,
             next_turn: 0,
             totals: Totals::default(),
@@ -88,11 +92,29 @@ impl Broker {
     pub(crate) fn update_queue(&mut self, name: &QueueName, patch: &SettingsPatch) -> Outcome {
         let id = self.queue_id(name)?;
         let before = &self.held(id).head.settings;
-        let settings = before.patched(patch);
+        let settings = before.declared().patched(patch);
         settings.check()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
         if settings.owner != before.owner {
             return Err(Rejection::QueueLocked(name.clone()));
+        }
+        self.configure_queue(id, settings);
+        self.note_use(id);
+        Ok(Reply::Done)
+    }
+
+    /// Gives a queue these declared settings, under the current policies.
+    pub(crate) fn configure_queue(&mut self, id: QueueId, declared: Settings) {
+        let Head {
+            name,
+            settings: before,
+            next_position,
+            ..
+        } = &self.held(id).head;
+        let mut settings = self.policies.effective(name.vhost(), name.as_str(), declared);
+        let gains_exchange = before.dead_letter_exchange.is_none() && settings.dead_letter_exchange.is_some();
+        if gains_exchange && settings.discard_dead_letters && self.version >= MachineVersion::V3 {
+            settings.keys_kept_from = Some(*next_position);
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
         // The update may name another user as the one who declared it.
@@ -109,8 +131,6 @@ impl Broker {
         }
         self.dirty_queues.insert(id);
         self.hurry_backlog(id);
-        self.note_use(id);
-        Ok(Reply::Done)
     }
 
     pub(crate) fn pause_queue(&mut self, name: &QueueName, paused: bool) -> Outcome {

@@ -2,7 +2,8 @@
 //!
 //! A row has the setting's tag in the [encoding](crate::codec::tagged), its field, its name in the public API and in
 //! rejections, its type and its default. A tag is never reused, and a default never changes. Bounds are checked in
-//! `queue::settings` and `exchange::settings`.
+//! `queue::settings` and `exchange::settings`. An unlisted field is stored with the settings, but is neither shown nor
+//! compared.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +13,8 @@ use crate::codec::tagged::tagged;
 use crate::command::Overflow;
 use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName};
 use crate::limits::PRIORITY_MAX;
+use crate::policy::Overrides;
+use crate::setting_value::{Given, Value};
 
 macro_rules! settings {
     (
@@ -19,30 +22,52 @@ macro_rules! settings {
         $settings:ident, $patch:ident {
             $($(#[$field_doc:meta])* $tag:literal $field:ident $name:literal: $type:ty = $default:expr,)*
         }
+        unlisted {
+            $($(#[$unlisted_doc:meta])* $unlisted_tag:literal $unlisted:ident: $unlisted_type:ty,)*
+        }
     ) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct $settings {
             $($(#[$field_doc])* pub $field: $type,)*
+            $($(#[$unlisted_doc])* pub $unlisted: Option<$unlisted_type>,)*
+            /// What policies have changed.
+            pub overrides: Option<Box<Overrides<$patch>>>,
         }
 
         /// Settings of which each may be left out. `Some(None)` clears one that is optional.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct $patch {
             $($(#[$field_doc])* pub $field: Option<$type>,)*
+            $($(#[$unlisted_doc])* pub $unlisted: Option<$unlisted_type>,)*
         }
 
         impl Default for $settings {
             fn default() -> Self {
-                Self { $($field: $default,)* }
+                Self { $($field: $default,)* $($unlisted: None,)* overrides: None }
             }
         }
 
         impl $settings {
+            pub(crate) const NAMES: &[&str] = &[$($name,)*];
+
             /// These settings, with what the patch sets.
             #[must_use]
             pub fn patched(&self, patch: &$patch) -> Self {
-                Self { $($field: patch.$field.as_ref().unwrap_or(&self.$field).to_owned(),)* }
+                Self {
+                    $($field: patch.$field.as_ref().unwrap_or(&self.$field).to_owned(),)*
+                    $($unlisted: patch.$unlisted.as_ref().or(self.$unlisted.as_ref()).cloned(),)*
+                    overrides: self.overrides.clone(),
+                }
+            }
+
+            /// The patch that gives the named settings these values.
+            pub(crate) fn patch_of(&self, names: &[&str]) -> $patch {
+                $patch { $($field: names.contains(&$name).then(|| self.$field.to_owned()),)* $($unlisted: None,)* }
+            }
+
+            pub(crate) fn names_differing_from(&self, other: &Self) -> Vec<&'static str> {
+                [$((self.$field != other.$field).then_some($name),)*].into_iter().flatten().collect()
             }
 
             /// Each setting by its name in the public API, with its value as text.
@@ -61,8 +86,28 @@ macro_rules! settings {
             }
         }
 
-        tagged!($settings: { $($tag => $field,)* });
-        tagged!($patch: { $($tag => $field,)* });
+        impl $patch {
+            /// The names of the settings that it sets.
+            pub fn names(&self) -> impl Iterator<Item = &'static str> + use<> {
+                [$(self.$field.is_some().then_some($name),)*].into_iter().flatten()
+            }
+
+            /// Sets a setting by its name in the public API. Returns false if no setting has that name.
+            ///
+            /// # Errors
+            ///
+            /// What the setting takes, if `given` is something else.
+            pub fn set(&mut self, name: &str, given: &Given<'_>) -> Result<bool, &'static str> {
+                match name {
+                    $($name => self.$field = Some(Value::parse(given).ok_or(<$type>::EXPECTED)?),)*
+                    _ => return Ok(false),
+                }
+                Ok(true)
+            }
+        }
+
+        tagged!($settings: { $($tag => $field,)* $($unlisted_tag => $unlisted,)* 127 => overrides, });
+        tagged!($patch: { $($tag => $field,)* $($unlisted_tag => $unlisted,)* });
     };
 }
 
@@ -137,6 +182,14 @@ settings! {
         31 dedup_header "dedup_header": Option<String> = None,
         /// Replaces the backoff.
         32 delayed_retry "delayed_retry": Option<DelayedRetry> = None,
+        /// How long an AMQP consumer may hold a delivery.
+        33 consumer_timeout "consumer_timeout_ms": Option<Millis> = None,
+    }
+    unlisted {
+        /// All arguments of its AMQP declare, as a JSON object.
+        100 declared_arguments: String,
+        /// Messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
+        101 keys_kept_from: u64,
     }
 }
 
@@ -159,6 +212,10 @@ settings! {
         7 by_queue_name "by_queue_name": bool = false,
         /// A consistent-hash exchange hashes this header instead of the routing key. Only a declare sets it.
         8 hash_header "hash_header": Option<String> = None,
+    }
+    unlisted {
+        /// All arguments of its AMQP declare, as a JSON object.
+        100 declared_arguments: String,
     }
 }
 
@@ -197,62 +254,5 @@ impl DelayedReturns {
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::NAMED[self as usize].0
-    }
-}
-
-/// The value of a setting as rejections show it. Machine version 1 hashes these texts.
-trait Value {
-    fn text(&self) -> String;
-}
-
-macro_rules! displayed {
-    ($($type:ty),*) => {$(
-        impl Value for $type {
-            fn text(&self) -> String {
-                self.to_string()
-            }
-        }
-    )*};
-}
-
-displayed!(UserName, u8, u32, u64, bool, String, QueueName, ExchangeName);
-
-impl Value for Millis {
-    fn text(&self) -> String {
-        self.0.to_string()
-    }
-}
-
-impl<T: Value> Value for Option<T> {
-    fn text(&self) -> String {
-        self.as_ref().map_or_else(|| "none".to_owned(), T::text)
-    }
-}
-
-impl Value for SessionId {
-    fn text(&self) -> String {
-        self.0.to_string()
-    }
-}
-
-impl Value for DelayedRetry {
-    fn text(&self) -> String {
-        format!("{} {} to {} ms", self.of.name(), self.min.0, self.max.0)
-    }
-}
-
-impl Value for Overflow {
-    fn text(&self) -> String {
-        self.name().to_owned()
-    }
-}
-
-impl<T: Value> Value for BTreeMap<String, T> {
-    fn text(&self) -> String {
-        let entries: Vec<_> = self
-            .iter()
-            .map(|(name, value)| format!("{name}={}", value.text()))
-            .collect();
-        entries.join(" ")
     }
 }

@@ -28,6 +28,7 @@ use crate::ids::{ClientId, ConsumerId, MessageId, SessionId};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
 use crate::poison::Period;
+use crate::policy::PolicyTable;
 use crate::queue::{GroupHead, Head, Pages, Record};
 use crate::requests::Client;
 use crate::session::{Consumer, SessionHead};
@@ -50,6 +51,7 @@ pub struct Snapshot {
     clients: BTreeMap<ClientId, Arc<Client>>,
     leaderships: VecDeque<LeadershipStart>,
     access: Access,
+    policies: PolicyTable,
     bytes: u64,
 }
 
@@ -146,6 +148,7 @@ impl Broker {
             clients: self.requests.clients().clone(),
             leaderships: self.leaderships.clone(),
             access: self.access.clone(),
+            policies: self.policies.clone(),
             bytes: self.approximate_bytes(),
         }
     }

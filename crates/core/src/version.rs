@@ -18,6 +18,7 @@
 //! | 3 | a message may have more bytes of headers | `publish` |
 //! | 3 | an unroutable message has an event | `publish` |
 //! | 3 | a queue with a single active consumer may serve gets | `single_active` |
+//! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
@@ -25,6 +26,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::AccessChange;
 use crate::codec::v1;
 use crate::command::{Command, ExchangeKind, SettingsPatch};
 
@@ -102,13 +104,15 @@ impl Command {
                 ..
             }
             | Self::Offer(_)
+            | Self::SetPolicy(_)
+            | Self::ClearPolicy(_)
             | Self::AttachConnection { .. }
             | Self::InterruptSession { .. }
             | Self::NodeGone { .. }
             | Self::DeleteQueueIgnoringLeases { .. }
             | Self::DeleteExchangeIfNoSource { .. } => MachineVersion::V3,
             Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. }
-                if settings.hash_header.is_some() =>
+                if settings.hash_header.is_some() || settings.declared_arguments.is_some() =>
             {
                 MachineVersion::V3
             }
@@ -118,6 +122,7 @@ impl Command {
             Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. } => {
                 v1_if(v1::has_exchange_settings(settings))
             }
+            Self::ChangeAccess(change) if change.needs_v3() => MachineVersion::V3,
             Self::Publish(publish) => v1_if(publish.target.extra_keys().is_none()),
             Self::Transact { publishes, .. } => v1_if(
                 publishes
@@ -191,6 +196,14 @@ impl Command {
                 name,
                 settings: settings.without_adopted(),
             },
+            Self::DeclareExchange {
+                name,
+                kind,
+                mut settings,
+            } => {
+                settings.declared_arguments = None;
+                Self::DeclareExchange { name, kind, settings }
+            }
             other => other,
         }
     }
@@ -198,6 +211,20 @@ impl Command {
 
 impl SettingsPatch {
     fn needs_v3(&self) -> bool {
-        self.dead_letter_overflow.is_some() || self.adopted() != Self::default()
+        self.dead_letter_overflow.is_some()
+            || self.consumer_timeout.is_some()
+            || self.adopted() != Self::default()
+    }
+}
+
+impl AccessChange {
+    fn needs_v3(&self) -> bool {
+        matches!(
+            self,
+            Self::PutUser { .. }
+                | Self::SetTopicPermissions { .. }
+                | Self::SetVhostInfo(..)
+                | Self::SetParameter { .. }
+        )
     }
 }

@@ -12,6 +12,7 @@ use crate::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, QueueName, SessionId, Timestamp,
     VhostName,
 };
+use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Queue, Recipient};
 use crate::session::Consumer;
 
@@ -24,6 +25,8 @@ pub struct QueueView {
     pub id: QueueId,
     /// Its settings.
     pub settings: Settings,
+    /// The policies that its settings include.
+    pub policies: Policies,
     /// What it holds, and what went through it.
     pub counts: QueueCounts,
     /// Delivery is paused.
@@ -289,6 +292,9 @@ impl Broker {
             name: queue.head.name.clone(),
             id,
             settings: queue.head.settings.as_ref().clone(),
+            policies: self
+                .policies
+                .applied(queue.head.name.vhost(), &*queue.head.settings),
             counts: queue.counts(),
             paused: queue.head.paused,
             active_consumer: queue.head.active.map(|active| self.consumer_name(active)),
@@ -318,7 +324,7 @@ impl Broker {
     #[must_use]
     pub fn exchange(&self, name: &ExchangeName) -> Option<ExchangeView> {
         let id = self.exchanges.names.get(name)?;
-        Some(self.exchanges.held(*id).view())
+        Some(self.exchanges.held(*id).view(&self.policies))
     }
 
     /// Up to `limit` exchanges by name, those after the given one.
@@ -329,7 +335,9 @@ impl Broker {
             .exchanges
             .names
             .range::<ExchangeName, _>((start, Bound::Unbounded));
-        let views = names.take(limit).map(|(_, id)| self.exchanges.held(*id).view());
+        let views = names
+            .take(limit)
+            .map(|(_, id)| self.exchanges.held(*id).view(&self.policies));
         views.collect()
     }
 
@@ -430,11 +438,12 @@ impl Broker {
 }
 
 impl Exchange {
-    fn view(&self) -> ExchangeView {
+    fn view(&self, policies: &PolicyTable) -> ExchangeView {
         ExchangeView {
             name: self.head.name.clone(),
             kind: self.head.kind,
             settings: self.head.settings.clone(),
+            policies: policies.applied(self.head.name.vhost(), &self.head.settings),
             received: self.head.received,
             unroutable: self.head.unroutable,
             duplicates: self.head.duplicates,

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use quorate_core::access::{AccessChange, Secret, TopicPermissions};
 use quorate_core::batch::{self, Batch, BatchError};
 use quorate_core::command::{
     Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
@@ -13,10 +14,12 @@ use quorate_core::command::{
     SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
-    RequestId, SessionId, Timestamp, Token,
+    ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PolicyName, QueueId,
+    QueueName, RequestId, SessionId, Timestamp, Token, UserName, VhostName,
 };
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
+use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
 const V1: MachineVersion = MachineVersion::V1;
@@ -402,6 +405,7 @@ fn requests_of_version_3() -> Vec<Request> {
         deliveries_max: Some(2),
         dead_letter_overflow: Some(true),
         two_priorities: Some(true),
+        declared_arguments: Some("{}".to_owned()),
         dedup_header: Some(Some("key".to_owned())),
         delayed_retry: Some(Some(DelayedRetry { of, min, max })),
         ..SettingsPatch::default()
@@ -468,7 +472,69 @@ fn requests_of_version_3() -> Vec<Request> {
             name: exchange("modulus"),
         },
     ]);
-    commands.map(|command| Request { id: None, command }).collect()
+    commands
+        .chain(definitions_of_version_3())
+        .map(|command| Request { id: None, command })
+        .collect()
+}
+
+fn definitions_of_version_3() -> impl Iterator<Item = Command> {
+    let (vhost, user, text) = (VhostName::default(), UserName::new("ann").unwrap(), || {
+        "{}".to_owned()
+    });
+    let id = PolicyId {
+        vhost: vhost.clone(),
+        kind: PolicyKind::Operator,
+        name: PolicyName::new("all").unwrap(),
+    };
+    let policy = Policy {
+        id: id.clone(),
+        pattern: "^(?!m)".to_owned(),
+        apply_to: ApplyTo::All,
+        unsupported_by: vec![QueueType::Classic],
+        priority: -1,
+        definition: text(),
+        queue: SettingsPatch {
+            consumer_timeout: Some(Some(Millis(9))),
+            ..Default::default()
+        },
+        exchange: ExchangeSettingsPatch {
+            alternate: Some(Some(exchange("other"))),
+            ..Default::default()
+        },
+    };
+    let info = VhostInfo {
+        description: text(),
+        tags: vec![text()],
+        default_queue_type: Some(QueueType::Quorum),
+        is_protected: true,
+    };
+    let permissions = Some(TopicPermissions {
+        write: "w".to_owned(),
+        read: "r".to_owned(),
+    });
+    let changes = [
+        AccessChange::PutUser {
+            name: user.clone(),
+            key: Secret([1; 32]),
+            password_hash: None,
+            tags: vec!["monitoring".to_owned()],
+        },
+        AccessChange::SetTopicPermissions {
+            user,
+            exchange: exchange("ring"),
+            permissions,
+        },
+        AccessChange::SetVhostInfo(vhost, info),
+        AccessChange::SetParameter {
+            name: "team".to_owned(),
+            json: Some(text()),
+        },
+    ];
+    let changes = changes
+        .into_iter()
+        .map(|change| Command::ChangeAccess(Box::new(change)));
+    changes.chain([Command::ClearPolicy(id), Command::SetPolicy(Box::new(policy))])
 }
 
 #[test]

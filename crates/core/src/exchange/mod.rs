@@ -209,7 +209,7 @@ impl Broker {
             name: name.clone(),
             id: ExchangeId(self.index << 16 | ordinal as u64),
             kind,
-            settings,
+            settings: self.policies.effective(name.vhost(), name.as_str(), settings),
             received: 0,
             unroutable: 0,
             duplicates: 0,
@@ -219,7 +219,7 @@ impl Broker {
 
     pub(crate) fn update_exchange(&mut self, name: &ExchangeName, patch: &ExchangeSettingsPatch) -> Outcome {
         let id = self.exchanges.id(name)?;
-        let settings = self.exchanges.held(id).head.settings.patched(patch);
+        let settings = self.exchanges.held(id).head.settings.declared().patched(patch);
         if patch.hash_header.is_some() {
             return Err(invalid("hash_header", "only a declare sets it".to_owned()));
         }
@@ -228,13 +228,20 @@ impl Broker {
             name.vhost(),
             &[settings.alternate.as_ref().map(ExchangeName::vhost)],
         )?;
+        self.configure_exchange(id, settings);
+        Ok(Reply::Done)
+    }
+
+    /// Gives an exchange these declared settings, under the current policies.
+    pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
+        let name = &self.exchanges.held(id).head.name;
+        let settings = self.policies.effective(name.vhost(), name.as_str(), declared);
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();
             }
             exchange.head.settings = settings;
         });
-        Ok(Reply::Done)
     }
 
     pub(crate) fn delete_exchange(&mut self, name: &ExchangeName, if_unused: bool) -> Outcome {

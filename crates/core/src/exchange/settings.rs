@@ -17,9 +17,10 @@ impl ExchangeSettings {
         patch: &ExchangeSettingsPatch,
     ) -> Vec<String> {
         let hash_header = self.hash_header.clone();
-        let mut differing = self.differing(&Self {
+        let declared = self.declared();
+        let mut differing = declared.differing(&Self {
             hash_header,
-            ..self.patched(patch)
+            ..declared.patched(patch)
         });
         if asked != kind {
             differing.insert(0, format!("kind: is {}, asked {}", kind.name(), asked.name()));

@@ -41,6 +41,7 @@ impl Settings {
         }
         check_weights(&self.group_weights)?;
         check_span("idle_ttl_ms", self.idle_ttl)?;
+        check_span("consumer_timeout_ms", self.consumer_timeout.unwrap_or_default())?;
         check_label("dedup_header", self.dedup_header.as_deref().unwrap_or_default())?;
         self.delayed_retry
             .map_or(Ok(()), |retry| check_span("delayed_retry", retry.max))?;
@@ -59,6 +60,9 @@ impl Settings {
     /// `name: is X, asked Y` for each difference to what a declare asks for.
     #[must_use]
     pub fn conflicts(&self, patch: &SettingsPatch) -> Vec<String> {
+        if self.overrides.is_some() {
+            return self.declared().conflicts(patch);
+        }
         let Some(asked) = &patch.arguments else {
             let declared_by = self.declared_by.clone();
             return self.differing(&Self {
@@ -93,7 +97,12 @@ impl Settings {
     pub(crate) fn adopting(&self, patch: &SettingsPatch) -> SettingsPatch {
         let asked = patch.adopted();
         SettingsPatch {
-            two_priorities: asked.two_priorities.filter(|_| !self.two_priorities),
+            two_priorities: asked
+                .two_priorities
+                .filter(|asked| *asked && !self.two_priorities),
+            declared_arguments: asked
+                .declared_arguments
+                .filter(|_| self.declared_arguments.is_none()),
             dedup_header: asked.dedup_header.filter(|_| self.dedup_header.is_none()),
             delayed_retry: asked.delayed_retry.filter(|_| self.delayed_retry.is_none()),
             ..SettingsPatch::default()
@@ -123,6 +132,7 @@ impl SettingsPatch {
     pub(crate) fn adopted(&self) -> Self {
         Self {
             two_priorities: self.two_priorities,
+            declared_arguments: self.declared_arguments.clone(),
             dedup_header: self.dedup_header.clone(),
             delayed_retry: self.delayed_retry,
             ..Self::default()
@@ -132,6 +142,7 @@ impl SettingsPatch {
     pub(crate) fn without_adopted(self) -> Self {
         Self {
             two_priorities: None,
+            declared_arguments: None,
             dedup_header: None,
             delayed_retry: None,
             ..self

@@ -5,21 +5,25 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::Access;
+use crate::access::{Access, TopicPermissions};
 use crate::assign::Waiter;
 use crate::codec::v1;
 use crate::command::Binding;
 use crate::dedup::DedupEntry;
 use crate::exchange::Head as ExchangeHead;
 use crate::history::History;
-use crate::ids::{ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, Timestamp};
+use crate::ids::{
+    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, SessionId, Timestamp, UserName, VhostName,
+};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
 use crate::poison::{Period, Suspect, Trial};
+use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Page, Record};
 use crate::requests::{ClientHead, Executed};
 use crate::session::{Consumer, SessionHead};
+use crate::vhost::VhostInfo;
 
 /// Maximum frame length in bytes. Real frames are far shorter, so a longer one is corrupt.
 pub(super) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -94,6 +98,18 @@ pub(super) enum Frame<'a> {
     NotResumable(SessionId),
     /// Behind the history of the message at this position.
     LastDeathExchange(u64, ExchangeName),
+    /// Behind `Access`: a user's tags and topic permissions.
+    User(
+        UserName,
+        Cow<'a, [String]>,
+        Cow<'a, BTreeMap<ExchangeName, TopicPermissions>>,
+    ),
+    /// Behind `Access`.
+    Vhost(VhostName, Cow<'a, VhostInfo>),
+    /// Behind `Access`: the name and the value of a global parameter.
+    Parameter(Cow<'a, str>, Cow<'a, str>),
+    Policy(Box<Cow<'a, Policy>>),
+    Sweep(VhostName, Cow<'a, Sweep>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

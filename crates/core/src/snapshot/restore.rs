@@ -272,6 +272,32 @@ impl Restoring {
                 let session = self.broker.sessions.by_id.get_mut(&session);
                 session.is_some_and(|session| std::mem::take(&mut session.is_resumable))
             }
+            Frame::User(name, tags, topics) => {
+                let user = self.broker.access.users.get_mut(&name).map(Arc::make_mut);
+                user.map(|user| {
+                    (user.tags, user.topic_permissions) = (tags.into_owned(), topics.into_owned());
+                })
+                .is_some()
+            }
+            Frame::Vhost(name, info) => self
+                .broker
+                .access
+                .vhost_infos
+                .insert(name, info.into_owned())
+                .is_none(),
+            Frame::Parameter(name, json) => self
+                .broker
+                .access
+                .parameters
+                .insert(name.into(), json.into())
+                .is_none(),
+            Frame::Policy(policy) => self.broker.policies.insert(policy.into_owned()) == Ok(true),
+            Frame::Sweep(vhost, sweep) => self
+                .broker
+                .policies
+                .sweeps
+                .insert(vhost, sweep.into_owned())
+                .is_none(),
             Frame::Access(access) => {
                 self.broker.access = access.into_owned();
                 true

@@ -134,8 +134,12 @@ impl Snapshot {
                 })?;
             }
         }
-        if self.access != Access::default() {
-            writer.frame(&Frame::Access(Cow::Borrowed(&self.access)))?;
+        writer.access(&self.access)?;
+        for policy in self.policies.iter() {
+            writer.frame(&Frame::Policy(Box::new(Cow::Borrowed(policy))))?;
+        }
+        for (vhost, sweep) in &self.policies.sweeps {
+            writer.frame(&Frame::Sweep(vhost.clone(), Cow::Borrowed(sweep)))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;
@@ -166,6 +170,28 @@ impl<E> Writer<'_, E> {
             (self.sink)(piece)?;
         }
         self.buffer.drain(..whole);
+        Ok(())
+    }
+
+    fn access(&mut self, access: &Access) -> Result<(), E> {
+        if *access != Access::default() {
+            self.frame(&Frame::Access(Cow::Borrowed(access)))?;
+        }
+        for (name, user) in &access.users {
+            if !user.tags.is_empty() || !user.topic_permissions.is_empty() {
+                self.frame(&Frame::User(
+                    name.clone(),
+                    Cow::Borrowed(&user.tags),
+                    Cow::Borrowed(&user.topic_permissions),
+                ))?;
+            }
+        }
+        for (vhost, info) in &access.vhost_infos {
+            self.frame(&Frame::Vhost(vhost.clone(), Cow::Borrowed(info)))?;
+        }
+        for (name, json) in &access.parameters {
+            self.frame(&Frame::Parameter(name.into(), json.into()))?;
+        }
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 mod isolation;
 mod log;
 mod outages;
+mod policies;
 mod quotas;
 mod rabbitmq;
 mod random;

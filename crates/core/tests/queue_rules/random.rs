@@ -11,10 +11,12 @@ use quorate_core::effect::Leased;
 use quorate_core::ids::{ConsumerId, Millis};
 use quorate_core::invariants;
 use quorate_core::outcome::Reply;
+use quorate_core::policy::PolicyKind;
 
 use crate::log::{
     Log, SESSION, attach, binding, declare_exchange, exchange, get, message, queue, subscribe, support,
 };
+use crate::policies::policy;
 
 const SEEDS: u8 = 200;
 const ENTRIES: usize = 250;
@@ -127,6 +129,19 @@ impl Random {
                         verdict,
                     }],
                 }
+            }
+            32 => {
+                let settings = SettingsPatch {
+                    auto_delete: None,
+                    owner: None,
+                    ..self.settings()
+                };
+                let mut policy = policy(self.name(), self.pick(&["a", "^(?!a)"]), settings);
+                policy.id.kind = self.pick(&[PolicyKind::Regular, PolicyKind::Operator]);
+                self.pick(&[
+                    Command::ClearPolicy(policy.id.clone()),
+                    Command::SetPolicy(Box::new(policy)),
+                ])
             }
             31 if !held.is_empty() => Command::Operate {
                 queue: queue(self.name()),

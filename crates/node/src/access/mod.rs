@@ -14,6 +14,8 @@
 //! | `foreign_hash` | password hashes in RabbitMQ's definitions files |
 //! | `throttle` | rate limit for password guesses |
 //! | `rights` | the permissions that each command and each read requires |
+//! | `topics` | the routing keys that a user may use on a topic exchange |
+//! | `patterns` | a cache of compiled patterns |
 //! | `reserved` | exclusive queues, the default exchange and internal exchanges |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 
@@ -22,10 +24,12 @@ mod foreign_hash;
 mod login;
 mod logins;
 mod passwords;
+mod patterns;
 mod reserved;
 mod rights;
 mod scope;
 mod throttle;
+mod topics;
 
 use std::fmt::Display;
 
@@ -36,8 +40,9 @@ pub use self::foreign_hash::{exported_password_hash, imported_password_hash};
 pub(crate) use self::login::{Caller, Login, Principal, new_api_token};
 pub use self::login::{Credentials, Origin};
 pub use self::logins::{LoggedIn, Logins};
-pub(crate) use self::rights::{Action, Patterns, Rights};
+pub(crate) use self::rights::{Action, Rights};
 pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
+pub use self::topics::check_topic_permissions;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -53,7 +58,7 @@ pub(crate) struct Checks {
     pub(crate) passwords: passwords::Passwords,
     throttle: throttle::Throttle,
     currency: currency::Currency,
-    pub(crate) patterns: Patterns,
+    patterns: patterns::Patterns,
 }
 
 impl Broker {
@@ -89,11 +94,8 @@ pub fn check_user_name(name: &UserName) -> Result<(), BrokerError> {
 
 /// Refuses patterns that do not compile.
 pub fn check_permissions(permissions: &Permissions) -> Result<(), BrokerError> {
-    for (field, pattern) in permissions.patterns() {
-        Patterns::compile(pattern).map_err(|error| BrokerError::Invalid {
-            field,
-            problem: format!("is not a regular expression: {error}; `.*` matches every name"),
-        })?;
-    }
-    Ok(())
+    permissions
+        .patterns()
+        .into_iter()
+        .try_for_each(|(field, pattern)| patterns::check(field, pattern))
 }

@@ -73,6 +73,8 @@ impl Rights<'_> {
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
             | Command::ChangeAccess(_)
+            | Command::SetPolicy(_)
+            | Command::ClearPolicy(_)
             | Command::NodeUp { .. }
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }

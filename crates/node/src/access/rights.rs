@@ -1,32 +1,27 @@
 //! The permissions that each command and each read requires. `docs/security.md` has the same table for users.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_core::access::{GUEST, Permissions, Role, User};
 /// Write permission on it allows writing to every queue of its vhost.
 pub use quorate_core::command::DEFAULT_EXCHANGE;
+/// They need no permission.
+pub use quorate_core::command::REPLY_TO;
 use quorate_core::command::{
     Binding, Command, Destination, Operation, Publish, Request, Selector, SettingsPatch, Settlement, Target,
 };
 use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
-
-use regex_lite::{Regex, RegexBuilder};
+use quorate_core::policy::{PolicyId, PolicyKind};
 
 use super::Caller;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
-/// The queues of direct replies have this name, a dot and a random suffix. They need no permission.
-pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
 /// How often a stream rechecks its caller's permissions.
 const RECHECK_EVERY: Duration = Duration::from_millis(200);
-/// Maximum number of cached compiled patterns, and maximum bytes of each.
-const PATTERNS_MAX: usize = 1_024;
-const COMPILED_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) type Checked = Result<(), BrokerError>;
 
@@ -47,16 +42,14 @@ pub(crate) trait Resource {
 
 /// A snapshot of a caller's permissions.
 pub(crate) struct Rights<'a> {
-    broker: &'a Broker,
+    pub(super) broker: &'a Broker,
     pub(super) caller: &'a Caller,
 
     /// The user whose permissions apply. None = unrestricted.
     limited: Option<Arc<User>>,
+    /// The user, if it has topic permissions. Those restrict an administrator too.
+    pub(super) limited_by_topic: Option<Arc<User>>,
 }
-
-/// Compiled permission patterns, by their texts.
-#[derive(Default)]
-pub(crate) struct Patterns(Mutex<BTreeMap<String, Option<Arc<Regex>>>>);
 
 impl Broker {
     /// Ok if this handle's caller has the role. Gateways ask before they show the status or the metrics.
@@ -86,8 +79,9 @@ impl Broker {
         }
     }
 
-    /// A queue counts for the quota of the user who declares it.
-    pub(crate) fn with_declarer(&self, mut command: Command) -> Command {
+    /// A queue counts for the quota of the user who declares it. A declare leaves out what the machine version in force
+    /// cannot store.
+    pub(crate) fn completed(&self, mut command: Command) -> Command {
         if let Command::DeclareQueue { settings, .. } = &mut command {
             settings.declared_by = self
                 .user()
@@ -95,7 +89,12 @@ impl Broker {
                 .cloned()
                 .map(Some);
         }
-        command
+        match command {
+            Command::DeclareQueue { .. } | Command::DeclareExchange { .. } => {
+                command.under(self.shard().machine_version())
+            }
+            other => other,
+        }
     }
 
     pub(crate) fn rights(&self) -> Result<Rights<'_>, BrokerError> {
@@ -104,14 +103,13 @@ impl Broker {
 
     pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
         self.consensus().with_state(|state| {
-            let user = self.user_in(state, caller)?;
-            let limited = user
-                .filter(|user| state.is_auth_enabled() && user.role != Role::Admin)
-                .cloned();
+            let user = self.user_in(state, caller)?.filter(|_| state.is_auth_enabled());
+            let limited = user.filter(|user| user.role != Role::Admin).cloned();
             Ok(Rights {
                 broker: self,
                 caller,
                 limited,
+                limited_by_topic: user.filter(|user| !user.topic_permissions.is_empty()).cloned(),
             })
         })
     }
@@ -121,10 +119,7 @@ impl Rights<'_> {
     /// Authorizes a command and builds the request that goes into the log.
     pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
         self.command(&command)?;
-        let command = match self.broker.with_declarer(command) {
-            declare @ Command::DeclareQueue { .. } => declare.under(self.look(State::machine_version)),
-            other => other,
-        };
+        let command = self.broker.completed(command);
         Ok(Request {
             id: id.map(|id| self.broker.scoped_request(id)),
             command,
@@ -181,6 +176,7 @@ impl Rights<'_> {
     /// Checks a command. Locks the state.
     pub(crate) fn command(&self, command: &Command) -> Checked {
         self.permissions(command)?;
+        self.routing_keys(command)?;
         self.reservations(command)
     }
 
@@ -248,6 +244,8 @@ impl Rights<'_> {
             | Command::SetCredit { .. }
             | Command::SetSharedCredit { .. }
             | Command::Tick => Ok(()),
+            Command::SetPolicy(policy) => self.policy(&policy.id),
+            Command::ClearPolicy(id) => self.policy(id),
             Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
             | Command::ChangeAccess(_)
@@ -260,6 +258,22 @@ impl Rights<'_> {
         }
     }
 
+    /// As in RabbitMQ, a policymaker may set any regular policy in a vhost in which it has permissions.
+    pub(crate) fn policy(&self, id: &PolicyId) -> Checked {
+        match &self.limited {
+            Some(user) if id.kind == PolicyKind::Regular => {
+                match user.has_tag("policymaker") && user.permissions.contains_key(&id.vhost) {
+                    true => Ok(()),
+                    false => Err(self.refused(format_args!(
+                        "needs the role admin, or the tag policymaker and permissions in vhost '{}'",
+                        id.vhost
+                    ))),
+                }
+            }
+            _ => self.role(Role::Admin),
+        }
+    }
+
     fn binding(&self, binding: &Binding) -> Checked {
         self.check(Action::Read, &binding.source)?;
         match &binding.destination {
@@ -269,17 +283,10 @@ impl Rights<'_> {
     }
 
     fn publish(&self, publish: &Publish) -> Checked {
-        let keys = publish.messages.iter().map(|message| {
-            message
-                .routing_fields
-                .as_ref()
-                .map_or("", |routing_fields| &routing_fields.routing_key)
-        });
         match &publish.target {
             Target::Queue(queue) => self.write_to_queue(queue.vhost(), queue.as_str()),
-            Target::Exchange { name, .. } => self.write_to_exchange(name, keys),
-            Target::ExchangeWithKeys { name, extra_keys } => {
-                self.write_to_exchange(name, keys.chain(extra_keys.iter().map(String::as_str)))
+            Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => {
+                self.write_to_exchange(name, publish.routing_keys())
             }
         }
     }
@@ -396,7 +403,7 @@ impl Rights<'_> {
         }
     }
 
-    fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
+    pub(super) fn refused(&self, lack: std::fmt::Arguments<'_>) -> BrokerError {
         BrokerError::AccessRefused(format!(
             "user '{}' {lack}",
             self.caller.user.as_ref().map_or("", |user| user.name.as_str())
@@ -412,31 +419,6 @@ pub(super) fn is_for_replies(queue: &str) -> bool {
     queue
         .strip_prefix(REPLY_TO)
         .is_some_and(|suffix| suffix.starts_with('.'))
-}
-
-impl Patterns {
-    pub(crate) fn compile(pattern: &str) -> Result<Regex, regex_lite::Error> {
-        RegexBuilder::new(pattern).size_limit(COMPILED_BYTES_MAX).build()
-    }
-
-    /// As in RabbitMQ, a pattern is not anchored, and an empty one matches nothing.
-    fn matches(&self, pattern: &str, name: &str) -> bool {
-        if matches!(pattern, "" | ".*") {
-            return !pattern.is_empty();
-        }
-        let mut compiled = self.0.lock();
-        let regex = compiled.get(pattern).cloned().unwrap_or_else(|| {
-            if compiled.len() >= PATTERNS_MAX {
-                compiled.clear();
-            }
-            compiled
-                .entry(pattern.to_owned())
-                .or_insert(Self::compile(pattern).ok().map(Arc::new))
-                .clone()
-        });
-        drop(compiled);
-        regex.is_some_and(|regex| regex.is_match(name))
-    }
 }
 
 impl Resource for QueueName {

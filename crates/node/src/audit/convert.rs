@@ -295,6 +295,12 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         Command::ChangeAccess(change) => AuditCommand::ChangeAccess {
             change: change.to_string(),
         },
+        Command::SetPolicy(policy) => AuditCommand::ChangeAccess {
+            change: format!("set {}", policy.id),
+        },
+        Command::ClearPolicy(id) => AuditCommand::ChangeAccess {
+            change: format!("clear {id}"),
+        },
         Command::Upgrade { to } => AuditCommand::Upgrade {
             machine_version: to.0,
         },

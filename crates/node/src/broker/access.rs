@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::access::{AccessChange, ApiToken, GUEST, Permissions, Role, Secret, User};
+use quorate_core::MachineVersion;
+use quorate_core::access::{
+    AccessChange, ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User,
+};
 use quorate_core::command::Command;
-use quorate_core::ids::{Millis, RequestId, TokenName, UserName, VhostName};
+use quorate_core::ids::{ExchangeName, Millis, RequestId, TokenName, UserName, VhostName};
 use quorate_core::outcome::Reply;
 use quorate_core::quota::{Quota, QuotaOwner};
+use quorate_core::vhost::VhostInfo;
 
 use super::{Answered, Broker, unexpected};
-use crate::access::{check_permissions, check_user_name, new_api_token};
+use crate::access::{check_permissions, check_topic_permissions, check_user_name, new_api_token};
 use crate::error::BrokerError;
 
 /// Most bytes of a password.
@@ -83,6 +87,48 @@ impl Broker {
         .await
     }
 
+    /// Replaces the properties of a vhost.
+    pub async fn set_vhost_info(
+        &self,
+        id: Option<RequestId>,
+        vhost: VhostName,
+        info: VhostInfo,
+    ) -> Answered<()> {
+        self.change_access(id, AccessChange::SetVhostInfo(vhost, info))
+            .await
+    }
+
+    /// The properties of a vhost, as this node knows them.
+    #[must_use]
+    pub fn vhost_info(&self, vhost: &VhostName) -> VhostInfo {
+        self.consensus()
+            .with_state(|state| state.vhost_info(vhost.as_str()).cloned())
+            .unwrap_or_default()
+    }
+
+    /// Sets or removes a global parameter.
+    pub async fn set_parameter(
+        &self,
+        id: Option<RequestId>,
+        name: String,
+        json: Option<String>,
+    ) -> Answered<()> {
+        self.change_access(id, AccessChange::SetParameter { name, json })
+            .await
+    }
+
+    /// Returns the read index and the JSON of each global parameter. Only an administrator sees more than the cluster's
+    /// name and tags. Linearizable.
+    pub async fn parameters(&self) -> Result<(u64, BTreeMap<String, String>), BrokerError> {
+        self.look(false, |state, rights| {
+            let visible = state.parameters().iter().filter(|(name, _)| {
+                !rights.is_limited() || matches!(name.as_str(), "cluster_name" | "cluster_tags")
+            });
+            Ok(visible.map(|(name, json)| (name.clone(), json.clone())).collect())
+        })
+        .await
+    }
+
     /// Adds a user. Without a password it logs in with a token or a certificate.
     pub async fn add_user(
         &self,
@@ -117,18 +163,43 @@ impl Broker {
         .await
     }
 
-    /// Adds a user, or changes one that `exists`, with a hash from [`password_hash`](Self::password_hash) or
-    /// [`imported_password_hash`](crate::access::imported_password_hash).
-    pub async fn import_user(
+    /// Adds or changes a user, with the role that its tags give. Returns true if it was created.
+    ///
+    /// The hash is from [`password_hash`](Self::password_hash) or
+    /// [`imported_password_hash`](crate::access::imported_password_hash). None keeps the password, and an empty hash
+    /// removes it. Before machine version 3, only the role is kept of the tags.
+    pub async fn put_user(
         &self,
         name: UserName,
-        exists: bool,
         password_hash: Option<Secret<String>>,
-        role: Role,
-    ) -> Answered<()> {
+        tags: Vec<String>,
+    ) -> Answered<bool> {
         check_user_name(&name)?;
-        self.change_access(None, put_user(name, exists, password_hash, role))
-            .await
+        if self.shard().machine_version() < MachineVersion::V3 {
+            let exists = self
+                .consensus()
+                .with_state(|state| state.users().contains_key(&name));
+            let change = put_user(name, exists, password_hash, Role::of_tags(&tags));
+            return Ok((self.change_access(None, change).await?.0, !exists));
+        }
+        let change = AccessChange::PutUser {
+            name,
+            key: Secret(rand::random()),
+            password_hash,
+            tags,
+        };
+        self.audited(
+            &change.to_string(),
+            self.created(None, Command::ChangeAccess(Box::new(change))),
+        )
+        .await
+    }
+
+    /// The user that this handle acts for, as this node knows it.
+    #[must_use]
+    pub fn own_user(&self) -> Option<Arc<User>> {
+        self.consensus()
+            .with_state(|state| state.users().get(self.user()?).cloned())
     }
 
     /// The user's current hash if it is of this password, or else a new one.
@@ -174,6 +245,28 @@ impl Broker {
             AccessChange::SetPermissions {
                 user,
                 vhost,
+                permissions,
+            },
+        )
+        .await
+    }
+
+    /// Sets the routing keys that a user may use on a topic exchange. None allows all.
+    pub async fn set_topic_permissions(
+        &self,
+        id: Option<RequestId>,
+        user: UserName,
+        exchange: ExchangeName,
+        permissions: Option<TopicPermissions>,
+    ) -> Answered<()> {
+        permissions
+            .iter()
+            .try_for_each(|given| check_topic_permissions(&user, &exchange, given))?;
+        self.change_access(
+            id,
+            AccessChange::SetTopicPermissions {
+                user,
+                exchange,
                 permissions,
             },
         )

@@ -158,7 +158,7 @@ impl Broker {
             self.confirm_refusal().await?;
             check()?;
         }
-        Ok(self.with_declarer(command))
+        Ok(self.completed(command))
     }
 
     /// The caller's rights, for a command that is proposed on this node. Only a leader's state is current.

@@ -566,6 +566,8 @@ impl Model {
             | Command::NodeGone { .. }
             | Command::DeleteQueueIgnoringLeases { .. }
             | Command::DeleteExchangeIfNoSource { .. }
+            | Command::SetPolicy(_)
+            | Command::ClearPolicy(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;

@@ -1,0 +1,294 @@
+//! Policies: settings for the queues and exchanges of a vhost whose names match a pattern.
+//!
+//! At most one regular policy and one operator policy apply to each: the matching one with the highest priority, and
+//! among those the first by name. `precedence` combines them with the declared settings, and the result is stored as the
+//! settings, so that no rule about messages knows of policies. `sweep` applies a change to what exists.
+
+mod precedence;
+mod sweep;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::precedence::Subject;
+pub use self::precedence::{Overrides, Source};
+pub(crate) use self::sweep::Sweep;
+use crate::access::{check_count, check_metadata};
+use crate::broker::Broker;
+use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
+use crate::ids::{ExchangeName, PolicyName, VhostName};
+use crate::limits::POLICIES_MAX;
+use crate::outcome::{Outcome, Rejection, Reply};
+use crate::pattern::Pattern;
+use crate::queue::invalid;
+
+/// Persisted in entries and snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Policy {
+    /// Its vhost, kind and name.
+    pub id: PolicyId,
+    /// A [`Pattern`] over names.
+    pub pattern: String,
+    /// What it may apply to.
+    pub apply_to: ApplyTo,
+    /// The queue types that it does not apply to, because they lack one of its keys.
+    pub unsupported_by: Vec<QueueType>,
+    /// The highest applies.
+    pub priority: i64,
+    /// The JSON object that it was set with. Only the two patches take effect.
+    pub definition: String,
+    /// What it sets on a queue.
+    pub queue: SettingsPatch,
+    /// What it sets on an exchange.
+    pub exchange: ExchangeSettingsPatch,
+}
+
+/// Identifies a policy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PolicyId {
+    /// Its vhost.
+    pub vhost: VhostName,
+    /// Each kind has names of its own.
+    pub kind: PolicyKind,
+    /// Its name.
+    pub name: PolicyName,
+}
+
+/// Who sets a policy, and how it is combined with other settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PolicyKind {
+    /// Adds to the declared settings.
+    Regular,
+    /// Restricts the declared settings and the regular policy. Only an administrator sets one.
+    Operator,
+}
+
+/// What a policy may apply to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "named as in RabbitMQ")]
+pub enum ApplyTo {
+    All,
+    Queues,
+    Exchanges,
+    ClassicQueues,
+    QuorumQueues,
+    Streams,
+}
+
+/// The type that a queue would have in RabbitMQ. Both are replicated alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "named as in RabbitMQ")]
+pub enum QueueType {
+    Classic,
+    Quorum,
+}
+
+/// The policies that apply to a queue or an exchange.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Policies {
+    /// Its regular policy.
+    pub regular: Option<Arc<Policy>>,
+    /// Its operator policy.
+    pub operator: Option<Arc<Policy>>,
+}
+
+/// All policies, and the changes that are not applied everywhere yet.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PolicyTable {
+    by_vhost: BTreeMap<VhostName, BTreeMap<(PolicyKind, PolicyName), Compiled>>,
+    pub(crate) sweeps: BTreeMap<VhostName, Sweep>,
+}
+
+#[derive(Clone, Debug)]
+struct Compiled {
+    policy: Arc<Policy>,
+    pattern: Pattern,
+}
+
+impl Broker {
+    /// All policies, by vhost, kind and name.
+    pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.policies.iter()
+    }
+
+    pub(crate) fn set_policy(&mut self, policy: &Policy) -> Outcome {
+        let PolicyId { vhost, kind, name } = &policy.id;
+        policy.check()?;
+        self.check_scope(
+            vhost.as_str(),
+            &Settings::default().patched(&policy.queue).target_vhosts(),
+        )?;
+        let alternate = policy
+            .exchange
+            .alternate
+            .iter()
+            .flatten()
+            .map(ExchangeName::vhost)
+            .next();
+        self.check_scope(vhost.as_str(), &[alternate])?;
+        match self.policies.get(vhost.as_str(), *kind, name) {
+            Some(known) if *known.policy == *policy => return Ok(Reply::Created(false)),
+            Some(_) => {}
+            None => check_count(
+                self.policies.by_vhost.values().map(BTreeMap::len).sum(),
+                POLICIES_MAX,
+                "policies",
+            )?,
+        }
+        let is_new = self.policies.insert(policy.clone())?;
+        self.policies.start_sweep(&policy.id);
+        Ok(Reply::Created(is_new))
+    }
+
+    pub(crate) fn clear_policy(&mut self, id: &PolicyId) -> Outcome {
+        self.check_vhost(&id.vhost)?;
+        let policies = self.policies.by_vhost.get_mut(&id.vhost);
+        let existed = policies.is_some_and(|policies| policies.remove(&(id.kind, id.name.clone())).is_some());
+        if existed {
+            self.policies.start_sweep(id);
+        }
+        Ok(Reply::Deleted {
+            count: existed.into(),
+        })
+    }
+}
+
+impl PolicyTable {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Arc<Policy>> {
+        self.by_vhost
+            .values()
+            .flat_map(BTreeMap::values)
+            .map(|compiled| &compiled.policy)
+    }
+
+    /// Returns false if it replaces one.
+    pub(crate) fn insert(&mut self, policy: Policy) -> Result<bool, Rejection> {
+        let pattern = Pattern::stored(&policy.pattern).map_err(|problem| invalid("pattern", problem))?;
+        let PolicyId { vhost, kind, name } = policy.id.clone();
+        let compiled = Compiled {
+            policy: Arc::new(policy),
+            pattern,
+        };
+        Ok(self
+            .by_vhost
+            .entry(vhost)
+            .or_default()
+            .insert((kind, name), compiled)
+            .is_none())
+    }
+
+    pub(crate) fn remove_vhost(&mut self, vhost: &VhostName) {
+        self.by_vhost.remove(vhost);
+        self.sweeps.remove(vhost);
+    }
+
+    /// The settings of a queue or an exchange under the policies that match it now.
+    pub(crate) fn effective<S: Subject>(&self, vhost: &str, name: &str, declared: S) -> S {
+        let best = |kind| {
+            let matching = self
+                .in_vhost(vhost)
+                .filter(|it| it.policy.id.kind == kind && it.matches(name, &declared));
+            matching
+                .map(|it| &*it.policy)
+                .min_by_key(|policy| Reverse(policy.priority))
+        };
+        match [PolicyKind::Regular, PolicyKind::Operator].map(best) {
+            [None, None] => declared,
+            policies => declared.under(policies),
+        }
+    }
+
+    /// The policies that were applied to these settings, unless they have been cleared since.
+    pub(crate) fn applied(&self, vhost: &str, settings: &impl Subject) -> Policies {
+        let of = |kind| Some(self.get(vhost, kind, settings.policy(kind)?)?.policy.clone());
+        Policies {
+            regular: of(PolicyKind::Regular),
+            operator: of(PolicyKind::Operator),
+        }
+    }
+
+    fn get(&self, vhost: &str, kind: PolicyKind, name: &PolicyName) -> Option<&Compiled> {
+        self.by_vhost.get(vhost)?.get(&(kind, name.clone()))
+    }
+
+    fn in_vhost(&self, vhost: &str) -> impl Iterator<Item = &Compiled> {
+        self.by_vhost.get(vhost).into_iter().flat_map(BTreeMap::values)
+    }
+}
+
+impl Compiled {
+    fn matches(&self, name: &str, settings: &impl Subject) -> bool {
+        settings.accepts(name, &self.policy) && self.pattern.is_match(name)
+    }
+}
+
+impl Policy {
+    /// Every setting is within its bounds, and may be set by a policy.
+    pub fn check(&self) -> Result<(), Rejection> {
+        const DECLARE_ONLY: [&str; 8] = [
+            "transient",
+            "auto_delete",
+            "owner",
+            "arguments",
+            "declared_by",
+            "internal",
+            "by_queue_name",
+            "hash_header",
+        ];
+        if let Some(name) = self
+            .queue
+            .names()
+            .chain(self.exchange.names())
+            .find(|name| DECLARE_ONLY.contains(name))
+        {
+            return Err(invalid(name, "only a declare sets it".to_owned()));
+        }
+        check_metadata("definition", [&self.definition])?;
+        Settings::default().patched(&self.queue).check()?;
+        ExchangeSettings::default().patched(&self.exchange).check()
+    }
+}
+
+impl ApplyTo {
+    /// Every one, with its name in the public API.
+    pub const NAMED: [(&str, Self); 6] = [
+        ("all", Self::All),
+        ("queues", Self::Queues),
+        ("exchanges", Self::Exchanges),
+        ("classic_queues", Self::ClassicQueues),
+        ("quorum_queues", Self::QuorumQueues),
+        ("streams", Self::Streams),
+    ];
+
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        Self::NAMED[self as usize].0
+    }
+}
+
+impl QueueType {
+    /// As RabbitMQ spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Classic => "classic",
+            Self::Quorum => "quorum",
+        }
+    }
+}
+
+impl fmt::Display for PolicyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let operator = if self.kind == PolicyKind::Operator {
+            "operator "
+        } else {
+            ""
+        };
+        write!(f, "{operator}policy '{}' in vhost '{}'", self.name, self.vhost)
+    }
+}

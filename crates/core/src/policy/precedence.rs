@@ -1,0 +1,248 @@
+//! Combines declared settings, a policy and an operator policy, as RabbitMQ does.
+//!
+//! - Of a limit, the smallest value applies.
+//! - The overflow of a classic queue is the declared one, and that of a quorum queue is the policy's.
+//! - For any other setting, the operator policy goes before the declared value, and that before the regular policy.
+//!
+//! A setting at its default counts as not declared.
+
+use std::borrow::Cow;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ApplyTo, Policy, PolicyKind, QueueType};
+use crate::command::{
+    DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
+};
+use crate::ids::PolicyName;
+
+/// What policies have changed in some settings. Persisted with those.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Overrides<Patch> {
+    /// By [`PolicyKind`].
+    policies: [Option<PolicyName>; 2],
+    /// The declared values of the settings that come from either policy.
+    declared: Patch,
+    /// The settings that come from the operator policy.
+    by_operator: Vec<String>,
+}
+
+/// Where the effective value of a setting comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// Nothing sets it.
+    Default,
+    /// A declare or an update.
+    Declared,
+    /// The regular policy.
+    Policy,
+    /// The operator policy.
+    OperatorPolicy,
+}
+
+/// The settings of a queue or of an exchange.
+pub(crate) trait Subject {
+    /// Whether the policy is for the queue or exchange of this name, if its pattern matches.
+    fn accepts(&self, name: &str, policy: &Policy) -> bool;
+    /// The policy of this kind that was applied.
+    fn policy(&self, kind: PolicyKind) -> Option<&PolicyName>;
+    /// These declared settings under a regular policy and an operator policy.
+    fn under(&self, policies: [Option<&Policy>; 2]) -> Self;
+}
+
+macro_rules! subject {
+    ($settings:ident) => {
+        impl $settings {
+            /// These settings without the effects of policies.
+            #[must_use]
+            pub fn declared(&self) -> Cow<'_, Self> {
+                self.overrides
+                    .as_ref()
+                    .map_or(Cow::Borrowed(self), |overrides| {
+                        Cow::Owned(Self {
+                            overrides: None,
+                            ..self.patched(&overrides.declared)
+                        })
+                    })
+            }
+
+            /// Each setting by its name in the public API, with the source of its value.
+            pub fn sources(&self) -> impl Iterator<Item = (&'static str, Source)> {
+                let declared = self.declared().declared_names();
+                Self::NAMES.iter().map(move |name| {
+                    let own = if declared.contains(name) {
+                        Source::Declared
+                    } else {
+                        Source::Default
+                    };
+                    (*name, self.overridden_by(name).unwrap_or(own))
+                })
+            }
+
+            /// The kind of policy that a setting's value comes from, if any.
+            #[must_use]
+            pub fn overridden_by(&self, name: &str) -> Option<Source> {
+                let overrides = self.overrides.as_ref()?;
+                if overrides.by_operator.iter().any(|set| set == name) {
+                    return Some(Source::OperatorPolicy);
+                }
+                overrides
+                    .declared
+                    .names()
+                    .any(|set| set == name)
+                    .then_some(Source::Policy)
+            }
+        }
+
+        impl Subject for $settings {
+            fn accepts(&self, name: &str, policy: &Policy) -> bool {
+                self.is_selected_by(name, policy)
+            }
+
+            fn policy(&self, kind: PolicyKind) -> Option<&PolicyName> {
+                self.overrides.as_ref()?.policies[kind as usize].as_ref()
+            }
+
+            fn under(&self, policies: [Option<&Policy>; 2]) -> Self {
+                let (mut settings, mut overridden, mut by_operator) = (self.clone(), Vec::new(), Vec::new());
+                for policy in policies.into_iter().flatten() {
+                    let patch = self.taken_from(policy, &settings);
+                    overridden.extend(patch.names());
+                    if policy.id.kind == PolicyKind::Operator {
+                        by_operator.extend(patch.names().map(str::to_owned));
+                    }
+                    settings = settings.patched(&patch);
+                }
+                settings.overrides = Some(Box::new(Overrides {
+                    policies: policies.map(|policy| Some(policy?.id.name.clone())),
+                    declared: self.patch_of(&overridden),
+                    by_operator,
+                }));
+                settings
+            }
+        }
+    };
+}
+
+subject!(Settings);
+subject!(ExchangeSettings);
+
+impl Settings {
+    /// A queue is a quorum queue unless an AMQP client has declared it as a classic one.
+    #[must_use]
+    pub fn is_quorum(&self) -> bool {
+        let declared = self.overrides.as_ref().map(|overrides| &overrides.declared);
+        let is_amqp = declared
+            .and_then(|it| it.dead_letter_history)
+            .unwrap_or(self.dead_letter_history);
+        !is_amqp
+            || declared
+                .and_then(|it| it.two_priorities)
+                .unwrap_or(self.two_priorities)
+    }
+
+    fn is_selected_by(&self, name: &str, policy: &Policy) -> bool {
+        let (queue_type, of_type) = match self.is_quorum() {
+            true => (QueueType::Quorum, ApplyTo::QuorumQueues),
+            false => (QueueType::Classic, ApplyTo::ClassicQueues),
+        };
+        [ApplyTo::All, ApplyTo::Queues, of_type].contains(&policy.apply_to)
+            && !policy.unsupported_by.contains(&queue_type)
+            && !(name.starts_with(REPLY_TO) && self.owner.is_some())
+    }
+
+    fn declared_names(&self) -> Vec<&'static str> {
+        let mut defaults = Self::default();
+        if self.dead_letter_history {
+            defaults = defaults.patched(&SettingsPatch::amqp_defaults());
+        }
+        let mut names = self.names_differing_from(&defaults);
+        names.extend(self.arguments.contains_key("x-overflow").then_some("overflow"));
+        names
+    }
+
+    /// The part of a policy that takes effect. `self` is declared, and `current` includes the policies before this one.
+    fn taken_from(&self, policy: &Policy, current: &Self) -> SettingsPatch {
+        let (declared, asked) = (self.declared_names(), current.patched(&policy.queue));
+        let is_operator = policy.id.kind == PolicyKind::Operator;
+        let wins = |name: &&str| match (*name, asked.limit(name)) {
+            (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
+            ("overflow" | "dead_letter_overflow", _) => self.is_quorum() || !declared.contains(&"overflow"),
+            ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),
+            _ => is_operator || !declared.contains(name),
+        };
+        let mut patch = asked.patch_of(&policy.queue.names().filter(wins).collect::<Vec<_>>());
+        // A queue has one dead-letter target.
+        if current.sends_dead_letters()
+            && (patch.dead_letter_queue.is_some() || patch.dead_letter_exchange.is_some())
+        {
+            patch.dead_letter_queue.get_or_insert(None);
+            patch.dead_letter_exchange.get_or_insert(None);
+        }
+        patch
+    }
+
+    /// The value of a setting that is a limit, with `u64::MAX` for unlimited.
+    fn limit(&self, name: &str) -> Option<u64> {
+        let nonzero = |value: u64| (value != 0).then_some(value);
+        let limit = match name {
+            "max_deliveries" => nonzero(self.deliveries_max.into()),
+            "max_length" => nonzero(self.length_max),
+            "max_bytes" => nonzero(self.bytes_max),
+            "message_ttl_ms" => nonzero(self.message_ttl.0),
+            "idle_ttl_ms" => nonzero(self.idle_ttl.0),
+            "max_ready" => self.ready_max,
+            "max_ready_bytes" => self.ready_bytes_max,
+            "consumer_timeout_ms" => self.consumer_timeout.map(|timeout| timeout.0),
+            _ => return None,
+        };
+        Some(limit.unwrap_or(u64::MAX))
+    }
+}
+
+impl SettingsPatch {
+    /// The defaults of a queue that is declared over AMQP, where they differ from the native ones.
+    #[must_use]
+    pub fn amqp_defaults() -> Self {
+        Self {
+            deliveries_max: Some(0),
+            discard_dead_letters: Some(true),
+            dead_letter_history: Some(true),
+            overflow: Some(Overflow::DropHead),
+            priority_max: Some(0),
+            ..Self::default()
+        }
+    }
+}
+
+impl ExchangeSettings {
+    fn is_selected_by(&self, name: &str, policy: &Policy) -> bool {
+        matches!(policy.apply_to, ApplyTo::All | ApplyTo::Exchanges)
+            && !(self.by_queue_name && name == DEFAULT_EXCHANGE)
+    }
+
+    fn declared_names(&self) -> Vec<&'static str> {
+        self.names_differing_from(&Self::default())
+    }
+
+    fn taken_from(&self, policy: &Policy, current: &Self) -> ExchangeSettingsPatch {
+        let declared = self.declared_names();
+        let wins = |name: &&str| policy.id.kind == PolicyKind::Operator || !declared.contains(name);
+        current
+            .patched(&policy.exchange)
+            .patch_of(&policy.exchange.names().filter(wins).collect::<Vec<_>>())
+    }
+}
+
+impl Source {
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Default => "default",
+            Self::Declared => "declared",
+            Self::Policy => "policy",
+            Self::OperatorPolicy => "operator_policy",
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Applies a changed policy to the queues and exchanges that exist.
+//!
+//! Each entry does at most [`POLICY_WORK_PER_ENTRY`], and the broker requests further entries until the sweep has passed
+//! every name of the vhost. A declare or an update applies the current policies itself.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::{PolicyId, PolicyKind, PolicyTable, Subject};
+use crate::broker::Broker;
+use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
+use crate::limits::POLICY_WORK_PER_ENTRY;
+
+/// The work of looking at one name, and of replacing its settings, besides the matches.
+const VISIT_WORK: usize = 4;
+const REPLACE_WORK: usize = 16;
+
+/// The progress in one vhost. Persisted in snapshots.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Sweep {
+    /// The policies that this pass applies.
+    changed: BTreeSet<(PolicyKind, PolicyName)>,
+    /// The index of the entry that began this pass; zero before the first.
+    began: u64,
+    last_exchange: Option<ExchangeName>,
+    last_queue: Option<QueueName>,
+    /// The policies for the next pass. Restarting this one would never reach the last names while policies keep changing.
+    waiting: BTreeSet<(PolicyKind, PolicyName)>,
+    /// The changes of the entries up to this index are applied everywhere.
+    applied: u64,
+}
+
+impl Broker {
+    /// Whether the changes of policies up to this log index apply to all queues and exchanges of a vhost.
+    #[must_use]
+    pub fn has_applied_policies(&self, vhost: &VhostName, index: u64) -> bool {
+        self.index >= index
+            && self
+                .policies
+                .sweeps
+                .get(vhost)
+                .is_none_or(|sweep| sweep.applied >= index)
+    }
+
+    /// Runs after the commands of an entry. The vhost whose pass began first goes first.
+    pub(crate) fn sweep_policies(&mut self) {
+        let mut work = 0;
+        while work < POLICY_WORK_PER_ENTRY
+            && let Some((vhost, sweep)) = self
+                .policies
+                .sweeps
+                .iter_mut()
+                .min_by_key(|(_, sweep)| sweep.began)
+        {
+            let (vhost, mut sweep) = (vhost.clone(), std::mem::take(sweep));
+            if sweep.changed.is_empty() || self.continue_pass(&vhost, &mut sweep, &mut work) {
+                sweep = Sweep {
+                    changed: sweep.waiting,
+                    applied: sweep.began,
+                    began: self.index,
+                    ..Sweep::default()
+                };
+            }
+            if sweep.changed.is_empty() {
+                self.policies.sweeps.remove(&vhost);
+            } else {
+                self.policies.sweeps.insert(vhost, sweep);
+            }
+        }
+    }
+
+    /// Returns true at the end of the pass.
+    fn continue_pass(&mut self, vhost: &VhostName, sweep: &mut Sweep, work: &mut usize) -> bool {
+        while *work < POLICY_WORK_PER_ENTRY {
+            let exchange = self
+                .exchange_names_in(vhost, sweep.last_exchange.as_ref())
+                .next()
+                .cloned();
+            if let Some(name) = exchange {
+                let id = self.exchanges.names[&name];
+                let settings = &self.exchanges.held(id).head.settings;
+                if self
+                    .policies
+                    .affects(sweep, vhost.as_str(), name.as_str(), settings, work)
+                {
+                    self.configure_exchange(id, settings.declared().into_owned());
+                }
+                sweep.last_exchange = Some(name);
+                continue;
+            }
+            let Some(name) = self
+                .queue_names_in(vhost, sweep.last_queue.as_ref())
+                .next()
+                .cloned()
+            else {
+                return true;
+            };
+            let id = self.names[&name];
+            let settings = self.held(id).head.settings.clone();
+            if self
+                .policies
+                .affects(sweep, vhost.as_str(), name.as_str(), &*settings, work)
+            {
+                self.configure_queue(id, settings.declared().into_owned());
+                let queue = self.held(id);
+                // A new order or a lower limit touches every ready message.
+                *work += usize::try_from(queue.tallies.ready.count).unwrap_or(POLICY_WORK_PER_ENTRY);
+                // A queue that is due to be deleted stays so.
+                if queue.head.settings.idle_ttl != settings.idle_ttl
+                    && queue.head.expires_at.is_none_or(|at| at > self.now)
+                {
+                    self.note_use(id);
+                }
+            }
+            sweep.last_queue = Some(name);
+        }
+        false
+    }
+}
+
+impl PolicyTable {
+    pub(super) fn start_sweep(&mut self, id: &PolicyId) {
+        self.sweeps
+            .entry(id.vhost.clone())
+            .or_default()
+            .waiting
+            .insert((id.kind, id.name.clone()));
+    }
+
+    /// Whether a changed policy applied to a name, or may apply now. Adds the work of this check and of the update.
+    fn affects(
+        &self,
+        sweep: &Sweep,
+        vhost: &str,
+        name: &str,
+        settings: &impl Subject,
+        work: &mut usize,
+    ) -> bool {
+        *work += VISIT_WORK;
+        let is_affected = sweep.changed.iter().any(|(kind, changed)| {
+            let now = self.get(vhost, *kind, changed);
+            *work += now.map_or(1, |it| it.pattern.work());
+            settings.policy(*kind) == Some(changed) || now.is_some_and(|it| it.matches(name, settings))
+        });
+        if is_affected {
+            *work += REPLACE_WORK + self.in_vhost(vhost).map(|it| it.pattern.work()).sum::<usize>();
+        }
+        is_affected
+    }
+}

@@ -1,0 +1,98 @@
+//! The values of settings as text: written for rejections, and read for policies.
+
+use std::collections::BTreeMap;
+
+use crate::command::{DelayedRetry, DelayedReturns, Overflow};
+use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName, VhostName};
+
+/// A value that a policy gives a setting.
+#[derive(Clone, Debug)]
+pub struct Given<'a> {
+    /// The vhost of a queue or an exchange that it names.
+    pub vhost: &'a VhostName,
+    /// A single value. Empty = none.
+    pub text: String,
+    /// The parts of a value that has several.
+    pub fields: BTreeMap<String, Given<'a>>,
+}
+
+pub(crate) trait Value: Sized {
+    /// What [`parse`](Self::parse) takes.
+    const EXPECTED: &'static str;
+    /// Machine version 1 hashes these texts.
+    fn text(&self) -> String;
+    fn parse(given: &Given<'_>) -> Option<Self>;
+}
+
+/// A row is `types: what they take, to text, from a given value`.
+macro_rules! values {
+    ($($($type:ty),+: $expected:literal, $text:expr, $parse:expr;)*) => {$($(
+        impl Value for $type {
+            const EXPECTED: &'static str = $expected;
+
+            fn text(&self) -> String {
+                let text: fn(&Self) -> String = $text;
+                text(self)
+            }
+
+            fn parse(given: &Given<'_>) -> Option<Self> {
+                let parse: fn(&Given<'_>) -> Option<Self> = $parse;
+                parse(given)
+            }
+        }
+    )+)*};
+}
+
+values! {
+    u8, u32, u64: "a whole number within the setting's bounds", ToString::to_string, |given| given.text.parse().ok();
+    bool: "true or false", ToString::to_string, |given| given.text.parse().ok();
+    String: "a string", Clone::clone, |given| given.fields.is_empty().then(|| given.text.clone());
+    QueueName, ExchangeName: "a name", ToString::to_string, |given| Self::in_vhost(given.vhost, &given.text).ok();
+    UserName: "a name", ToString::to_string, |given| Self::new(&given.text).ok();
+    Millis: "a whole number of milliseconds", |span| span.0.to_string(), |given| u64::parse(given).map(Self);
+    SessionId: "a number", |id| id.0.to_string(), |given| u64::parse(given).map(Self);
+    Overflow: "reject or drop-head", |overflow| overflow.name().to_owned(),
+        |given| [Self::Reject, Self::DropHead].into_iter().find(|overflow| overflow.name() == given.text);
+    DelayedRetry: "an object with type (failed, returned or all), min_ms and max_ms",
+        |retry| format!("{} {} to {} ms", retry.of.name(), retry.min.0, retry.max.0),
+        |given| {
+            let [of, min, max] = ["type", "min_ms", "max_ms"].map(|name| given.fields.get(name));
+            let (_, of) = DelayedReturns::NAMED.into_iter().find(|(name, _)| of.is_some_and(|of| of.text == *name))?;
+            Some(Self { of, min: Millis::parse(min?)?, max: Millis::parse(max.or(min)?)? })
+        };
+}
+
+impl<T: Value> Value for Option<T> {
+    const EXPECTED: &'static str = T::EXPECTED;
+
+    fn text(&self) -> String {
+        self.as_ref().map_or_else(|| "none".to_owned(), T::text)
+    }
+
+    fn parse(given: &Given<'_>) -> Option<Self> {
+        if given.text.is_empty() && given.fields.is_empty() {
+            return Some(None);
+        }
+        T::parse(given).map(Some)
+    }
+}
+
+impl<T: Value> Value for BTreeMap<String, T> {
+    const EXPECTED: &'static str = "an object with a value for each name";
+
+    fn parse(given: &Given<'_>) -> Option<Self> {
+        let entries = given
+            .fields
+            .iter()
+            .map(|(name, value)| Some((name.clone(), T::parse(value)?)));
+        given.text.is_empty().then(|| entries.collect())?
+    }
+
+    fn text(&self) -> String {
+        let entries: Vec<_> = self
+            .iter()
+            .map(|(name, value)| format!("{name}={}", value.text()))
+            .collect();
+        entries.join(" ")
+    }
+}
