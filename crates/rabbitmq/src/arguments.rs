@@ -8,11 +8,11 @@ use std::ops::RangeInclusive;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
     DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
-    Overflow, SPAN_MAX, Settings, SettingsPatch, VhostName,
+    Overflow, QueueType, SPAN_MAX, Settings, SettingsPatch, VhostName,
 };
 
-use crate::exchanges;
 use crate::table::{as_integer, as_str, field, text, typed_text};
+use crate::{declared, exchanges};
 
 /// An argument of a queue or of a consumer.
 pub const CONSUMER_TIMEOUT: &str = "x-consumer-timeout";
@@ -23,11 +23,13 @@ pub const PROPERTY_PREFIX: &str = "x-hash-property-";
 /// The properties that an exchange can hash.
 pub const HASHED_PROPERTIES: [&str; 3] = ["correlation_id", "message_id", "timestamp"];
 pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
+pub(crate) const DEAD_LETTER_STRATEGY: &str = "x-dead-letter-strategy";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
 
 /// The arguments of a queue that are read, but neither kept nor compared on a redeclare.
-pub(crate) const NOT_COMPARED: [&str; 6] = [
+pub(crate) const NOT_COMPARED: [&str; 7] = [
+    DEAD_LETTER_STRATEGY,
     "x-queue-type",
     "x-queue-mode",
     "x-message-deduplication",
@@ -44,9 +46,9 @@ pub struct Invalid(pub String);
 pub type Result<T> = std::result::Result<T, Invalid>;
 
 /// Reads arguments, and keeps those that it has read.
-struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     table: &'a FieldTable,
-    read: BTreeMap<String, String>,
+    pub(crate) read: BTreeMap<String, String>,
 }
 
 /// The settings of a queue that is declared over AMQP. Where no argument says otherwise they are RabbitMQ's defaults.
@@ -65,46 +67,26 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
             .read
             .insert(CONSUMER_TIMEOUT.to_owned(), timeout.0.to_string());
     }
-    let dead_letter_exchange = arguments.string("x-dead-letter-exchange")?;
-    let dead_letter_routing_key = arguments.string("x-dead-letter-routing-key")?;
-    if dead_letter_routing_key.is_some() && dead_letter_exchange.is_none() {
+    if table.contains_key("x-dead-letter-routing-key") && !table.contains_key("x-dead-letter-exchange") {
         return Err(invalid(
             "x-dead-letter-routing-key",
             "it needs x-dead-letter-exchange",
         ));
     }
-    let overflows = [
-        ("drop-head", (Overflow::DropHead, false)),
-        ("reject-publish", (Overflow::Reject, false)),
-        ("reject-publish-dlx", (Overflow::Reject, true)),
-    ];
-    let (overflow, dead_letter_overflow) = arguments
-        .choice("x-overflow", &overflows)?
-        .unwrap_or(overflows[0].1);
-    // The limit counts redeliveries. A negative one is none, and so is one that is higher than the broker counts.
-    let redeliveries_max = arguments.integer::<i64>(DELIVERY_LIMIT, i64::MIN..=i64::MAX)?;
-    let redeliveries_max = redeliveries_max
-        .and_then(|max| u32::try_from(max).ok())
-        .filter(|max| *max < DELIVERIES_MAX);
+    let (given, defaults) = (arguments.shared_settings(vhost)?, SettingsPatch::amqp_defaults());
+    let keeps_dead_letters = given.dead_letter_exchange.is_some()
+        && given.overflow == Some(Overflow::Reject)
+        && field(table, DEAD_LETTER_STRATEGY).and_then(as_str) == Some("at-least-once");
     Ok(SettingsPatch {
-        deliveries_max: Some(redeliveries_max.map_or(0, |max| max + 1)),
-        dead_letter_exchange: Some(
-            dead_letter_exchange
-                .map(|name| exchanges::name(vhost, name))
-                .transpose()?,
-        ),
-        dead_letter_routing_key: Some(dead_letter_routing_key.map(str::to_owned)),
-        discard_dead_letters: Some(true),
-        dead_letter_history: Some(true),
-        ready_max: Some(arguments.integer("x-max-length", COUNTS)?),
-        ready_bytes_max: Some(arguments.integer("x-max-length-bytes", COUNTS)?),
-        overflow: Some(overflow),
-        dead_letter_overflow: dead_letter_overflow.then_some(true),
-        two_priorities: is_quorum.filter(|is_quorum| *is_quorum),
+        deliveries_max: given.deliveries_max.or(defaults.deliveries_max),
+        overflow: given.overflow.or(defaults.overflow),
+        dead_letter_overflow: given.dead_letter_overflow.filter(|is_set| *is_set),
+        discard_dead_letters: Some(!keeps_dead_letters),
+        dead_letter_history: defaults.dead_letter_history,
+        declared_arguments: declared::stored(table),
+        two_priorities: is_quorum,
         dedup_header: deduplicates.then(|| Some(DEDUPLICATION_HEADER.to_owned())),
         delayed_retry: delayed_retry.map(Some),
-        message_ttl: arguments.span("x-message-ttl")?.map(ttl),
-        idle_ttl: arguments.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
         priority_max: Some(match arguments.integer("x-max-priority", 0..=255) {
             // RabbitMQ does not read it when a quorum queue is redeclared.
             Err(_) if is_quorum == Some(true) => {
@@ -113,34 +95,21 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
             }
             max => max?.unwrap_or(0),
         }),
-        single_active_consumer: arguments.boolean("x-single-active-consumer")?,
-        backoff_initial: arguments.span("x-retry-backoff")?,
-        backoff_max: arguments.span("x-retry-backoff-max")?,
-        dedup_window: arguments.span("x-dedup-window")?,
-        group_concurrency: arguments.integer("x-group-concurrency", 1..=u32::MAX.into())?,
         arguments: Some(arguments.read),
-        ..SettingsPatch::default()
+        ..given
     })
 }
 
-/// The inverse of [`queue_settings`] for the arguments that are [not kept](NOT_COMPARED).
-pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, serde_json::Value)> {
-    let mut arguments = Vec::new();
-    // RabbitMQ refuses a delivery limit for a classic queue.
-    if settings.two_priorities || settings.arguments.contains_key(DELIVERY_LIMIT) {
-        arguments.push(("x-queue-type", "quorum".into()));
+/// The default queue type of a vhost.
+pub fn default_queue_type(text: &str) -> Result<Option<QueueType>> {
+    match text {
+        "" | "undefined" => Ok(None),
+        "classic" => Ok(Some(QueueType::Classic)),
+        "quorum" => Ok(Some(QueueType::Quorum)),
+        _ => Err(Invalid(format!(
+            "default_queue_type must be classic or quorum, not {text}"
+        ))),
     }
-    if settings.dedup_header.is_some() {
-        arguments.push(("x-message-deduplication", true.into()));
-    }
-    if let Some(DelayedRetry { of, min, max }) = settings.delayed_retry {
-        arguments.extend([
-            ("x-delayed-retry-type", of.name().into()),
-            ("x-delayed-retry-min", min.0.into()),
-            ("x-delayed-retry-max", max.0.into()),
-        ]);
-    }
-    arguments
 }
 
 /// A TTL of 0 lets a message go to a consumer that is waiting, and no later. To the broker 0 is no TTL.
@@ -201,6 +170,7 @@ pub fn exchange_settings(
         auto_delete: Some(flags.auto_delete),
         internal: Some(flags.internal),
         hash_header: hash_header.map(Some),
+        declared_arguments: declared::stored(table),
         ..ExchangeSettingsPatch::default()
     })
 }
@@ -260,15 +230,54 @@ pub fn keep_consumer_timeout(redeclare: &mut SettingsPatch, existing: &Settings)
 }
 
 impl<'a> Reader<'a> {
-    fn new(table: &'a FieldTable) -> Self {
+    pub(crate) fn new(table: &'a FieldTable) -> Self {
         Self {
             table,
             read: BTreeMap::new(),
         }
     }
 
+    /// The settings that a declare and a policy give alike. What is absent stays unset.
+    pub(crate) fn shared_settings(&mut self, vhost: &VhostName) -> Result<SettingsPatch> {
+        let overflows = [
+            ("drop-head", (Overflow::DropHead, false)),
+            ("reject-publish", (Overflow::Reject, false)),
+            ("reject-publish-dlx", (Overflow::Reject, true)),
+        ];
+        let exchange = self.string("x-dead-letter-exchange")?;
+        let (overflow, dead_letter_overflow) = self.choice("x-overflow", &overflows)?.unzip();
+        // The limit counts redeliveries. A negative one is none, and so is one that is higher than the broker counts.
+        let deliveries = |limit: i64| {
+            u32::try_from(limit)
+                .ok()
+                .filter(|max| *max < DELIVERIES_MAX)
+                .map_or(0, |max| max + 1)
+        };
+        Ok(SettingsPatch {
+            dead_letter_exchange: exchange
+                .map(|name| exchanges::name(vhost, name).map(Some))
+                .transpose()?,
+            dead_letter_routing_key: self
+                .string("x-dead-letter-routing-key")?
+                .map(|key| Some(key.to_owned())),
+            overflow,
+            dead_letter_overflow,
+            deliveries_max: self.integer(DELIVERY_LIMIT, i64::MIN..=i64::MAX)?.map(deliveries),
+            ready_max: self.integer("x-max-length", COUNTS)?.map(Some),
+            ready_bytes_max: self.integer("x-max-length-bytes", COUNTS)?.map(Some),
+            message_ttl: self.span("x-message-ttl")?.map(ttl),
+            idle_ttl: self.integer("x-expires", 1..=*SPANS.end())?.map(Millis),
+            single_active_consumer: self.boolean("x-single-active-consumer")?,
+            backoff_initial: self.span("x-retry-backoff")?,
+            backoff_max: self.span("x-retry-backoff-max")?,
+            dedup_window: self.span("x-dedup-window")?,
+            group_concurrency: self.integer("x-group-concurrency", 1..=u32::MAX.into())?,
+            ..SettingsPatch::default()
+        })
+    }
+
     /// As in RabbitMQ, a type without a minimum delays nothing, and the maximum defaults to the minimum.
-    fn delayed_retry(&mut self) -> Result<Option<DelayedRetry>> {
+    pub(crate) fn delayed_retry(&mut self) -> Result<Option<DelayedRetry>> {
         let types = DelayedReturns::NAMED.map(|(name, of)| (name, Some(of)));
         let of = self.choice(
             "x-delayed-retry-type",
@@ -311,7 +320,11 @@ impl<'a> Reader<'a> {
         Ok(Some(parsed))
     }
 
-    fn integer<T: TryFrom<i64>>(&mut self, name: &str, range: RangeInclusive<i64>) -> Result<Option<T>> {
+    pub(crate) fn integer<T: TryFrom<i64>>(
+        &mut self,
+        name: &str,
+        range: RangeInclusive<i64>,
+    ) -> Result<Option<T>> {
         let expected = format!("an integer from {} to {}", range.start(), range.end());
         self.get(name, &expected, |value| {
             // Values from environment variables are strings.
@@ -323,11 +336,11 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn span(&mut self, name: &str) -> Result<Option<Millis>> {
+    pub(crate) fn span(&mut self, name: &str) -> Result<Option<Millis>> {
         Ok(self.integer(name, SPANS)?.map(Millis))
     }
 
-    fn string(&mut self, name: &str) -> Result<Option<&'a str>> {
+    pub(crate) fn string(&mut self, name: &str) -> Result<Option<&'a str>> {
         self.get(name, "a string", as_str)
     }
 
@@ -335,7 +348,7 @@ impl<'a> Reader<'a> {
         self.get(name, "a boolean", AMQPValue::as_bool)
     }
 
-    fn choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
+    pub(crate) fn choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
         let expected = choices
             .iter()
             .map(|(word, _)| *word)
@@ -357,7 +370,8 @@ fn invalid(name: &str, problem: &str) -> Invalid {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::definitions::format::field_table;
+    use crate::declared::implied;
+    use crate::table::field_table;
 
     fn table(json: &str) -> FieldTable {
         field_table(&serde_json::from_str(json).unwrap())
@@ -397,7 +411,11 @@ pub(crate) mod tests {
     fn only_a_quorum_queue_accepts_an_invalid_priority() {
         assert!(declared(r#"{"x-max-priority": 256}"#).is_err());
         let quorum = declared(r#"{"x-max-priority": 256, "x-queue-type": "quorum"}"#).unwrap();
-        assert_eq!(quorum, declared(r#"{"x-queue-type": "quorum"}"#).unwrap());
+        assert!(
+            quorum
+                .pairs()
+                .eq(declared(r#"{"x-queue-type": "quorum"}"#).unwrap().pairs())
+        );
     }
 
     #[test]
@@ -411,7 +429,7 @@ pub(crate) mod tests {
             .map(|(name, value)| (name.to_owned(), value));
         assert_eq!(field_table(&implied.collect()), table(json));
         assert_eq!(
-            super::implied(
+            crate::declared::implied(
                 &declared(r#"{"x-queue-type": "classic", "x-message-deduplication": false}"#).unwrap()
             ),
             []

@@ -6,7 +6,11 @@
 //! | module | content |
 //! | --- | --- |
 //! | [`arguments`] | `x-` arguments as settings |
+//! | [`declared`] | the arguments that a queue, an exchange or a binding was declared with |
+//! | [`policy`] | the definitions of policies as settings |
+//! | [`limits`] | the limits of vhosts and users as quotas |
 //! | [`exchanges`] | the default exchange and the other `amq.` exchanges |
+//! | [`message`] | the AMQP properties of messages |
 //! | [`requeue`] | what a requeue costs a message |
 //! | [`table`] | reading and building field tables |
 //! | [`definitions`] | import and export of RabbitMQ's definitions JSON |
@@ -16,7 +20,11 @@
 #![recursion_limit = "256"]
 
 pub mod arguments;
+pub mod declared;
 pub mod definitions;
 pub mod exchanges;
+pub mod limits;
+pub mod message;
+pub mod policy;
 pub mod requeue;
 pub mod table;

@@ -25,7 +25,9 @@ impl Requeue {
     #[must_use]
     pub fn verdict(self, settings: &Settings) -> Verdict {
         let has_failed = matches!(self, Self::Reject | Self::Close);
-        let is_limited = settings.deliveries_max != 0 && settings.arguments.contains_key(DELIVERY_LIMIT);
+        let is_limited = settings.deliveries_max != 0
+            && (settings.arguments.contains_key(DELIVERY_LIMIT)
+                || settings.overridden_by("max_deliveries").is_some());
         let delay = match settings.delayed_retry {
             // The state machine computes the delay, from the number of failures.
             Some(retry) if has_failed && retry.of != DelayedReturns::Returned => None,

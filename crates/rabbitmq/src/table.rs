@@ -2,6 +2,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable, MAX_SHORT_STRING_LENGTH, ShortString};
 use quorate_node::types::LABEL_BYTES_MAX;
+use serde_json::{Map, Value};
 use xxhash_rust::xxh3::xxh3_128;
 
 /// A short string of as much of a text as fits.
@@ -102,4 +103,54 @@ pub fn typed_text(value: &AMQPValue) -> Option<String> {
         _ => "number",
     };
     Some(format!("{} ({kind})", text(value)))
+}
+
+/// The table that an AMQP client would send.
+#[must_use]
+pub fn field_table(arguments: &Map<String, Value>) -> FieldTable {
+    table(
+        arguments
+            .iter()
+            .map(|(name, value)| (name.as_str(), field_value(value))),
+    )
+}
+
+fn field_value(value: &Value) -> AMQPValue {
+    match value {
+        Value::Null => AMQPValue::Void,
+        Value::Bool(flag) => AMQPValue::Boolean(*flag),
+        Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
+            (Some(whole), _) => AMQPValue::LongLongInt(whole),
+            // Some tools write 5 as 5.0.
+            (None, real) if (real as i64) as f64 == real => AMQPValue::LongLongInt(real as i64),
+            (None, real) => AMQPValue::Double(real),
+        },
+        Value::String(text) => string(text),
+        Value::Array(values) => {
+            AMQPValue::FieldArray(values.iter().map(field_value).collect::<Vec<_>>().into())
+        }
+        Value::Object(fields) => AMQPValue::FieldTable(field_table(fields)),
+    }
+}
+
+/// A table as the management API shows it.
+#[must_use]
+pub fn json_object(table: &FieldTable) -> Map<String, Value> {
+    table
+        .into_iter()
+        .map(|(name, value)| (name.to_string(), json_value(value)))
+        .collect()
+}
+
+fn json_value(value: &AMQPValue) -> Value {
+    match value {
+        AMQPValue::Void => Value::Null,
+        AMQPValue::Boolean(flag) => (*flag).into(),
+        AMQPValue::Float(number) => (*number).into(),
+        AMQPValue::Double(number) => (*number).into(),
+        AMQPValue::Timestamp(seconds) => (*seconds).into(),
+        AMQPValue::FieldArray(values) => values.as_slice().iter().map(json_value).collect(),
+        AMQPValue::FieldTable(table) => json_object(table).into(),
+        other => as_integer(other).map_or_else(|| text(other).into(), Value::from),
+    }
 }

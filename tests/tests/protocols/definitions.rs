@@ -24,7 +24,13 @@ fn supported() -> Value {
             { "source": "events", "vhost": "shop", "destination": "jobs", "destination_type": "queue", "arguments": { "x-match": "any", "size": 5, "kind": "5" } },
             { "source": "amq.topic", "vhost": "shop", "destination": "events", "destination_type": "exchange", "routing_key": "#" },
         ],
-        "global_parameters": [{ "name": "cluster_name", "value": "rabbit" }],
+        "topic_permissions": [{ "user": "ann", "vhost": "shop", "exchange": "amq.topic", "write": "^a", "read": "^{username}" }],
+        "policies": [{ "name": "retry", "vhost": "shop", "pattern": "^(?!amq)", "definition": { "max-length": 9, "backoff_initial_ms": 5 } }],
+        "parameters": [
+            { "name": "cap", "vhost": "shop", "component": "operator_policy", "value": [["pattern", ""], ["definition", [["max-length", 4]]]] },
+            { "name": "limits", "vhost": "shop", "component": "vhost-limits", "value": { "max-queues": 7 } },
+        ],
+        "global_parameters": [{ "name": "cluster_name", "value": "rabbit" }, { "name": "team", "value": { "a": 1 } }],
     })
 }
 
@@ -55,16 +61,17 @@ async fn an_import_is_idempotent_and_its_export_gives_the_same_cluster() -> Resu
     let empty = export(&first).await?;
     assert_eq!(
         total(&import(&first, "?dry_run=true", &supported()).await?, "created"),
-        8
+        13
     );
     assert_eq!(export(&first).await?, empty);
+    let notes = json!(["permissions and topic permissions take effect with `quorate auth enable`"]);
     let report = import(&first, "", &supported()).await?;
-    assert_eq!((total(&report, "created"), &report["notes"]), (8, &json!([])));
-    assert_eq!(total(&import(&first, "", &supported()).await?, "unchanged"), 8);
+    assert_eq!((total(&report, "created"), &report["notes"]), (13, &notes));
+    assert_eq!(total(&import(&first, "", &supported()).await?, "unchanged"), 13);
 
     let exported = export(&first).await?;
-    assert_eq!(total(&import(&first, "", &exported).await?, "unchanged"), 10);
-    assert_eq!(import(&second, "", &exported).await?["notes"], json!([]));
+    assert_eq!(total(&import(&first, "", &exported).await?, "unchanged"), 15);
+    assert_eq!(import(&second, "", &exported).await?["notes"], notes);
     assert_eq!(export(&second).await?, exported);
 
     // The passwords, the arguments and the typed header match have come along.
@@ -109,8 +116,8 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
         .send()
         .await?;
     let file = json!({
-        "users": [{ "name": "old", "password_hash": "AAAA", "hashing_algorithm": "rabbit_password_hashing_md5", "tags": ["impersonator"] }],
-        "permissions": [{ "user": "old", "vhost": "/", "configure": "(", "write": "", "read": "" }],
+        "users": [{ "name": "old", "password_hash": "AAAA", "hashing_algorithm": "rabbit_password_hashing_md5", "tags": [] }, { "name": "eve" }],
+        "permissions": [{ "user": "old", "vhost": "/", "configure": "(", "write": "", "read": "" }, { "user": "eve", "configure": ".*", "write": ".*", "read": ".*" }],
         "exchanges": [{ "name": "shards", "type": "x-recent-history" }],
         "queues": [
             { "name": "log", "arguments": { "x-queue-type": "stream" } },
@@ -119,20 +126,20 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
             { "name": "lost", "vhost": "nowhere" },
         ],
         "bindings": [{ "source": "amq.direct", "destination": "log", "destination_type": "queue" }],
-        "policies": [{ "name": "ttl", "vhost": "/", "pattern": ".*", "definition": { "message-ttl": 5 } }],
+        "policies": [{ "name": "ttl", "vhost": "/", "pattern": ".*", "definition": { "federation-upstream-set": "all" } }],
         "parameters": [{ "name": "up", "component": "federation-upstream", "value": { "uri": "amqp://u:secret@h" } }],
-        "topic_permissions": [{ "user": "old", "vhost": "/" }],
+        "topic_permissions": [{ "user": "eve", "exchange": "amq.topic", "write": "(" }],
     });
     let (planned, done) = (
         import(&nodes, "?dry_run=true", &file).await?,
         import(&nodes, "", &file).await?,
     );
     assert_eq!(planned["notes"], done["notes"]);
-    assert_eq!((total(&done, "created"), total(&done, "skipped")), (2, 6));
+    assert_eq!((total(&done, "created"), total(&done, "skipped")), (2, 12));
     let notes = done["notes"].to_string();
     for part in [
         "md5",
-        "impersonator",
+        "user 'eve': skipped",
         "regular expression",
         "x-recent-history",
         "x-queue-type",
@@ -140,7 +147,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
         "leader-locator",
         "vhost 'nowhere' does not",
         "queue 'log' does not",
-        "message-ttl",
+        "'federation-upstream-set' cannot be honoured",
         "federation-upstream",
         "topic permissions",
     ] {

@@ -3,25 +3,21 @@
 use futures_util::future::BoxFuture;
 use quorate_node::access::exported_password_hash;
 use quorate_node::types::{
-    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, HeaderMatch, QueueName, Role,
-    Settings, User, UserName, VhostName,
+    Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, Policy, PolicyKind, QueueName,
+    QueueType, Quota, QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
-use serde_json::Value;
+use serde_json::json;
 
-use super::format::{self, Arguments, DestinationType, File, Tags, field_table};
+use super::format::{self, Arguments, DestinationType, File, OPERATOR_POLICY, Tags};
 use super::topology::Topology;
-use crate::arguments::{PROPERTY_PREFIX, implied, queue_settings};
+use crate::arguments::queue_settings;
 use crate::exchanges::{self, shown};
+use crate::table::field_table;
+use crate::{declared, limits, policy};
 
 /// RabbitMQ reads this field to choose the default password hash.
 const FORMAT_VERSION: &str = "4.2.0";
-/// The queue arguments whose values are strings. The others are numbers or booleans.
-const TEXT_ARGUMENTS: [&str; 3] = [
-    "x-dead-letter-exchange",
-    "x-dead-letter-routing-key",
-    "x-overflow",
-];
 
 /// A definitions file.
 #[derive(Debug)]
@@ -36,7 +32,7 @@ pub struct Exported {
 ///
 /// # Errors
 ///
-/// If the caller is not an administrator, or this node does not lead.
+/// If the caller is not an administrator.
 #[inline(never)]
 pub fn export(broker: &Broker) -> BoxFuture<'_, Result<Exported, BrokerError>> {
     Box::pin(read(broker))
@@ -61,23 +57,27 @@ fn write(mut topology: Topology) -> Exported {
         .exchanges
         .iter()
         .filter(|(name, _)| !exchanges::is_standard(name));
-    let file = File {
-        vhosts: topology
-            .vhosts
-            .iter()
-            .map(|name| format::Vhost {
-                name: name.to_string(),
-            })
-            .collect(),
-        users: topology.users.iter().map(user).collect(),
+    let mut file = File {
+        vhosts: topology.vhosts.iter().map(vhost).collect(),
+        users: topology.users.iter().map(|it| user(it, &topology)).collect(),
+        topic_permissions: topology.users.iter().flat_map(topic_permissions).collect(),
+        parameters: topology.quotas.iter().filter_map(vhost_limits).collect(),
+        global_parameters: topology.parameters.iter().map(global_parameter).collect(),
         permissions: topology.users.iter().flat_map(permissions).collect(),
         exchanges: own_exchanges
-            .map(|(name, (kind, settings))| exchange(name, *kind, settings, &mut notes))
+            .map(|(name, (kind, settings))| exchange(name, *kind, &settings.declared(), &mut notes))
             .collect(),
         queues: topology
             .queues
             .iter()
-            .map(|(name, settings)| queue(name, settings, &mut notes))
+            .map(|(name, settings)| {
+                queue(
+                    name,
+                    &settings.declared(),
+                    topology.vhosts.get(name.vhost()),
+                    &mut notes,
+                )
+            })
             .collect(),
         bindings: topology
             .bindings
@@ -85,10 +85,15 @@ fn write(mut topology: Topology) -> Exported {
             .filter(is_exported)
             .map(|it| binding(it, kind_of(it)))
             .collect(),
-        others: [("rabbit_version".to_owned(), FORMAT_VERSION.into())]
+        others: ["rabbit_version", "rabbitmq_version"]
             .into_iter()
+            .map(|key| (key.to_owned(), FORMAT_VERSION.into()))
             .collect(),
+        ..File::default()
     };
+    for policy in topology.policies.values() {
+        add_policy(&mut file, policy, &mut notes);
+    }
     super::truncate(&mut notes);
     Exported {
         json: serde_json::to_string_pretty(&file).expect("all keys are strings"),
@@ -96,18 +101,108 @@ fn write(mut topology: Topology) -> Exported {
     }
 }
 
-fn user((name, user): (&UserName, &User)) -> format::User {
-    let (algorithm, hash) = user.password_hash.as_ref().map(exported_password_hash).unzip();
-    let tag = match user.role {
-        Role::Admin => Some("administrator"),
-        Role::Monitor => Some("monitoring"),
-        Role::User => None,
+fn vhost((name, info): (&VhostName, &VhostInfo)) -> format::Vhost {
+    let mut metadata = vec![
+        ("description", json!(info.description)),
+        ("tags", json!(info.tags)),
+    ];
+    metadata.extend(
+        info.default_queue_type
+            .map(|it| ("default_queue_type", json!(it.name()))),
+    );
+    metadata.extend(
+        info.is_protected
+            .then_some(("protected_from_deletion", json!(true))),
+    );
+    let metadata: Arguments = metadata
+        .into_iter()
+        .map(|(key, value)| (key.to_owned(), value))
+        .collect();
+    format::Vhost {
+        name: name.to_string(),
+        others: metadata.clone(),
+        metadata,
+    }
+}
+
+fn vhost_limits((owner, quota): (&QuotaOwner, &Quota)) -> Option<format::Parameter> {
+    let QuotaOwner::Vhost(vhost) = owner else {
+        return None;
     };
+    Some(format::Parameter {
+        name: limits::PARAMETER.to_owned(),
+        vhost: Some(vhost.to_string()),
+        component: limits::COMPONENT.to_owned(),
+        value: Some(limits::json(owner, *quota))
+            .filter(|limits| !limits.is_empty())?
+            .into(),
+    })
+}
+
+fn global_parameter((name, json): (&String, &String)) -> format::Parameter {
+    format::Parameter {
+        name: name.clone(),
+        value: json.parse().unwrap_or_default(),
+        ..format::Parameter::default()
+    }
+}
+
+/// RabbitMQ refuses a file with a key that it does not know, so those keys go into a list of their own.
+fn add_policy(file: &mut File, policy: &Policy, notes: &mut Vec<String>) {
+    let (portable, own): (Arguments, Arguments) = policy::definition(policy)
+        .into_iter()
+        .partition(|(key, value)| policy::is_portable(key, value));
+    let item = format::Policy {
+        name: policy.id.name.to_string(),
+        vhost: Some(policy.id.vhost.to_string()),
+        pattern: Some(policy.pattern.clone()),
+        apply_to: policy.apply_to.name().to_owned(),
+        priority: policy.priority,
+        definition: portable,
+        operator: policy.id.kind == PolicyKind::Operator,
+    };
+    if !own.is_empty() {
+        notes.push(format!("{}: only Quorate imports {}", policy.id, json!(own)));
+        file.quorate_policies.push(format::Policy {
+            definition: own,
+            ..item.clone()
+        });
+    }
+    match item.operator {
+        _ if item.definition.is_empty() => {}
+        false => file.policies.push(item),
+        true => file.parameters.push(format::Parameter {
+            value: json!({ "pattern": item.pattern, "apply-to": item.apply_to, "priority": item.priority, "definition": item.definition }),
+            name: item.name,
+            vhost: item.vhost,
+            component: OPERATOR_POLICY.to_owned(),
+        }),
+    }
+}
+
+fn topic_permissions<'a>(
+    (name, user): (&'a UserName, &'a User),
+) -> impl Iterator<Item = format::TopicPermission> + 'a {
+    user.topic_permissions
+        .iter()
+        .map(move |(exchange, granted)| format::TopicPermission {
+            user: name.to_string(),
+            vhost: Some(exchange.vhost().to_owned()),
+            exchange: shown(exchange.as_str()).to_owned(),
+            write: granted.write.clone(),
+            read: granted.read.clone(),
+        })
+}
+
+fn user((name, user): (&UserName, &User), topology: &Topology) -> format::User {
+    let owner = QuotaOwner::User(name.clone());
+    let (algorithm, hash) = user.password_hash.as_ref().map(exported_password_hash).unzip();
     format::User {
         name: name.to_string(),
         password_hash: Some(hash.unwrap_or_default()),
         hashing_algorithm: algorithm.map(str::to_owned),
-        tags: Tags::List(tag.into_iter().map(str::to_owned).collect()),
+        tags: Tags::List(user.all_tags()),
+        limits: limits::json(&owner, topology.quotas.get(&owner).copied().unwrap_or_default()),
         ..format::User::default()
     }
 }
@@ -137,17 +232,6 @@ fn exchange(
             settings.dedup_window.0
         ));
     }
-    let alternate = settings
-        .alternate
-        .iter()
-        .map(|name| ("alternate-exchange".to_owned(), shown(name.as_str()).into()));
-    let hashed = settings
-        .hash_header
-        .iter()
-        .map(|header| match header.strip_prefix(PROPERTY_PREFIX) {
-            Some(property) => ("hash-property".to_owned(), property.into()),
-            None => ("hash-header".to_owned(), header.as_str().into()),
-        });
     format::Exchange {
         name: name.to_string(),
         vhost: Some(name.vhost().to_owned()),
@@ -155,25 +239,25 @@ fn exchange(
         durable: !settings.transient,
         auto_delete: settings.auto_delete,
         internal: settings.internal,
-        arguments: alternate.chain(hashed).collect(),
+        arguments: declared::exchange_arguments(settings),
     }
 }
 
 /// The arguments are those that the queue was declared with, so that its clients can declare it again after an import.
-fn queue(name: &QueueName, settings: &Settings, notes: &mut Vec<String>) -> format::Queue {
-    let typed = |(name, text): (&String, &String)| {
-        let parsed = text
-            .parse()
-            .ok()
-            .filter(|_| !TEXT_ARGUMENTS.contains(&name.as_str()));
-        (name.clone(), parsed.unwrap_or_else(|| text.as_str().into()))
-    };
-    let mut arguments: Arguments = settings.arguments.iter().map(typed).collect();
-    arguments.extend(
-        implied(settings)
-            .into_iter()
-            .map(|(name, value)| (name.to_owned(), value)),
-    );
+fn queue(
+    name: &QueueName,
+    settings: &Settings,
+    vhost: Option<&VhostInfo>,
+    notes: &mut Vec<String>,
+) -> format::Queue {
+    let mut arguments = declared::queue_arguments(settings);
+    // RabbitMQ refuses a number that was declared as a string, and would give the queue its vhost's default type.
+    arguments.extend(declared::understood_arguments(settings));
+    if vhost.is_some_and(|info| info.default_queue_type == Some(QueueType::Quorum)) && !settings.is_quorum() {
+        arguments
+            .entry("x-queue-type")
+            .or_insert(QueueType::Classic.name().into());
+    }
     let native = Settings {
         transient: settings.transient,
         auto_delete: settings.auto_delete,
@@ -215,38 +299,6 @@ fn binding(binding: &Binding, kind: Option<ExchangeKind>) -> format::Binding {
         destination,
         destination_type,
         routing_key: binding.routing_key.clone(),
-        arguments: binding
-            .headers
-            .as_ref()
-            .map(|headers| header_arguments(headers, kind))
-            .unwrap_or_default(),
+        arguments: declared::binding_arguments(binding, kind.unwrap_or(ExchangeKind::Direct)),
     }
-}
-
-/// The inverse of [`header_match`](crate::arguments::header_match).
-fn header_arguments(HeaderMatch { any, headers }: &HeaderMatch, kind: Option<ExchangeKind>) -> Arguments {
-    let typed = |text: &String| {
-        let literal = text
-            .strip_suffix(" (number)")
-            .or_else(|| text.strip_suffix(" (boolean)"));
-        literal
-            .and_then(|literal| literal.parse().ok())
-            .unwrap_or_else(|| Value::from(text.as_str()))
-    };
-    let mut arguments: Arguments = headers
-        .iter()
-        .map(|(name, value)| (name.clone(), value.as_ref().map_or(Value::Null, typed)))
-        .collect();
-    if kind == Some(ExchangeKind::Headers) || arguments.is_empty() {
-        let with_x = if headers.keys().any(|name| name.starts_with("x-")) {
-            "-with-x"
-        } else {
-            ""
-        };
-        arguments.insert(
-            "x-match".to_owned(),
-            format!("{}{with_x}", if *any { "any" } else { "all" }).into(),
-        );
-    }
-    arguments
 }

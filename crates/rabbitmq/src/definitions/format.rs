@@ -1,15 +1,18 @@
 //! The JSON of `rabbitmqctl export_definitions` and of the management UI.
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use std::collections::BTreeMap;
+
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::table::{string, table};
+pub(super) use crate::declared::Arguments;
 
 /// The largest file, in bytes.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
-pub(super) type Arguments = Map<String, Value>;
+/// The component of the runtime parameters that are operator policies.
+pub(super) const OPERATOR_POLICY: &str = "operator_policy";
 
 /// An export of a single vhost has no `vhosts`, and its items have no `vhost`.
 #[derive(Default, Deserialize, Serialize)]
@@ -21,7 +24,15 @@ pub(super) struct File {
     pub(super) exchanges: Vec<Exchange>,
     pub(super) queues: Vec<Queue>,
     pub(super) bindings: Vec<Binding>,
-    /// Versions, policies, parameters and topic permissions.
+    pub(super) topic_permissions: Vec<TopicPermission>,
+    /// After [`parse`](Self::parse), also the operator policies, and each with all its keys.
+    pub(super) policies: Vec<Policy>,
+    /// The keys of policies that RabbitMQ would refuse. It ignores this list.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) quorate_policies: Vec<Policy>,
+    pub(super) parameters: Vec<Parameter>,
+    pub(super) global_parameters: Vec<Parameter>,
+    /// Versions, and what a later RabbitMQ may add.
     #[serde(flatten)]
     pub(super) others: Map<String, Value>,
 }
@@ -29,6 +40,48 @@ pub(super) struct File {
 #[derive(Deserialize, Serialize)]
 pub(super) struct Vhost {
     pub(super) name: String,
+    /// Has the same fields that other versions write beside the name.
+    #[serde(default, deserialize_with = "arguments")]
+    pub(super) metadata: Arguments,
+    #[serde(flatten)]
+    pub(super) others: Arguments,
+}
+
+/// A field that is missing makes the import skip the item, not the file.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Policy {
+    pub(super) name: String,
+    pub(super) vhost: Option<String>,
+    pub(super) pattern: Option<String>,
+    #[serde(rename = "apply-to")]
+    pub(super) apply_to: String,
+    pub(super) priority: i64,
+    #[serde(deserialize_with = "arguments")]
+    pub(super) definition: Arguments,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) operator: bool,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Parameter {
+    pub(super) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) vhost: Option<String>,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) component: String,
+    pub(super) value: Value,
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct TopicPermission {
+    pub(super) user: String,
+    pub(super) vhost: Option<String>,
+    pub(super) exchange: String,
+    pub(super) write: String,
+    pub(super) read: String,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -41,8 +94,8 @@ pub(super) struct User {
     pub(super) hashing_algorithm: Option<String>,
     #[serde(default)]
     pub(super) tags: Tags,
-    #[serde(default, skip_serializing)]
-    pub(super) limits: Value,
+    #[serde(default, deserialize_with = "arguments")]
+    pub(super) limits: Arguments,
 }
 
 /// RabbitMQ before 3.9 writes one string with commas.
@@ -121,27 +174,52 @@ impl File {
             ));
         }
         let mut file: Self = serde_json::from_str(json).map_err(|error| error.to_string())?;
-        let items = [
-            file.vhosts.len(),
-            file.users.len(),
-            file.permissions.len(),
-            file.exchanges.len(),
-            file.queues.len(),
-            file.bindings.len(),
-        ];
-        if items == [0; 6]
-            && !["rabbit_version", "policies"]
-                .iter()
-                .any(|key| file.others.contains_key(*key))
-        {
+        let keys: BTreeMap<String, IgnoredAny> =
+            serde_json::from_str(json).map_err(|error| error.to_string())?;
+        if keys.len() == file.others.len() && !keys.contains_key("rabbit_version") {
             return Err(
-                "the file has no vhosts, users, permissions, exchanges, queues or bindings".to_owned(),
+                "the file has no vhosts, users, permissions, policies, exchanges, queues or bindings"
+                    .to_owned(),
             );
         }
         // RabbitMQ exports its own log and trace exchanges, which no user has declared.
         file.exchanges
             .retain(|exchange| !exchange.name.starts_with("amq.rabbitmq."));
+        file.gather_policies()?;
         Ok(file)
+    }
+
+    fn gather_policies(&mut self) -> Result<(), String> {
+        for Parameter {
+            name, vhost, value, ..
+        } in self
+            .parameters
+            .extract_if(.., |it| it.component == OPERATOR_POLICY)
+        {
+            let policy = arguments(value)
+                .and_then(Policy::deserialize)
+                .map_err(|error| format!("operator policy '{name}': {error}"))?;
+            self.policies.push(Policy {
+                name,
+                vhost,
+                operator: true,
+                ..policy
+            });
+        }
+        let id = |policy: &Policy| (policy.vhost.clone(), policy.operator, policy.name.clone());
+        let mut own: BTreeMap<_, _> = self
+            .quorate_policies
+            .drain(..)
+            .map(|policy| (id(&policy), policy))
+            .collect();
+        for policy in &mut self.policies {
+            let more = own.remove(&id(policy));
+            policy
+                .definition
+                .extend(more.into_iter().flat_map(|more| more.definition));
+        }
+        self.policies.extend(own.into_values());
+        Ok(())
     }
 }
 
@@ -152,58 +230,28 @@ impl Default for Tags {
 }
 
 impl Tags {
-    pub(super) fn names(&self) -> Vec<&str> {
+    pub(super) fn names(&self) -> Vec<String> {
         match self {
-            Self::List(tags) => tags.iter().map(String::as_str).collect(),
+            Self::List(tags) => tags.clone(),
             Self::Joined(tags) => tags
                 .split(',')
                 .map(str::trim)
                 .filter(|tag| !tag.is_empty())
+                .map(str::to_owned)
                 .collect(),
         }
     }
 }
 
-/// The table that an AMQP client would send.
-pub(crate) fn field_table(arguments: &Arguments) -> FieldTable {
-    table(
-        arguments
-            .iter()
-            .map(|(name, value)| (name.as_str(), field_value(value))),
-    )
-}
-
-fn field_value(value: &Value) -> AMQPValue {
-    match value {
-        Value::Null => AMQPValue::Void,
-        Value::Bool(flag) => AMQPValue::Boolean(*flag),
-        Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
-            (Some(whole), _) => AMQPValue::LongLongInt(whole),
-            // Some tools write 5 as 5.0.
-            (None, real) if (real as i64) as f64 == real => AMQPValue::LongLongInt(real as i64),
-            (None, real) => AMQPValue::Double(real),
-        },
-        Value::String(text) => string(text),
-        Value::Array(values) => {
-            AMQPValue::FieldArray(values.iter().map(field_value).collect::<Vec<_>>().into())
-        }
-        Value::Object(fields) => AMQPValue::FieldTable(field_table(fields)),
-    }
-}
-
-/// Erlang writes an empty map as `[]` in some versions.
-fn arguments<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
+/// Some versions write a map as a list of pairs, and so an empty one as `[]`.
+pub(super) fn arguments<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Arguments, D::Error> {
     match Value::deserialize(deserializer)? {
         Value::Object(arguments) => Ok(arguments),
-        value if is_empty(&value) => Ok(Arguments::new()),
-        _ => Err(serde::de::Error::custom("arguments must be an object")),
+        Value::Null => Ok(Arguments::new()),
+        pairs => Vec::<(String, Value)>::deserialize(pairs)
+            .map(Arguments::from_iter)
+            .map_err(|_| serde::de::Error::custom("expected an object")),
     }
-}
-
-pub(super) fn is_empty(value: &Value) -> bool {
-    value.is_null()
-        || value.as_array().is_some_and(Vec::is_empty)
-        || value.as_object().is_some_and(Map::is_empty)
 }
 
 fn yes() -> bool {

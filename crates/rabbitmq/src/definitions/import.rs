@@ -2,12 +2,11 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use quorate_node::types::{Role, UserName, VhostName};
+use quorate_node::types::{QueueType, Role, UserName, VhostName};
 use quorate_node::{Broker, BrokerError};
-use serde_json::Value;
 
 use super::format::File;
-use super::plan::{Change, Planned, Planner};
+use super::plan::{Change, Planned, Planner, Step, put};
 use super::topology::Topology;
 use crate::arguments::Invalid;
 
@@ -37,11 +36,11 @@ pub struct Counts {
     pub kind: &'static str,
     /// They did not exist.
     pub created: u64,
-    /// Users and permissions that existed with other values.
+    /// They existed with other values.
     pub updated: u64,
     /// They existed with the same values.
     pub unchanged: u64,
-    /// They were not imported.
+    /// They were not imported, or without a part that affects messages or access.
     pub skipped: u64,
 }
 
@@ -76,14 +75,14 @@ async fn run(
 ) -> Result<Report, BrokerError> {
     broker.require_role(Role::Admin)?;
     let file = super::off_runtime(move || File::parse(&json)).await?;
-    let file = file.map_err(|problem| BrokerError::Invalid {
+    let mut file = file.map_err(|problem| BrokerError::Invalid {
         field: "definitions",
         problem,
     })?;
     let planner = Planner {
         topology: Topology::read(broker).await?,
         default_vhost: vhost.clone(),
-        ignored: Vec::new(),
+        ..Planner::default()
     };
     let mut import = Import {
         broker,
@@ -101,6 +100,24 @@ async fn run(
             &file.vhosts,
             |it| format!("vhost '{}'", it.name),
             Planner::vhost,
+        )
+        .await?;
+    // Policies come before queues, so that no queue is ever without its dead-letter target.
+    import
+        .each(
+            "policies",
+            &file.policies,
+            |it| {
+                label(
+                    format!(
+                        "{}policy '{}'",
+                        if it.operator { "operator " } else { "" },
+                        it.name
+                    ),
+                    &it.vhost,
+                )
+            },
+            Planner::policy,
         )
         .await?;
     let in_use = file
@@ -145,88 +162,165 @@ async fn run(
         )
         .await?;
 
-    // Users come last, because the file may change the caller's own password or role.
-    let mut users = Vec::new();
-    for user in &file.users {
-        let hashed = match (
-            user.password.as_deref().filter(|text| !text.is_empty()),
-            UserName::new(&user.name),
-        ) {
-            (Some(password), Ok(name)) => {
-                refusal(broker.password_hash(&name, password.as_bytes()).await)?.map(Some)
-            }
-            _ => Ok(None),
-        };
-        users.push((user, hashed));
-    }
     import
         .each(
+            "parameters",
+            &file.parameters,
+            |it| label(format!("{} '{}'", it.component, it.name), &it.vhost),
+            Planner::parameter,
+        )
+        .await?;
+    file.global_parameters
+        .retain(|it| !IDENTITY_PARAMETERS.contains(&it.name.as_str()));
+    import
+        .each(
+            "global_parameters",
+            &file.global_parameters,
+            |it| format!("global parameter '{}'", it.name),
+            |planner, it| {
+                Ok(put(
+                    &mut planner.topology.parameters,
+                    it.name.clone(),
+                    it.value.to_string(),
+                    Change::Parameter,
+                ))
+            },
+        )
+        .await?;
+    // Users come last, because the file may change the caller's own password or role.
+    import.users(&file, &label).await?;
+
+    let mut report = import.report;
+    let unknown = file
+        .others
+        .iter()
+        .filter(|(_, items)| items.as_array().is_some_and(|items| !items.is_empty()));
+    report
+        .notes
+        .extend(unknown.map(|(key, _)| format!("the list {key} is ignored")));
+    super::truncate(&mut report.notes);
+    Ok(report)
+}
+
+impl Import<'_> {
+    /// A user gets its permissions only after its topic permissions are in force.
+    async fn users(
+        &mut self,
+        file: &File,
+        label: &(impl Fn(String, &Option<String>) -> String + Sync),
+    ) -> Result<(), BrokerError> {
+        let topics = &file.topic_permissions;
+        let invalid = topics
+            .iter()
+            .filter(|it| self.planner.checked_topic_permission(it).is_err());
+        self.planner.withheld = invalid.map(|it| it.user.clone()).collect();
+        let mut users = Vec::new();
+        for user in &file.users {
+            let hashed = match (
+                user.password.as_deref().filter(|text| !text.is_empty()),
+                UserName::new(&user.name),
+            ) {
+                (Some(password), Ok(name)) => {
+                    refusal(self.broker.password_hash(&name, password.as_bytes()).await)?.map(Some)
+                }
+                _ => Ok(None),
+            };
+            users.push((user, hashed));
+        }
+        self.each(
             "users",
             &users,
             |(it, _)| format!("user '{}'", it.name),
             |planner, (user, hashed)| planner.user(user, hashed.clone()?),
         )
         .await?;
-    import
-        .each(
+        let limited: Vec<_> = file.users.iter().filter(|user| !user.limits.is_empty()).collect();
+        self.each(
+            "user_limits",
+            &limited,
+            |it| format!("limits of '{}'", it.name),
+            |planner, it| planner.user_limits(it),
+        )
+        .await?;
+        let skipped = self
+            .each(
+                "topic_permissions",
+                topics,
+                |it| label(format!("topic permissions of '{}'", it.user), &it.vhost),
+                Planner::topic_permission,
+            )
+            .await?;
+        self.planner
+            .withheld
+            .extend(skipped.into_iter().map(|index| topics[index].user.clone()));
+        self.each(
             "permissions",
             &file.permissions,
             |it| label(format!("permissions of '{}'", it.user), &it.vhost),
             Planner::permission,
         )
         .await?;
-
-    let mut report = import.report;
-    for (key, items) in &file.others {
-        report.notes.extend(
-            items
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(|item| unsupported(key, item)),
-        );
+        if !topics.is_empty() && !self.planner.topology.is_auth_enabled {
+            self.report
+                .notes
+                .push("permissions and topic permissions take effect with `quorate auth enable`".to_owned());
+        }
+        Ok(())
     }
-    super::truncate(&mut report.notes);
-    Ok(report)
-}
 
-impl Import<'_> {
-    /// Plans and applies the definitions of one kind.
-    async fn each<T>(
+    /// Plans and applies the definitions of one kind. Returns the indexes of those that were skipped, wholly or in part.
+    async fn each<T: Sync>(
         &mut self,
         kind: &'static str,
         items: &[T],
-        label: impl Fn(&T) -> String,
-        plan: impl Fn(&mut Planner, &T) -> Planned,
-    ) -> Result<(), BrokerError> {
-        let (mut counts, mut changes, mut skipped) = (
-            Counts {
-                kind,
-                ..Counts::default()
-            },
-            Vec::new(),
-            Vec::new(),
-        );
-        for (index, item) in items.iter().enumerate() {
-            let planned = plan(&mut self.planner, item);
+        label: impl Fn(&T) -> String + Sync,
+        plan: impl Fn(&mut Planner, &T) -> Planned + Sync,
+    ) -> Result<Vec<usize>, BrokerError> {
+        self.each_index(
+            kind,
+            items.len(),
+            &|index| label(&items[index]),
+            &|planner, index| plan(planner, &items[index]),
+        )
+        .await
+    }
+
+    /// Not generic, so that it is compiled once.
+    async fn each_index(
+        &mut self,
+        kind: &'static str,
+        count: usize,
+        label: &(dyn Fn(usize) -> String + Sync),
+        plan: &(dyn Fn(&mut Planner, usize) -> Planned + Sync),
+    ) -> Result<Vec<usize>, BrokerError> {
+        let mut counts = Counts {
+            kind,
+            ..Counts::default()
+        };
+        let (mut changes, mut skipped) = (Vec::new(), Vec::new());
+        for index in 0..count {
+            let planned = plan(&mut self.planner, index);
             let ignored = self.planner.ignored.drain(..).filter(|_| planned.is_ok());
             self.report
                 .notes
-                .extend(ignored.map(|part| format!("{}: {part}", label(item))));
+                .extend(ignored.map(|part| format!("{}: {part}", label(index))));
+            skipped.extend(
+                self.planner
+                    .left_out
+                    .drain(..)
+                    .map(|part| (index, format!("skipped in part: {part}"))),
+            );
             match planned {
-                Ok(Some(change)) => changes.push((index, change)),
+                Ok(Some(Step::Create(change))) => changes.push((index, false, change)),
+                Ok(Some(Step::Update(change))) => changes.push((index, true, change)),
                 Ok(None) => counts.unchanged += 1,
-                Err(problem) => skipped.push((index, problem)),
+                Err(Invalid(problem)) => skipped.push((index, format!("skipped: {problem}"))),
             }
             tokio::task::consume_budget().await;
         }
         let this = &*self;
         let mut results = stream::iter(changes)
-            .map(|(index, change)| async move {
-                let exists = matches!(
-                    change,
-                    Change::User { exists: true, .. } | Change::Permissions { exists: true, .. }
-                );
+            .map(|(index, exists, change)| async move {
                 tokio::task::consume_budget().await;
                 (index, exists, this.apply(change).await)
             })
@@ -235,17 +329,18 @@ impl Import<'_> {
             match refusal(result)? {
                 Ok(()) if exists => counts.updated += 1,
                 Ok(()) => counts.created += 1,
-                Err(problem) => skipped.push((index, problem)),
+                Err(Invalid(problem)) => skipped.push((index, format!("skipped: {problem}"))),
             }
         }
         drop(results);
         counts.skipped = skipped.len() as u64;
-        let notes = skipped
-            .into_iter()
-            .map(|(index, Invalid(problem))| format!("{}: skipped: {problem}", label(&items[index])));
-        self.report.notes.extend(notes);
+        self.report.notes.extend(
+            skipped
+                .iter()
+                .map(|(index, note)| format!("{}: {note}", label(*index))),
+        );
         self.report.counts.push(counts);
-        Ok(())
+        Ok(skipped.into_iter().map(|(index, _)| index).collect())
     }
 
     fn apply(&self, change: Change) -> impl Future<Output = Result<(), BrokerError>> + Send + use<> {
@@ -253,25 +348,29 @@ impl Import<'_> {
         Box::pin(async move {
             match change {
                 _ if is_dry_run => Ok(()),
-                Change::Vhost(name) => broker.declare_vhost(None, name).await.map(drop),
-                Change::User {
-                    name,
-                    exists,
-                    password_hash,
-                    role,
-                } => broker
-                    .import_user(name, exists, password_hash, role)
+                Change::Vhost(name, info) => {
+                    broker.declare_vhost(None, name.clone()).await?;
+                    let is_descriptive = info.default_queue_type != Some(QueueType::Quorum);
+                    match broker.set_vhost_info(None, name, info).await {
+                        Err(BrokerError::UpgradePending(_)) if is_descriptive => Ok(()),
+                        set => set.map(drop),
+                    }
+                }
+                Change::User(name, user) => broker
+                    .put_user(name, user.password_hash.clone(), user.all_tags())
                     .await
                     .map(drop),
-                Change::Permissions {
-                    user,
-                    vhost,
-                    permissions,
-                    ..
-                } => broker
-                    .set_permissions(None, user, vhost, Some(permissions))
+                Change::Permissions(user, vhost, granted) => broker
+                    .set_permissions(None, user, vhost, Some(granted))
                     .await
                     .map(drop),
+                Change::TopicPermissions(user, exchange, granted) => broker
+                    .set_topic_permissions(None, user, exchange, Some(granted))
+                    .await
+                    .map(drop),
+                Change::Quota(owner, quota) => broker.set_quota(None, owner, quota).await.map(drop),
+                Change::Parameter(name, json) => broker.set_parameter(None, name, Some(json)).await.map(drop),
+                Change::Policy(policy) => broker.set_policy(None, *policy).await.map(drop),
                 Change::Exchange(name, kind, settings) => broker
                     .declare_exchange(None, name, kind, settings)
                     .await
@@ -293,29 +392,4 @@ fn refusal<T>(result: Result<T, BrokerError>) -> Result<Result<T, Invalid>, Brok
         ))),
         result => Ok(result.map_err(Invalid::from)),
     }
-}
-
-/// Describes a policy, a parameter or a topic permission. A parameter's value is left out: it may contain a password.
-fn unsupported(key: &str, item: &Value) -> Option<String> {
-    let name = item["name"]
-        .as_str()
-        .or(item["user"].as_str())
-        .unwrap_or_default();
-    let place = item["vhost"]
-        .as_str()
-        .map(|vhost| format!(" in vhost '{vhost}'"))
-        .unwrap_or_default();
-    Some(match (key, item["component"].as_str()) {
-        ("global_parameters", _) if IDENTITY_PARAMETERS.contains(&name) => return None,
-        ("policies", _) => format!(
-            "policy '{name}'{place}: ignored: there are no policies; set {} on each match of {} with `quorate queue update` or as arguments",
-            item["definition"], item["pattern"]
-        ),
-        ("topic_permissions", _) => format!(
-            "topic permissions of '{name}'{place}: ignored: the user is not restricted by routing key"
-        ),
-        (_, Some("vhost-limits")) => format!("limits{place}: ignored: use `quorate quota set`"),
-        (_, Some(component)) => format!("{component} '{name}'{place}: ignored: it is not supported"),
-        _ => format!("{key} '{name}'{place}: ignored: it is not supported"),
-    })
 }

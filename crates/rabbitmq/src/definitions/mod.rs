@@ -1,20 +1,22 @@
-//! Imports and exports RabbitMQ's definitions JSON: vhosts, users, permissions, queues, exchanges and bindings.
+//! Imports and exports RabbitMQ's definitions JSON: vhosts, users, permissions, limits, policies, queues,
+//! exchanges and bindings.
 //!
-//! Both run on the leader and need the role `admin`. An import is a sequence of ordinary commands, not a transaction. It
+//! Both need the role `admin`. An import is a sequence of ordinary commands, not a transaction. It
 //! deletes nothing, so it is safe to repeat after a failure. `docs/rabbitmq.md` has the rules.
 //!
 //! | file | content |
 //! | --- | --- |
 //! | `format` | the JSON file |
 //! | `topology` | what the cluster has |
-//! | `plan` | compares one definition with the topology, and returns the change that it needs |
+//! | `plan`, `plan_access` | compares one definition with the topology, and returns the change that it needs |
 //! | `import` | applies the changes and writes the report |
 //! | `export` | writes the topology as a file |
 
 mod export;
-pub(crate) mod format;
+mod format;
 mod import;
 mod plan;
+mod plan_access;
 mod topology;
 
 use quorate_node::BrokerError;

@@ -3,127 +3,110 @@
 //! Planning a definition updates the planner's copy of the topology, so later definitions are checked as if the change
 //! had been applied. That makes a dry run report what an import would.
 
-use quorate_node::access::{check_permissions, imported_password_hash};
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch, Permissions,
-    QueueName, Role, Secret, Settings, SettingsPatch, UserName, VhostName,
+    Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota, QuotaOwner, Settings, SettingsPatch,
+    TopicPermissions, User, UserName, VhostInfo, VhostName,
 };
+use serde::Deserialize as _;
+use serde_json::Value;
 
-use super::format::{self, Arguments, DestinationType, field_table, is_empty};
+use super::format::{self, Arguments, DestinationType, Tags};
 use super::topology::Topology;
 use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
+use crate::policy;
+use crate::table::field_table;
 
 pub(super) enum Change {
-    Vhost(VhostName),
-    User {
-        name: UserName,
-        exists: bool,
-        password_hash: Option<Secret<String>>,
-        role: Role,
-    },
-    Permissions {
-        user: UserName,
-        vhost: VhostName,
-        exists: bool,
-        permissions: Permissions,
-    },
+    Vhost(VhostName, VhostInfo),
+    User(UserName, User),
+    Permissions(UserName, VhostName, Permissions),
+    TopicPermissions(UserName, ExchangeName, TopicPermissions),
+    Quota(QuotaOwner, Quota),
+    Parameter(String, String),
+    Policy(Box<Policy>),
     Exchange(ExchangeName, ExchangeKind, ExchangeSettingsPatch),
     Queue(QueueName, Box<SettingsPatch>),
     Binding(Binding),
 }
 
 /// The change that a definition needs, none if the cluster has it already, or why it cannot be imported.
-pub(super) type Planned = Result<Option<Change>, Invalid>;
+pub(super) type Planned = Result<Option<Step>, Invalid>;
 
+pub(super) enum Step {
+    Create(Change),
+    Update(Change),
+}
+
+#[derive(Default)]
 pub(super) struct Planner {
     pub(super) topology: Topology,
     /// For definitions that name no vhost.
     pub(super) default_vhost: VhostName,
     /// The parts of the last definition that have no effect.
     pub(super) ignored: Vec<String>,
+    /// The parts of the last definition that affect messages or access, and cannot be imported.
+    pub(super) left_out: Vec<String>,
+    /// The users whose topic permissions cannot be imported. They would have more access than the file gives them.
+    pub(super) withheld: BTreeSet<String>,
 }
 
 impl Planner {
-    pub(super) fn vhost(&mut self, vhost: &format::Vhost) -> Planned {
-        let name = VhostName::new(&vhost.name)?;
-        Ok(self
-            .topology
-            .vhosts
-            .insert(name.clone())
-            .then_some(Change::Vhost(name)))
-    }
-
-    /// `hashed` is the hash of the user's plain `password`, if the definition has one.
-    pub(super) fn user(&mut self, user: &format::User, hashed: Option<Secret<String>>) -> Planned {
-        let name = UserName::new(&user.name)?;
-        quorate_node::access::check_user_name(&name)?;
-        let mut role = Role::User;
-        for tag in user.tags.names() {
-            match tag {
-                "administrator" => role = Role::Admin,
-                "monitoring" => role = role.max(Role::Monitor),
-                // Every user may use the dashboard.
-                "management" => {}
-                _ => self.ignored.push(format!("the tag {tag} is ignored")),
-            }
-        }
-        if !is_empty(&user.limits) {
-            self.ignored.push(format!(
-                "the limits {} are ignored; use `quorate quota set`",
-                user.limits
-            ));
-        }
-        let given = user.password_hash.as_deref().filter(|hash| !hash.is_empty());
-        let password_hash = hashed.or_else(|| {
-            let algorithm = user.hashing_algorithm.as_deref().unwrap_or("rabbit_password_hashing_sha256");
-            let hash = imported_password_hash(algorithm, given?);
-            if hash.is_none() {
-                self.ignored.push(format!("the password hash is not a supported {algorithm} hash; set a password with `quorate user set-password`"));
-            }
-            hash
-        });
-        let exists = self.topology.users.contains_key(&name);
-        let known = self.topology.users.entry(name.clone()).or_default();
-        let password_hash = password_hash.or_else(|| known.password_hash.clone());
-        if exists && known.role == role && known.password_hash == password_hash {
-            return Ok(None);
-        }
-        (known.role, known.password_hash) = (role, password_hash.clone());
-        Ok(Some(Change::User {
-            name,
-            exists,
-            password_hash,
-            role,
-        }))
-    }
-
-    pub(super) fn permission(&mut self, given: &format::Permission) -> Planned {
-        let (user, vhost) = (
-            UserName::new(&given.user)?,
-            self.existing_vhost(given.vhost.as_deref())?,
+    pub(super) fn vhost(&mut self, given: &format::Vhost) -> Planned {
+        let name = VhostName::new(&given.name)?;
+        let field = |name| given.metadata.get(name).or_else(|| given.others.get(name));
+        let known = self.topology.vhosts.get(&name).cloned().unwrap_or_default();
+        let queue_type = arguments::default_queue_type(
+            field("default_queue_type")
+                .and_then(Value::as_str)
+                .unwrap_or_default(),
         );
-        let permissions = Permissions {
-            configure: given.configure.clone(),
-            write: given.write.clone(),
-            read: given.read.clone(),
+        let queue_type = queue_type.unwrap_or_else(|Invalid(problem)| {
+            self.left_out.push(problem);
+            None
+        });
+        let info = VhostInfo {
+            description: field("description")
+                .and_then(Value::as_str)
+                .map_or(known.description, str::to_owned),
+            tags: field("tags")
+                .and_then(|tags| Tags::deserialize(tags).ok())
+                .map_or(known.tags, |tags| tags.names()),
+            default_queue_type: queue_type.or(known.default_queue_type),
+            is_protected: field("protected_from_deletion")
+                .and_then(Value::as_bool)
+                .unwrap_or(known.is_protected),
         };
-        check_permissions(&permissions)?;
-        let known = self
-            .topology
-            .users
-            .get_mut(&user)
-            .ok_or_else(|| missing("user", &user))?;
-        let before = known.permissions.insert(vhost.clone(), permissions.clone());
-        let exists = before.is_some();
-        Ok(
-            (before.as_ref() != Some(&permissions)).then_some(Change::Permissions {
-                user,
-                vhost,
-                exists,
-                permissions,
-            }),
-        )
+        Ok(put(&mut self.topology.vhosts, name, info, Change::Vhost))
+    }
+
+    pub(super) fn policy(&mut self, given: &format::Policy) -> Planned {
+        let id = PolicyId {
+            vhost: self.existing_vhost(given.vhost.as_deref())?,
+            kind: if given.operator {
+                PolicyKind::Operator
+            } else {
+                PolicyKind::Regular
+            },
+            name: PolicyName::new(&given.name)?,
+        };
+        let pattern = given
+            .pattern
+            .as_deref()
+            .ok_or_else(|| Invalid("it has no pattern".to_owned()))?;
+        let policy = policy::parse(
+            id.clone(),
+            pattern,
+            &given.apply_to,
+            given.priority,
+            &given.definition,
+        )?;
+        Ok(put(&mut self.topology.policies, id, policy, |_, policy| {
+            Change::Policy(Box::new(policy))
+        }))
     }
 
     /// The `amq.` exchanges that a vhost lacks. Bindings and dead letters of the file may lead to them.
@@ -158,7 +141,7 @@ impl Planner {
             None if name.as_str().starts_with(RESERVED_PREFIX) => {
                 Err(Invalid(format!("the prefix {RESERVED_PREFIX} is reserved")))
             }
-            None => Ok(self.add_exchange(name, kind, patch)),
+            None => Ok(self.add_exchange(name, kind, patch).map(Step::Create)),
         }
     }
 
@@ -168,11 +151,14 @@ impl Planner {
         if queue.kind.as_deref() == Some("stream") {
             return Err(Invalid("streams are not supported".to_owned()));
         }
-        let patch = SettingsPatch {
+        let mut patch = SettingsPatch {
             transient: Some(!queue.durable),
             auto_delete: Some(queue.auto_delete),
             ..arguments::queue_settings(&vhost, &field_table(&queue.arguments))?
         };
+        patch.two_priorities = patch
+            .two_priorities
+            .or(queue.kind.as_ref().map(|kind| kind == "quorum"));
         let is_read = |name: &str| {
             patch
                 .arguments
@@ -189,7 +175,7 @@ impl Planner {
         let settings = Settings::default().patched(&patch);
         settings.check()?;
         self.topology.queues.insert(name.clone(), settings);
-        Ok(Some(Change::Queue(name, Box::new(patch))))
+        Ok(Some(Step::Create(Change::Queue(name, Box::new(patch)))))
     }
 
     pub(super) fn binding(&mut self, given: &format::Binding) -> Planned {
@@ -235,7 +221,7 @@ impl Planner {
             .topology
             .bindings
             .insert(binding.clone())
-            .then_some(Change::Binding(binding)))
+            .then_some(Step::Create(Change::Binding(binding))))
     }
 
     fn add_exchange(
@@ -253,9 +239,9 @@ impl Planner {
         Some(Change::Exchange(name, kind, patch))
     }
 
-    fn existing_vhost(&self, name: Option<&str>) -> Result<VhostName, Invalid> {
+    pub(super) fn existing_vhost(&self, name: Option<&str>) -> Result<VhostName, Invalid> {
         match name.map_or_else(|| Ok(self.default_vhost.clone()), VhostName::new)? {
-            vhost if self.topology.vhosts.contains(&vhost) => Ok(vhost),
+            vhost if self.topology.vhosts.contains_key(&vhost) => Ok(vhost),
             vhost => Err(missing("vhost", &vhost)),
         }
     }
@@ -264,6 +250,19 @@ impl Planner {
         let unknown = arguments.keys().filter(|name| !is_known(name));
         self.ignored
             .extend(unknown.map(|name| format!("the argument {name} is ignored")));
+    }
+}
+
+/// Stores a value in the planner's topology, and returns the step that does so in the cluster.
+pub(super) fn put<K: Clone + Ord, V: Clone + PartialEq>(
+    known: &mut BTreeMap<K, V>,
+    key: K,
+    value: V,
+    change: impl FnOnce(K, V) -> Change,
+) -> Option<Step> {
+    match known.insert(key.clone(), value.clone()) {
+        None => Some(Step::Create(change(key, value))),
+        Some(before) => (before != value).then(|| Step::Update(change(key, value))),
     }
 }
 
@@ -286,7 +285,7 @@ fn equivalent(differences: &[String]) -> Planned {
     }
 }
 
-fn missing(kind: &str, name: &dyn std::fmt::Display) -> Invalid {
+pub(super) fn missing(kind: &str, name: &dyn std::fmt::Display) -> Invalid {
     Invalid(format!("the {kind} '{name}' does not exist"))
 }
 

@@ -1,9 +1,10 @@
-//! The vhosts, users, queues, exchanges and bindings of the cluster.
+//! The definitions that the cluster has.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::types::{
-    Binding, ExchangeKind, ExchangeName, ExchangeSettings, QueueName, Settings, User, UserName, VhostName,
+    Binding, ExchangeKind, ExchangeName, ExchangeSettings, Policy, PolicyId, QueueName, Quota, QuotaOwner,
+    Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 
@@ -13,7 +14,11 @@ const PAGE_SIZE: usize = 100;
 /// It is read in pages, so it is not a snapshot of one log index.
 #[derive(Default)]
 pub(super) struct Topology {
-    pub(super) vhosts: BTreeSet<VhostName>,
+    pub(super) vhosts: BTreeMap<VhostName, VhostInfo>,
+    pub(super) is_auth_enabled: bool,
+    pub(super) quotas: BTreeMap<QuotaOwner, Quota>,
+    pub(super) parameters: BTreeMap<String, String>,
+    pub(super) policies: BTreeMap<PolicyId, Policy>,
     pub(super) users: BTreeMap<UserName, User>,
     pub(super) queues: BTreeMap<QueueName, Settings>,
     pub(super) exchanges: BTreeMap<ExchangeName, (ExchangeKind, ExchangeSettings)>,
@@ -21,11 +26,27 @@ pub(super) struct Topology {
 }
 
 impl Topology {
-    /// Fails unless this node leads and the caller is an administrator.
+    /// Fails unless the caller is an administrator.
     pub(super) async fn read(broker: &Broker) -> Result<Self, BrokerError> {
         let (_, access) = broker.access().await?;
         let mut topology = Self {
-            vhosts: broker.vhosts().await?.1.into_iter().collect(),
+            vhosts: broker
+                .vhosts()
+                .await?
+                .1
+                .into_iter()
+                .map(|vhost| (vhost.clone(), broker.vhost_info(&vhost)))
+                .collect(),
+            is_auth_enabled: access.is_enabled,
+            quotas: access.quotas,
+            parameters: broker.parameters().await?.1,
+            policies: broker
+                .policies()
+                .await?
+                .1
+                .iter()
+                .map(|policy| (policy.id.clone(), Policy::clone(policy)))
+                .collect(),
             users: access
                 .users
                 .into_iter()
@@ -36,7 +57,7 @@ impl Topology {
         broker
             .visit_queues(|queue| drop(topology.queues.insert(queue.name, queue.settings)))
             .await?;
-        for vhost in &topology.vhosts {
+        for vhost in topology.vhosts.keys() {
             let mut after = None;
             loop {
                 let (_, page) = broker.exchanges(vhost, after.as_ref(), PAGE_SIZE).await?;
