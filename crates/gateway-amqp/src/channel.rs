@@ -1,11 +1,13 @@
 //! The state of one channel.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use amq_protocol::protocol::basic;
 use amq_protocol::types::ShortString;
 use bytes::Bytes;
 use quorate_node::broker::Publish;
+use quorate_node::connection::ChannelStatus;
 use quorate_node::types::{ConsumerId, Settlement, Token};
 
 use crate::error::{Code, Result};
@@ -28,6 +30,8 @@ pub(crate) struct Channel {
     pub(crate) reply_to: Option<(ConsumerId, ShortString)>,
     pub(crate) last_delivery_tag: u64,
     pub(crate) unacked: BTreeMap<u64, Token>,
+    /// What listings show of it.
+    pub(crate) status: Arc<ChannelStatus>,
 }
 
 #[derive(Default)]
@@ -80,6 +84,7 @@ impl Channel {
     /// Removes a delivery, or with `multiple` all up to it, from the unacked ones. Tag 0 with `multiple` means all.
     pub(crate) fn take_unacked(&mut self, tag: u64, multiple: bool) -> Result<Vec<(u64, Token)>> {
         if multiple && tag == 0 {
+            self.status.set_unacked(0);
             return Ok(std::mem::take(&mut self.unacked).into_iter().collect());
         }
         let unknown = || Code::PreconditionFailed.because(format_args!("unknown delivery tag {tag}"));
@@ -89,6 +94,7 @@ impl Channel {
             taken.push(earlier.remove_entry());
         }
         taken.push((tag, token));
+        self.status.set_unacked(self.unacked.len());
         Ok(taken)
     }
 
@@ -98,6 +104,7 @@ impl Channel {
             let settlements = std::mem::take(transaction).settlements.into_iter();
             self.unacked
                 .extend(settlements.map(|(tag, settlement)| (tag, settlement.token)));
+            self.status.set_unacked(self.unacked.len());
         }
     }
 

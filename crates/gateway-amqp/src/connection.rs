@@ -215,10 +215,17 @@ impl Connection {
         if self.channels.contains_key(&id) {
             return Err(Code::ChannelError.because("second 'channel.open' seen"));
         }
-        self.handle
-            .open_channel()
+        let status = self
+            .handle
+            .open_channel(id)
             .map_err(|error| Code::NotAllowed.because(error))?;
-        self.channels.insert(id, Channel::default());
+        self.channels.insert(
+            id,
+            Channel {
+                status,
+                ..Channel::default()
+            },
+        );
         self.wire
             .send(id, channel::AMQPMethod::OpenOk(channel::OpenOk {}));
         Ok(())
@@ -254,9 +261,8 @@ impl Connection {
     }
 
     fn remove_channel(&mut self, id: u16) {
-        if self.channels.remove(&id).is_some() {
-            self.handle.close_channel();
-        }
+        self.channels.remove(&id);
+        self.handle.close_channel(id);
     }
 
     /// Passes on what ends the connection. Any other refusal closes the channel, after the confirms that it is owed.
@@ -297,6 +303,7 @@ impl Connection {
         let mut channel = std::mem::take(self.channel(id)?);
         self.buffered_bytes -= channel.buffered_bytes();
         channel.roll_back();
+        channel.status.reset();
         self.flush_settlements();
         let consumers: Vec<ConsumerId> = channel.consumers.into_values().collect();
         self.consumers.retain(|_, consumer| consumer.channel != id);

@@ -5,11 +5,13 @@ use std::time::Duration;
 use amq_protocol::protocol::basic::{self, AMQPMethod as Basic};
 use amq_protocol::protocol::queue;
 use amq_protocol::types::{FieldTable, ShortString};
+use quorate_node::connection::ChannelConsumer;
 use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, Leased, Millis, QueueName, Settlement, Token, Verdict};
 use quorate_rabbitmq::arguments::{self, CONSUMER_TIMEOUT};
 use quorate_rabbitmq::requeue::Requeue;
+use quorate_rabbitmq::table::json_object;
 use tokio::time::Instant;
 
 use crate::channel::Mode;
@@ -29,6 +31,8 @@ const NEXT_GET_WITHIN: Duration = Duration::from_millis(2);
 const UNLIMITED_GROUP: u16 = 0;
 /// Most unacked deliveries of one channel. A tag stays until it is acked, also after its consumer timed out.
 const UNACKED_MAX: usize = 1 << 20;
+/// Listings show a consumer's arguments up to this size as JSON. Those that have an effect are much smaller.
+const LISTED_ARGUMENTS_BYTES_MAX: usize = 256;
 
 pub(crate) struct Consumer {
     pub(crate) channel: u16,
@@ -111,7 +115,7 @@ impl Connection {
         if !requeue {
             return Err(Code::NotImplemented.because("requeue=false"));
         }
-        for token in std::mem::take(&mut self.channel(id)?.unacked).into_values() {
+        for (_, token) in self.channel(id)?.take_unacked(0, true)? {
             self.settlements
                 .push(self.settlement(token, Decision::Requeue(Requeue::Recover)));
         }
@@ -120,6 +124,7 @@ impl Connection {
     }
 
     async fn set_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
+        self.list_prefetch(id, qos)?;
         let channel = self.channel(id)?;
         // As in RabbitMQ, a prefetch per consumer lifts that of the channel.
         let limit = Some(qos.prefetch_count.into()).filter(|count| qos.global && *count > 0);
@@ -142,6 +147,24 @@ impl Connection {
             }
         }
         self.wire.send(id, Basic::QosOk(basic::QosOk {}));
+        Ok(())
+    }
+
+    fn list_prefetch(&mut self, id: u16, qos: &basic::Qos) -> Result<()> {
+        let (changes_consumers, count) = (self.peer.qos_changes_consumers, qos.prefetch_count);
+        self.channel(id)?.status.update(|setup| {
+            if qos.global {
+                setup.global_prefetch = count;
+                return;
+            }
+            (setup.prefetch, setup.global_prefetch) = (count, 0);
+            if changes_consumers {
+                setup
+                    .consumers
+                    .values_mut()
+                    .for_each(|consumer| consumer.prefetch = count);
+            }
+        });
         Ok(())
     }
 
@@ -169,11 +192,17 @@ impl Connection {
         };
         let timeout_of_queue = || {
             self.handle.queue_settings(&queue, |settings| {
-                settings.arguments.get(CONSUMER_TIMEOUT)?.parse().ok()
+                let argument = settings.arguments.get(CONSUMER_TIMEOUT);
+                let declared = argument.and_then(|ms| ms.parse().ok()).map(Millis);
+                declared
+                    .into_iter()
+                    .chain(settings.consumer_timeout)
+                    .filter(|timeout| *timeout > Millis(0))
+                    .min()
             })
         };
         let lease = timeout
-            .or_else(|| timeout_of_queue()?.map(Millis))
+            .or_else(|| timeout_of_queue()?)
             .filter(|lease| *lease > Millis(0) && !no_ack);
         let prefetch = self.channel(id)?.prefetch;
         let sliding_credit = (prefetch == 0 && !no_ack).then_some(CREDIT_AHEAD);
@@ -181,6 +210,14 @@ impl Connection {
             NO_ACK_CREDIT
         } else {
             sliding_credit.unwrap_or(prefetch.into())
+        };
+        let listed = ChannelConsumer {
+            tag: tag.to_string(),
+            queue: queue.clone(),
+            no_ack,
+            is_exclusive: exclusive,
+            prefetch,
+            arguments: listed_arguments(&consume.arguments),
         };
         let subscription = Subscription {
             consumer,
@@ -194,7 +231,11 @@ impl Connection {
             priority,
         };
         self.wire.during(self.handle.subscribe(subscription)).await??;
-        self.channel(id)?.consumers.insert(tag.clone(), consumer);
+        let channel = self.channel(id)?;
+        channel.consumers.insert(tag.clone(), consumer);
+        channel
+            .status
+            .update(|setup| setup.consumers.insert(consumer, listed));
         self.consumers.insert(
             consumer,
             Consumer {
@@ -280,6 +321,7 @@ impl Connection {
         };
         let channel = self.channel(consumer.channel)?;
         channel.consumers.remove(&consumer.tag);
+        channel.status.update(|setup| setup.consumers.remove(&id));
         channel.reply_to.take_if(|(of, _)| *of == id);
         Ok(Some(consumer))
     }
@@ -410,12 +452,22 @@ impl Connection {
             });
         } else if channel.unacked.len() < UNACKED_MAX {
             channel.unacked.insert(tag, token);
+            channel.status.set_unacked(channel.unacked.len());
         } else {
             return Err(Code::NotAllowed.because(format_args!(
                 "channel {id} has {UNACKED_MAX} unacked deliveries; ack them, or set a prefetch"
             )));
         }
         Ok((tag, message))
+    }
+}
+
+fn listed_arguments(arguments: &FieldTable) -> String {
+    let json = serde_json::Value::from(json_object(arguments)).to_string();
+    if json.len() <= LISTED_ARGUMENTS_BYTES_MAX {
+        json
+    } else {
+        "{}".to_owned()
     }
 }
 

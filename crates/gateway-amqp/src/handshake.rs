@@ -7,14 +7,13 @@ use amq_protocol::protocol::connection::{AMQPMethod, OpenOk, Start, StartOk, Tun
 use amq_protocol::types::{AMQPValue, FieldTable};
 use bytes::Buf as _;
 use quorate_node::access::Credentials;
-use quorate_node::connection::Connection as Handle;
+use quorate_node::connection::{Connection as Handle, Handshake};
 use quorate_node::types::{Rejection, Secret, VhostName};
 use quorate_node::{Broker, BrokerError};
-use quorate_rabbitmq::table::{as_str, field, short, string, table};
+use quorate_rabbitmq::table::{as_str, field, json_object, short, string, table};
 
 use crate::error::{Code, Fault, Result};
 use crate::frame::{self, Payload};
-use crate::topology;
 use crate::wire::{FRAME_MAX, FRAME_MIN, Wire};
 
 const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
@@ -97,8 +96,16 @@ async fn open(wire: &mut Wire, broker: &Broker) -> Result<Opened> {
             ) => return Err(Code::NotAllowed.because(error)),
             connected => connected?,
         };
-        wire.during(topology::declare_standard_exchanges(&handle))
-            .await??;
+        handle.set_handshake(Handshake {
+            auth_mechanism: start_ok.mechanism.to_string(),
+            heartbeat: Duration::from_secs(tuned.heartbeat.into()),
+            frame_max: tuned.frame_max,
+            channel_max: tuned.channel_max,
+            client_properties: serde_json::Value::from(json_object(properties)).to_string(),
+        });
+        // A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.
+        let standard = quorate_rabbitmq::exchanges::standard(&handle.client().vhost).collect();
+        wire.during(broker.declare_builtin_exchanges(standard)).await??;
         Ok(handle)
     };
     let handle = connected.await.map_err(|fault: Fault| fault.at((10, 40)))?;
@@ -212,7 +219,7 @@ fn plain(response: &[u8]) -> Option<(String, Vec<u8>)> {
 }
 
 fn amqplain(response: &[u8]) -> Option<(String, Vec<u8>)> {
-    let fields = crate::property_list::table(response, 0).ok()?;
+    let fields = crate::properties::parse_table(response, 0).ok()?;
     let password = field(&fields, "PASSWORD")?.as_long_string()?;
     Some((
         as_str(field(&fields, "LOGIN")?)?.to_owned(),

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_node::BrokerError;
 use quorate_node::broker::Publish;
 use quorate_node::config::{BODY_BYTES_MAX, MESSAGES_PER_REQUEST_MAX};
-use quorate_node::connection::Pending;
+use quorate_node::connection::{ChannelMode, Pending};
 use quorate_node::types::{Rejection, Reply, Target};
 use quorate_rabbitmq::arguments::PROPERTY_PREFIX;
 use quorate_rabbitmq::exchanges;
@@ -15,8 +15,7 @@ use crate::channel::{Header, Incoming, Mode, Transaction};
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, MethodId, Result};
 use crate::frame;
-use crate::properties::{self, Inbound};
-use crate::property_list::PropertyList;
+use crate::properties::{self, Inbound, PropertyList};
 
 const BASIC_PUBLISH: MethodId = (60, 40);
 /// Most bytes of one connection's messages that are half received or wait for `tx.commit`.
@@ -160,6 +159,7 @@ impl Connection {
             body,
             method.routing_key.to_string(),
             &user,
+            || self.handle.own_user(),
             reply_queue,
             || self.handle.routes_by_header(PROPERTY_PREFIX),
         )?;
@@ -183,10 +183,12 @@ impl Connection {
             target,
             messages: vec![publication],
         };
-        let number = match &mut self.channel(id)?.mode {
+        let channel = self.channel(id)?;
+        let number = match &mut channel.mode {
             Mode::Plain => None,
             Mode::Confirm { published } => {
                 *published += 1;
+                channel.status.set_published(*published);
                 Some(*published)
             }
             Mode::Transaction(transaction) => {
@@ -255,7 +257,9 @@ impl Connection {
                 returnable,
                 ..
             } = self.in_flight.pop_front().expect("it has an answer");
-            if self.channel(channel)?.is_closing {
+            let state = self.channel(channel)?;
+            state.status.set_confirmed(number.unwrap_or(0));
+            if state.is_closing {
                 continue;
             }
             let is_routed = match answer {
@@ -345,7 +349,12 @@ impl Connection {
 
     pub(crate) fn select_confirms(&mut self, id: u16, nowait: bool) -> Result<()> {
         match &mut self.channel(id)?.mode {
-            mode @ Mode::Plain => *mode = Mode::Confirm { published: 0 },
+            mode @ Mode::Plain => {
+                *mode = Mode::Confirm { published: 0 };
+                self.channel(id)?
+                    .status
+                    .update(|setup| setup.mode = ChannelMode::Confirm);
+            }
             Mode::Confirm { .. } => {}
             Mode::Transaction(_) => {
                 return Err(Code::PreconditionFailed.because("cannot switch from tx to confirm mode"));
@@ -366,6 +375,9 @@ impl Connection {
             (Tx::Select(_), Mode::Transaction(_)) => Tx::SelectOk(tx::SelectOk {}),
             (Tx::Select(_), mode) => {
                 *mode = Mode::Transaction(Transaction::default());
+                self.channel(id)?
+                    .status
+                    .update(|setup| setup.mode = ChannelMode::Transaction);
                 Tx::SelectOk(tx::SelectOk {})
             }
             (Tx::Commit(_), Mode::Transaction(transaction)) => {

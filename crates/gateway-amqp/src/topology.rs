@@ -4,7 +4,6 @@ use amq_protocol::protocol::{exchange, queue};
 use amq_protocol::types::{FieldTable, ShortString};
 use quorate_node::BrokerError;
 pub(crate) use quorate_node::access::{DEFAULT_EXCHANGE, REPLY_TO};
-use quorate_node::connection::Connection as Handle;
 use quorate_node::types::{
     Binding, Command, Destination, ExchangeKind, ExchangeName, Millis, PurgeStates, QueueName, Rejection,
     Reply, SettingsPatch,
@@ -16,19 +15,6 @@ use quorate_rabbitmq::table::short;
 use crate::connection::{Connection, not_for_servers};
 use crate::error::{Code, Fault, Result};
 use crate::wire::Method;
-
-/// A vhost gets them with its first AMQP connection, so one that is used natively lists only its users' exchanges.
-pub(crate) async fn declare_standard_exchanges(handle: &Handle) -> Result<()> {
-    for (name, kind, settings) in exchanges::standard(&handle.client().vhost) {
-        if handle.exchange(&name).is_none() {
-            match handle.declare_builtin_exchange(name, kind, settings).await {
-                Ok(_) | Err(BrokerError::Rejected(Rejection::ExchangeConflict { .. })) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-    }
-    Ok(())
-}
 
 pub(crate) fn random_name(prefix: &str) -> ShortString {
     short(&format!("{prefix}{:032x}", rand::random::<u128>()))

@@ -97,6 +97,9 @@ impl Connection {
             if let Some(Availability::Closed(reason, text)) =
                 availability.as_mut().map(|now| now.borrow_and_update().clone())
             {
+                if self.visitor.peer.socket.is_evicted() {
+                    return Err(End::Closed(CloseCode::Policy, text));
+                }
                 self.end_subscriptions(frames, reason, text).await?;
                 continue;
             }

@@ -18,6 +18,7 @@
 //! | `position`, `counters` | the log position of a request, and counts of proposed entries |
 //! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
 //! | `watermarks` | raises an alarm when disk or memory run short |
+//! | [`resources`] | this node's limits, alarms and listeners, for monitoring |
 //! | `stalls` | detects pauses of this process |
 //! | `leadership` | commits the first entry of a leadership |
 //! | `request_ids` | request ids for calls that the node retries itself |
@@ -33,6 +34,7 @@
 //! | `reason` | the reason code and context of an error, for every protocol |
 //! | [`audit`] | a record of applied entries for checkers; off by default |
 //! | [`journal`] | recent message events, for tracing |
+//! | [`rates`] | recent message rates of queues |
 //! | [`metrics`] | metric names, help texts and values |
 //!
 //! Guarantees:
@@ -60,7 +62,9 @@ pub mod listener;
 pub mod memory;
 pub mod metrics;
 pub mod pubsub;
+pub mod rates;
 pub mod relay;
+pub mod resources;
 pub mod session;
 pub mod socket;
 pub mod tls;
@@ -108,26 +112,29 @@ pub mod environment {
 
 /// The value types of the state machine, for gateways.
 pub mod types {
-    pub use quorate_core::access::{ApiToken, Permissions, Role, Secret, User};
+    pub use quorate_core::access::{ApiToken, Permissions, Role, Secret, TopicPermissions, User};
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
         Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
-        ExchangeSettingsPatch, HeaderMatch, Operation, Overflow, PurgeStates, Selector, Settings,
+        ExchangeSettingsPatch, Given, HeaderMatch, Operation, Overflow, PurgeStates, Selector, Settings,
         SettingsPatch, Settlement, Target, Verdict,
     };
     pub use quorate_core::effect::{DeadLetter, DeadReason, Leased};
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
-        ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, QueueName, RequestId,
-        SessionId, Timestamp, Token, TokenName, UserName, VhostName,
+        ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PolicyName, QueueName,
+        RequestId, SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{
-        CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX,
-        SPAN_MAX,
+        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX,
+        ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
+    pub use quorate_core::pattern::Pattern;
+    pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
+    pub use quorate_core::vhost::VhostInfo;
     pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

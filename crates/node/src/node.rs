@@ -103,7 +103,7 @@ impl Node {
             tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
         ];
         if has_resources {
-            tasks.push(tokio::spawn(watermarks.watch(root)));
+            tasks.push(tokio::spawn(watermarks.watch(broker.clone())));
         }
         Ok(Self { broker, tasks })
     }

@@ -6,13 +6,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::Broker as State;
 use quorate_raft::{Alarm, DiskSpace};
 use tokio::time::Instant;
 
+use crate::broker::Broker;
 use crate::config::Config;
 use crate::metrics::Usage;
 use crate::shard::Shard;
@@ -30,6 +30,23 @@ const MEMORY_PRESSURE_PERCENT: u64 = 80;
 /// until the next snapshot has released the log.
 const SHORT_ALARM: Duration = Duration::from_secs(3);
 const REMEDY: &str = "consume or purge messages, or add disk space or memory";
+
+/// The last measurement of memory and disk space. A value that cannot be measured is 0.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Levels {
+    /// Resident memory.
+    pub resident_bytes: u64,
+    /// Its watermark.
+    pub memory_max_bytes: Option<u64>,
+    /// Whether this node has a memory alarm.
+    pub has_memory_alarm: bool,
+    /// Free disk space, less what the next snapshot needs.
+    pub disk_free_bytes: u64,
+    /// Its watermark.
+    pub disk_free_min_bytes: u64,
+    /// Whether this node has a disk alarm.
+    pub has_disk_alarm: bool,
+}
 
 pub(crate) struct Watermarks {
     node_name: String,
@@ -71,7 +88,8 @@ impl Watermarks {
             .unwrap_or(usize::MAX)
     }
 
-    pub(crate) async fn watch(mut self, shard: Arc<Shard>) {
+    pub(crate) async fn watch(mut self, broker: Broker) {
+        let shard = broker.shard();
         let (consensus, mut raised) = (&shard.consensus, false);
         loop {
             let node = consensus.clone();
@@ -93,7 +111,16 @@ impl Watermarks {
                 resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT),
             );
             let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
-            let alarm = disk.and_then(|disk| self.disk_alarm(disk)).or(memory);
+            let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
+            *broker.reports().levels.lock() = Levels {
+                resident_bytes: resident.unwrap_or(0),
+                memory_max_bytes: self.memory_max.filter(|max| *max > 0),
+                has_memory_alarm: memory.is_some(),
+                disk_free_bytes: disk.map_or(0, |disk| disk.free_bytes),
+                disk_free_min_bytes: disk.map_or(0, |disk| self.disk_free_min(disk)),
+                has_disk_alarm: disk_alarm.is_some(),
+            };
+            let alarm = disk_alarm.or(memory);
             match (&alarm, raised) {
                 (Some(alarm), false) => tracing::warn!("publishes are refused: {}", alarm.reason),
                 (None, true) => tracing::info!("the disk or memory alarm has cleared"),

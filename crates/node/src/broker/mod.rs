@@ -6,6 +6,7 @@
 //! | `queues` | declare, update, purge, pause, delete and describe queues |
 //! | `explain` | explains why a queue does not deliver |
 //! | `exchanges` | declare, update, delete and describe exchanges; bindings |
+//! | `builtin` | commands as a gateway builds them, and the exchanges that a protocol promises |
 //! | `publish` | publishes to queues and exchanges |
 //! | `leasing` | pull leases and settlements |
 //! | `transact` | transactions of settlements and publishes |
@@ -13,15 +14,18 @@
 //! | `browse` | read-only access to messages and their contents |
 //! | `operate` | operator actions on individual messages; redrive and its undo |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
+//! | `policies` | sets, clears and lists policies |
 //! | `cluster` | status, membership, readiness, backup |
 
 mod access;
 mod browse;
+mod builtin;
 mod cluster;
 mod exchanges;
 mod explain;
 mod leasing;
 mod operate;
+mod policies;
 mod propose;
 mod publish;
 mod queues;
@@ -60,6 +64,7 @@ use crate::pipeline::Pipeline;
 pub use crate::position::Position;
 use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;
+use crate::resources::Reports;
 use crate::shard::Shard;
 use crate::socket::Sockets;
 use crate::stalls::Stalls;
@@ -87,6 +92,7 @@ struct NodeState {
     checks: Checks,
     peers: Peers,
     relays: Relays,
+    reports: Reports,
 }
 
 /// A result with its log position.
@@ -109,6 +115,7 @@ impl Broker {
                 checks: Checks::default(),
                 peers: Peers::default(),
                 relays: Relays::default(),
+                reports: Reports::default(),
             }),
             route: Route::Redirect,
         }
@@ -140,7 +147,12 @@ impl Broker {
     }
 
     async fn read_barrier(&self) -> Result<u64, BrokerError> {
-        self.shard().read_barrier(self.node.limits.request_timeout).await
+        if self.route == Route::Redirect {
+            return self.shard().read_barrier(self.node.limits.request_timeout).await;
+        }
+        self.shard().check_not_diverged()?;
+        self.shard().catch_up().await?;
+        Ok(self.consensus().with_state(State::index))
     }
 
     /// Stops serving: new requests are refused or redirected.
@@ -203,6 +215,10 @@ impl Broker {
 
     pub(crate) fn relays(&self) -> &Relays {
         &self.node.relays
+    }
+
+    pub(crate) fn reports(&self) -> &Reports {
+        &self.node.reports
     }
 
     pub(crate) fn stalls(&self) -> &Stalls {

@@ -7,16 +7,22 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `consumers` | the connection's consumers, over its [session](crate::session) |
-//! | `registry` | lists this node's connections, and blocks or closes them |
+//! | `registry` | registers this node's connections, and blocks or closes them |
+//! | `details` | what a gateway reports of a handshake and of channels |
+//! | `operate` | lists and closes connections for an operator |
 
 mod consumers;
+mod details;
+mod operate;
 mod registry;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate_core::access::User;
 use quorate_core::command::{
-    self, Command, ExchangeKind, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch, Settlement,
+    self, Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
@@ -25,7 +31,10 @@ use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
 
-pub use self::registry::{Availability, Client, ConnectionInfo};
+pub use self::details::{ChannelConsumer, ChannelInfo, ChannelMode, ChannelSetup, ChannelStatus, Handshake};
+pub(crate) use self::operate::CLOSED_BY_OPERATOR;
+pub use self::operate::ConnectionInfo;
+pub use self::registry::{Availability, Client};
 pub(crate) use self::registry::{Registration, Registry, supervise};
 pub use crate::pipeline::Pending;
 
@@ -83,6 +92,12 @@ impl Connection {
         &self.entry.0.client
     }
 
+    /// The connection's user in this node's state.
+    #[must_use]
+    pub fn own_user(&self) -> Option<Arc<User>> {
+        self.broker.own_user()
+    }
+
     /// Watches whether the connection is open, blocked or closed.
     #[must_use]
     pub fn availability(&self) -> watch::Receiver<Availability> {
@@ -111,14 +126,19 @@ impl Connection {
         }
     }
 
-    /// Counts a new channel, if the quotas allow one.
-    pub fn open_channel(&self) -> Result<(), BrokerError> {
-        self.broker.registry().open_channel(&self.entry.0)
+    /// Records the handshake for listings, once.
+    pub fn set_handshake(&self, handshake: Handshake) {
+        self.entry.0.handshake.get_or_init(|| handshake);
     }
 
-    /// Counts a closed channel.
-    pub fn close_channel(&self) {
-        self.entry.0.close_channel();
+    /// Registers a new channel, if the quotas allow one.
+    pub fn open_channel(&self, number: u16) -> Result<Arc<ChannelStatus>, BrokerError> {
+        self.broker.registry().open_channel(&self.entry.0, number)
+    }
+
+    /// Removes a closed channel.
+    pub fn close_channel(&self, number: u16) {
+        self.entry.0.channels.lock().remove(&number);
     }
 
     /// Checks that the user may inspect the queue, and that it is not exclusive to another connection.
@@ -164,17 +184,6 @@ impl Connection {
                 let _ = self.execute_own(Some(command)).await;
             }
         }))
-    }
-
-    /// Declares an exchange that the protocol promises to every client. It needs no permission.
-    pub async fn declare_builtin_exchange(
-        &self,
-        name: ExchangeName,
-        kind: ExchangeKind,
-        settings: ExchangeSettingsPatch,
-    ) -> Result<Reply, BrokerError> {
-        self.execute_own(Some(Command::DeclareExchange { name, kind, settings }))
-            .await
     }
 
     /// Declares a queue. If it is exclusive to a connection whose node is silent, this waits until that connection's

@@ -2,17 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::access::{GUEST, Role};
+use quorate_core::access::GUEST;
 use quorate_core::ids::{SessionId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::details::{ChannelStatus, Handshake};
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::reason::Reason;
@@ -50,21 +51,6 @@ pub enum Availability {
     Closed(Reason, String),
 }
 
-/// A connection, for listings.
-#[derive(Clone, Debug)]
-pub struct ConnectionInfo {
-    /// The connected client.
-    pub client: Client,
-    /// When it connected, by this node's clock.
-    pub connected_at: Timestamp,
-    /// Its open channels, if its protocol has any.
-    pub channels: usize,
-    /// The session of its consumers.
-    pub session: Option<SessionId>,
-    /// Whether it is open, blocked or closed.
-    pub availability: Availability,
-}
-
 #[derive(Default)]
 pub(crate) struct Registry {
     entries: Mutex<BTreeMap<u64, Arc<Entry>>>,
@@ -73,13 +59,14 @@ pub(crate) struct Registry {
 }
 
 pub(super) struct Entry {
-    id: u64,
+    pub(super) id: u64,
     /// The handle that acts for the connection's user.
-    broker: Broker,
+    pub(super) broker: Broker,
     pub(super) client: Client,
-    connected_at: Timestamp,
-    channels: AtomicUsize,
-    session: Mutex<Option<SessionId>>,
+    pub(super) connected_at: Timestamp,
+    pub(super) handshake: OnceLock<Handshake>,
+    pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
+    pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
 }
 
@@ -103,7 +90,8 @@ impl Broker {
                 vhost,
             },
             connected_at: Timestamp(self.consensus().clock().wall_ms()),
-            channels: AtomicUsize::new(0),
+            handshake: OnceLock::new(),
+            channels: Mutex::default(),
             session: Mutex::new(None),
             availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
         });
@@ -121,23 +109,6 @@ impl Broker {
         entries.insert(entry.id, entry.clone());
         registry.added.notify_one();
         Ok(Registration(entry))
-    }
-
-    /// The registered connections of this node, oldest first. Without the role `monitor`, those of the caller's user.
-    pub fn local_connections(&self) -> Result<Vec<ConnectionInfo>, BrokerError> {
-        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
-        let info = |entry: Arc<Entry>| ConnectionInfo {
-            client: entry.client.clone(),
-            connected_at: entry.connected_at,
-            channels: entry.channels.load(Ordering::Relaxed),
-            session: *entry.session.lock(),
-            availability: entry.availability.borrow().clone(),
-        };
-        let entries = self.registry().entries().into_iter();
-        Ok(entries
-            .filter(|entry| sees_all || Some(&entry.client.user) == self.user())
-            .map(info)
-            .collect())
     }
 }
 
@@ -169,31 +140,26 @@ impl Registry {
         self.entries.lock().len()
     }
 
-    pub(super) fn open_channel(&self, entry: &Entry) -> Result<(), BrokerError> {
+    pub(super) fn open_channel(&self, entry: &Entry, number: u16) -> Result<Arc<ChannelStatus>, BrokerError> {
         let limits = entry.limits(|quota| quota.channels);
         let entries = self.entries.lock();
         for (owner, max) in limits {
             let open: usize = owned(&entries, &owner)
-                .map(|other| other.channels.load(Ordering::Relaxed))
+                .map(|other| other.channels.lock().len())
                 .sum();
             if open as u64 >= max {
                 return Err(owner.exceeded(max, "channels on one node").into());
             }
         }
-        entry.channels.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        Ok(entry.channels.lock().entry(number).or_default().clone())
     }
 
-    fn entries(&self) -> Vec<Arc<Entry>> {
+    pub(super) fn entries(&self) -> Vec<Arc<Entry>> {
         self.entries.lock().values().cloned().collect()
     }
 }
 
 impl Entry {
-    pub(super) fn close_channel(&self) {
-        self.channels.fetch_sub(1, Ordering::Relaxed);
-    }
-
     /// Reads one kind of limit from the quotas of the connection's vhost and user.
     fn limits(&self, limit: fn(&Quota) -> Option<u64>) -> Vec<(QuotaOwner, u64)> {
         let owners = [
@@ -237,7 +203,7 @@ impl Entry {
         )
     }
 
-    fn set(&self, now: &Availability) {
+    pub(super) fn set(&self, now: &Availability) {
         self.availability.send_if_modified(|before| {
             let is_changed = before != now && !matches!(before, Availability::Closed(..));
             if is_changed {

@@ -72,6 +72,17 @@ pub struct Listener {
     warnings: Warnings,
 }
 
+/// A listener, for listings.
+#[derive(Clone, Copy, Debug)]
+pub struct ListenerInfo {
+    /// The name of its port, such as `amqp`.
+    pub protocol: &'static str,
+    /// Where it is bound.
+    pub address: SocketAddr,
+    /// Whether it accepts TLS.
+    pub is_tls: bool,
+}
+
 /// Keeps a client that retries from filling the log.
 #[derive(Debug, Default)]
 struct Warnings(Vec<(Instant, String)>);
@@ -122,6 +133,17 @@ impl Listener {
     /// If the system cannot tell.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.tcp.local_addr()
+    }
+
+    /// Adds it to the node's [listeners](Broker::listeners).
+    pub fn announce(&self, broker: &Broker, protocol: &'static str) {
+        let is_tls = self.tls.is_some();
+        let info = self.local_addr().map(|address| ListenerInfo {
+            protocol,
+            address,
+            is_tls,
+        });
+        broker.reports().listeners.lock().extend(info);
     }
 
     /// How many connections count against its limit, not counting its own that are still opening.

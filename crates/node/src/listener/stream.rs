@@ -47,7 +47,8 @@ impl Accepted {
     }
 
     pub(super) async fn accept_tls(self, tls: &Tls, port: Port) -> Result<Self, String> {
-        let probe = self.probe.clone();
+        let mut probe = self.probe.clone();
+        probe.is_tls = true;
         let (stream, certificate_name) = Box::pin(tls.accept(port, self)).await?;
         // The permit is with the connection inside.
         Ok(Self {

@@ -284,12 +284,7 @@ impl Session {
         let has_stalled = || broker.stalls().is_recent();
         // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
         let is_in_outage = || !is_resumable && !broker.consensus().hears_leader();
-        let was_evicted = || {
-            matches!(
-                broker.socket().and_then(|socket| socket.closed()),
-                Some(BrokerError::Busy(_))
-            )
-        };
+        let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
         let command = match ending {
             _ if is_resumable && broker.is_draining() => Command::DetachSession { session, epoch },
             Ending::Detach => Command::DetachSession { session, epoch },

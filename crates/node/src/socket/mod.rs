@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
 
 pub use self::body::ChargedBody;
 pub use self::buffered::{Buffered, CLOSE_WITHIN, Step};
@@ -45,6 +46,24 @@ use crate::memory::{ALLOWANCE_BYTES, Account, Charge, Use};
 
 /// How long a socket may stay without a login while authentication is enabled.
 pub const LOGIN_WITHIN: Duration = Duration::from_secs(30);
+
+/// How long a gateway has to tell its client why an operator closes the connection.
+const EXPLAIN_WITHIN: Duration = Duration::from_secs(3);
+/// The same for a multiplexed socket, whose gateway goes on serving requests until the socket is closed.
+const FINISH_RESPONSES_WITHIN: Duration = Duration::from_millis(200);
+
+/// A socket, for listings.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SocketInfo {
+    /// The address that the client connected to. None unless it is a TCP socket.
+    pub server_address: Option<SocketAddr>,
+    /// Whether it uses TLS.
+    pub is_tls: bool,
+    /// Bytes read so far.
+    pub received_bytes: usize,
+    /// Bytes written so far.
+    pub sent_bytes: usize,
+}
 
 /// See the [module](self).
 pub struct Socket {
@@ -67,6 +86,8 @@ pub struct Control {
     written: AtomicUsize,
     /// Why the node has closed it.
     closed: OnceLock<BrokerError>,
+    /// When the supervisor closes it for an operator.
+    close_at: OnceLock<Instant>,
     reader: AtomicWaker,
     writer: AtomicWaker,
     /// None unless it is a TCP socket.
@@ -103,6 +124,7 @@ impl Broker {
             read: AtomicUsize::new(0),
             written: AtomicUsize::new(0),
             closed: OnceLock::new(),
+            close_at: OnceLock::new(),
             reader: AtomicWaker::new(),
             writer: AtomicWaker::new(),
             tcp,
@@ -219,6 +241,30 @@ impl Control {
         self.closed.get_or_init(|| why);
         self.reader.wake();
         self.writer.wake();
+    }
+
+    /// Closes the socket for an operator, after its gateway had time to give the reason.
+    pub(crate) fn close_soon(&self) {
+        let grace = match self.is_multiplexed.load(Relaxed) {
+            true => FINISH_RESPONSES_WITHIN,
+            false => EXPLAIN_WITHIN,
+        };
+        self.close_at.get_or_init(|| Instant::now() + grace);
+    }
+
+    /// Whether the node closes the socket for an operator or to free memory, and not because its client failed.
+    #[must_use]
+    pub fn is_evicted(&self) -> bool {
+        self.close_at.get().is_some() || matches!(self.closed(), Some(BrokerError::Busy(_)))
+    }
+
+    pub(crate) fn info(&self) -> SocketInfo {
+        SocketInfo {
+            server_address: self.tcp.as_ref().map(|tcp| tcp.local),
+            is_tls: self.tcp.as_ref().is_some_and(|tcp| tcp.is_tls),
+            received_bytes: self.read.load(Relaxed),
+            sent_bytes: self.written.load(Relaxed),
+        }
     }
 
     pub(crate) fn is_tcp(&self) -> bool {

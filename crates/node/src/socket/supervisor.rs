@@ -1,4 +1,5 @@
-//! The task that closes sockets: without a login, slow while memory is short, or with a client that has vanished.
+//! The task that closes sockets: without a login, slow while memory is short, with a client that has vanished, or for
+//! an operator.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,6 +12,7 @@ use tokio::time::Instant;
 
 use super::{Control, LOGIN_WITHIN, tcp};
 use crate::broker::Broker;
+use crate::connection::CLOSED_BY_OPERATOR;
 use crate::error::BrokerError;
 use crate::memory::Holding;
 
@@ -85,6 +87,9 @@ pub(crate) async fn supervise(broker: Broker) {
                 return false;
             };
             socket.check_login(&control, now);
+            if control.close_at.get().is_some_and(|at| *at <= now) {
+                control.close(BrokerError::Busy(CLOSED_BY_OPERATOR));
+            }
             holders.extend(socket.holder(&control, now));
             if control.tcp.is_some() && socket.has_unanswered_output(now) {
                 unanswered.push(control);

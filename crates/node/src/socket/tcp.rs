@@ -37,6 +37,8 @@ pub(crate) struct TcpProbe {
     stream: Weak<Mutex<TcpStream>>,
     /// The socket's two ends as `/proc/net/tcp` prints them.
     pub(super) ends: String,
+    pub(super) local: SocketAddr,
+    pub(crate) is_tls: bool,
 }
 
 impl Tcp {
@@ -44,15 +46,14 @@ impl Tcp {
         // These fail only on a connection that has ended, which the first read shows.
         let _ = stream.set_nodelay(true);
         let _ = SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE);
-        let ends = format!(
-            "{} {}",
-            in_proc(stream.local_addr().unwrap_or(peer)),
-            in_proc(peer)
-        );
+        let local = stream.local_addr().unwrap_or(peer);
+        let ends = format!("{} {}", in_proc(local), in_proc(peer));
         let stream = Arc::new(Mutex::new(stream));
         let probe = TcpProbe {
             stream: Arc::downgrade(&stream),
             ends,
+            local,
+            is_tls: false,
         };
         (Self(stream), probe)
     }

@@ -1,0 +1,146 @@
+//! Lists and closes this node's connections for an operator.
+
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+
+use quorate_core::access::Role;
+use quorate_core::ids::{SessionId, Timestamp};
+use quorate_core::limits::REASON_BYTES_MAX;
+
+use super::details::{ChannelInfo, Handshake};
+use super::invalid;
+use super::registry::{Availability, Client, Entry};
+use crate::broker::{Broker, check_count};
+use crate::error::BrokerError;
+use crate::reason::Reason;
+use crate::socket::SocketInfo;
+
+/// What a client is told if the operator gave no reason.
+pub(crate) const CLOSED_BY_OPERATOR: &str = "an operator has closed this connection";
+
+/// A connection, for listings.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    /// Identifies it in the cluster, also across restarts.
+    pub id: String,
+    /// The connected client.
+    pub client: Client,
+    /// When it connected, by this node's clock.
+    pub connected_at: Timestamp,
+    /// Its open channels, if its protocol has any.
+    pub channels: usize,
+    /// The session of its consumers.
+    pub session: Option<SessionId>,
+    /// Whether it is open, blocked or closed.
+    pub availability: Availability,
+    /// Its socket.
+    pub socket: SocketInfo,
+    /// Empty if its protocol negotiates nothing. The client's properties are a detail.
+    pub handshake: Handshake,
+    /// Its channels, if details were asked for.
+    pub channel_details: Vec<ChannelInfo>,
+}
+
+impl Broker {
+    /// The registered connections of this node, oldest first. Without the role `monitor`, those of the caller's user.
+    pub fn local_connections(&self, with_details: bool) -> Result<Vec<ConnectionInfo>, BrokerError> {
+        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
+        let visible = self.listed().filter(|entry| sees_all || entry.is_of(self));
+        Ok(visible.map(|entry| entry.info(with_details)).collect())
+    }
+
+    /// Closes those of the connections that this node has, and returns their ids. Their leases are released without
+    /// using an attempt. Needs the role `admin`, unless they are all of the caller's user.
+    pub async fn close_connections(&self, ids: &[String], reason: &str) -> Result<Vec<String>, BrokerError> {
+        check_count("ids", ids.len())?;
+        if reason.len() > REASON_BYTES_MAX {
+            return Err(invalid(
+                "reason",
+                &format!("at most {REASON_BYTES_MAX} bytes, not {}", reason.len()),
+            ));
+        }
+        let reason = if reason.is_empty() {
+            CLOSED_BY_OPERATOR
+        } else {
+            reason
+        };
+        self.refresh().await;
+        let as_admin = self.rights()?.role(Role::Admin);
+        let ids: BTreeSet<_> = ids.iter().collect();
+        let found: Vec<_> = self
+            .listed()
+            .filter(|entry| ids.contains(&entry.public_id()))
+            .collect();
+        if let Some(foreign) = found.iter().find(|entry| as_admin.is_err() && !entry.is_of(self)) {
+            self.audit(&foreign.describe_close(reason), &as_admin);
+            as_admin?;
+        }
+        for entry in &found {
+            if let Some(socket) = entry.broker.socket() {
+                socket.close_soon();
+            }
+            entry.set(&Availability::Closed(Reason::SessionLost, reason.to_owned()));
+            self.audit(&entry.describe_close(reason), &Ok::<_, BrokerError>(()));
+        }
+        Ok(found.iter().map(|entry| entry.public_id()).collect())
+    }
+
+    fn listed(&self) -> impl Iterator<Item = Arc<Entry>> {
+        let entries = self.registry().entries().into_iter();
+        entries.filter(|entry| entry.broker.socket().is_none_or(|socket| !socket.is_evicted()))
+    }
+}
+
+impl Entry {
+    fn is_of(&self, caller: &Broker) -> bool {
+        Some(&self.client.user) == caller.user()
+    }
+
+    /// The registry's numbers repeat on other nodes and after a restart.
+    fn public_id(&self) -> String {
+        let unique = (self.broker.node_id().0, self.connected_at.0, self.id);
+        format!(
+            "{:016x}",
+            BuildHasherDefault::<DefaultHasher>::new().hash_one(unique)
+        )
+    }
+
+    fn describe_close(&self, reason: &str) -> String {
+        let Client {
+            protocol,
+            user,
+            address,
+            ..
+        } = &self.client;
+        format!("close the {protocol} connection of user {user} from {address}: {reason}")
+    }
+
+    fn info(&self, with_details: bool) -> ConnectionInfo {
+        let channels = self.channels.lock();
+        let mut info = ConnectionInfo {
+            id: self.public_id(),
+            client: self.client.clone(),
+            connected_at: self.connected_at,
+            channels: channels.len(),
+            session: *self.session.lock(),
+            availability: self.availability.borrow().clone(),
+            socket: self
+                .broker
+                .socket()
+                .map(|socket| socket.info())
+                .unwrap_or_default(),
+            handshake: self.handshake.get().cloned().unwrap_or_default(),
+            channel_details: Vec::new(),
+        };
+        if with_details {
+            info.channel_details = channels
+                .iter()
+                .map(|(number, status)| status.info(*number))
+                .collect();
+        } else {
+            info.handshake.client_properties = String::new();
+        }
+        info
+    }
+}
