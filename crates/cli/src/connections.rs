@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use clap::Args;
-use quorate_client::{ConnectionInfo, ConsumerInfo, Member};
+use clap::{Args, Subcommand};
+use quorate_client::{ChannelInfo, ConnectionInfo, ConsumerInfo, Member};
+use serde_json::json;
 
 use crate::body::escaped_line;
 use crate::exit::Failure;
@@ -19,10 +20,59 @@ use crate::timestamp::{now_ms, rough};
 pub struct ConnectionsArgs {
     #[command(flatten)]
     pub(crate) options: Options,
+    /// Also show the channels of AMQP connections, and with --json their client properties
+    #[arg(long)]
+    details: bool,
+    #[command(subcommand)]
+    command: Option<ConnectionsCommand>,
 }
 
-pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    let all = context.client.list_connections().await?;
+#[derive(Debug, Subcommand)]
+enum ConnectionsCommand {
+    /// Close connections, and requeue the messages that their consumers hold
+    #[command(after_help = "Example:\n  quorate connections close 5f0c9a1e7b3d2c48 --reason 'stuck worker'")]
+    Close {
+        /// Ids of the connections, as `quorate connections` lists them
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<String>,
+        /// Text for the clients and the audit log: up to 1,024 bytes
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
+
+pub(crate) async fn run(args: ConnectionsArgs, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        None => list(args.details, context).await,
+        Some(ConnectionsCommand::Close { ids, reason }) => {
+            close(ids, &reason.unwrap_or_default(), context).await
+        }
+    }
+}
+
+async fn close(mut ids: Vec<String>, reason: &str, context: &Context) -> Result<(), Failure> {
+    let closed = context.client.close_connections(&ids, reason).await?;
+    for id in &closed {
+        context.output.show(
+            || json!({ "id": id, "closed": true }),
+            || format!("connection {id} closed\n"),
+        )?;
+    }
+    ids.retain(|id| !closed.contains(id));
+    if ids.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::NotFound {
+        message: format!("no connection has the id {}", ids.join(" or ")),
+        advice: "`quorate connections` lists the open connections".to_owned(),
+    })
+}
+
+async fn list(with_details: bool, context: &Context) -> Result<(), Failure> {
+    let all = match with_details {
+        true => context.client.list_connection_details().await?,
+        false => context.client.list_connections().await?,
+    };
     context.output.show(
         || json::connections(&all),
         || {
@@ -30,7 +80,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
             for (address, error) in &all.failed {
                 text.push_str(&format!("{}\n", escaped_line(&silence_text(address, error))));
             }
-            text
+            text + &channels_text(&all.connections)
         },
     )
 }
@@ -40,6 +90,7 @@ fn connections_text(connections: &[ConnectionInfo], now_ms: u64) -> String {
         return "no connections\n".to_owned();
     }
     let columns = [
+        ("ID", Align::Left),
         ("NODE", Align::Left),
         ("PROTOCOL", Align::Left),
         ("USER", Align::Left),
@@ -52,6 +103,7 @@ fn connections_text(connections: &[ConnectionInfo], now_ms: u64) -> String {
     ];
     let row = |connection: &ConnectionInfo| {
         [
+            connection.id.clone(),
             node_text(connection.node_id, &connection.node_name),
             connection.protocol.clone(),
             connection.user.clone(),
@@ -69,6 +121,48 @@ fn connections_text(connections: &[ConnectionInfo], now_ms: u64) -> String {
         ]
     };
     table(columns, &connections.iter().map(row).collect::<Vec<_>>())
+}
+
+fn channels_text(connections: &[ConnectionInfo]) -> String {
+    let columns = [
+        ("CONNECTION", Align::Left),
+        ("CHANNEL", Align::Right),
+        ("MODE", Align::Left),
+        ("PREFETCH", Align::Right),
+        ("UNACKED", Align::Right),
+        ("UNCONFIRMED", Align::Right),
+        ("CONSUMES", Align::Left),
+    ];
+    let rows: Vec<_> = connections
+        .iter()
+        .flat_map(|of| {
+            of.channel_details
+                .iter()
+                .map(|channel| channel_row(&of.id, channel))
+        })
+        .collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    format!("\n{}", table(columns, &rows))
+}
+
+fn channel_row(connection: &str, channel: &ChannelInfo) -> [String; 7] {
+    let mode = match (channel.confirm, channel.transactional) {
+        (true, _) => "confirm",
+        (_, true) => "transaction",
+        _ => "-",
+    };
+    let queues: Vec<_> = channel.consumers.iter().map(|it| it.queue.as_str()).collect();
+    [
+        connection.to_owned(),
+        channel.number.to_string(),
+        mode.to_owned(),
+        channel.prefetch.to_string(),
+        channel.unacked.to_string(),
+        channel.unconfirmed.to_string(),
+        queues.join(", "),
+    ]
 }
 
 pub(crate) async fn consumers(queue: &str, context: &Context) -> Result<(), Failure> {

@@ -11,6 +11,7 @@ use crate::binding;
 use crate::exit::Failure;
 use crate::json;
 use crate::options::{Context, Options};
+use crate::policy;
 use crate::table::{Align, indented, pairs, table};
 use crate::values::{duration, header, span};
 
@@ -164,14 +165,14 @@ async fn declare(
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let mut exchanges = context.client.list_exchanges();
+    let mut exchanges = context.client.list_exchange_details();
     let mut rows = Vec::new();
     while let Some(exchange) = exchanges.next().await {
         let exchange = exchange?;
         if context.output.is_json() {
-            context.output.line(&json::exchange(&exchange))?;
+            context.output.line(&json::exchange_details(&exchange))?;
         } else {
-            rows.push(row(&exchange));
+            rows.push(row(&exchange.info, exchange.policies.policy));
         }
     }
     if context.output.is_json() {
@@ -186,7 +187,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.text(&list_text(&rows))
 }
 
-fn row(exchange: &ExchangeInfo) -> [String; 6] {
+fn row(exchange: &ExchangeInfo, policy: Option<String>) -> [String; 7] {
     [
         exchange.name.clone(),
         kind_text(exchange).to_owned(),
@@ -194,10 +195,11 @@ fn row(exchange: &ExchangeInfo) -> [String; 6] {
         exchange.received.to_string(),
         exchange.unroutable.to_string(),
         exchange.duplicates.to_string(),
+        policy.unwrap_or_default(),
     ]
 }
 
-fn list_text(rows: &[[String; 6]]) -> String {
+fn list_text(rows: &[[String; 7]]) -> String {
     let columns = [
         ("EXCHANGE", Align::Left),
         ("KIND", Align::Left),
@@ -205,6 +207,7 @@ fn list_text(rows: &[[String; 6]]) -> String {
         ("RECEIVED", Align::Right),
         ("UNROUTABLE", Align::Right),
         ("DUPLICATES", Align::Right),
+        ("POLICY", Align::Left),
     ];
     table(columns, rows)
 }
@@ -214,9 +217,12 @@ fn kind_text(exchange: &ExchangeInfo) -> &'static str {
 }
 
 async fn show(exchange: &str, context: &Context) -> Result<(), Failure> {
-    let call = context.client.describe_exchange(exchange);
-    let info = call.await.map_err(Failure::of_exchange(exchange))?;
-    context.output.show(|| json::exchange(&info), || show_text(&info))
+    let call = context.client.exchange_details(exchange);
+    let details = call.await.map_err(Failure::of_exchange(exchange))?;
+    context.output.show(
+        || json::exchange_details(&details),
+        || show_text(&details.info) + &policy::sources_text(&details.policies),
+    )
 }
 
 fn show_text(exchange: &ExchangeInfo) -> String {
@@ -328,10 +334,10 @@ mod tests {
     #[test]
     fn an_exchange_is_listed_on_a_line() {
         let expected = "\
-EXCHANGE  KIND   BINDINGS  RECEIVED  UNROUTABLE  DUPLICATES
-orders    topic         2         7           1           2
+EXCHANGE  KIND   BINDINGS  RECEIVED  UNROUTABLE  DUPLICATES  POLICY
+orders    topic         2         7           1           2  spare
 ";
-        assert_eq!(list_text(&[row(&orders())]), expected);
+        assert_eq!(list_text(&[row(&orders(), Some("spare".to_owned()))]), expected);
     }
 
     #[test]

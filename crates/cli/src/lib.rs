@@ -16,7 +16,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `options`, `login` | options that all commands share |
-//! | `queue`, `exchange`, `binding` | queues and routing |
+//! | `queue`, `exchange`, `binding`, `policy` | queues, routing and policies |
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | publishing, consuming and settling |
 //! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
 //! | `cluster`, `status`, `backup` | node status, membership and backups |
@@ -57,6 +57,7 @@ mod options;
 mod permission;
 #[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
 mod pipe;
+mod policy;
 mod publish;
 mod queue;
 mod queue_settings;
@@ -97,6 +98,8 @@ pub enum Command {
     Bind(binding::BindArgs),
     /// Remove a binding
     Unbind(binding::UnbindArgs),
+    /// Set, clear and list policies, which give settings to queues and exchanges by name
+    Policy(policy::PolicyArgs),
     /// Publish one or more messages
     Publish(publish::PublishArgs),
     /// Lease messages and print the tokens that settle them
@@ -141,13 +144,16 @@ pub enum Command {
     Quota(quota::QuotaArgs),
     /// Turn the enforcement of logins and permissions on or off
     Auth(auth::AuthArgs),
-    /// List the connections of all nodes, in all vhosts
+    /// List and close the connections of all nodes, in all vhosts
     Connections(connections::ConnectionsArgs),
 }
 
 /// The commands grouped by purpose, in display order.
 pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
-    ("Queues and exchanges", &["queue", "exchange", "bind", "unbind"]),
+    (
+        "Queues and exchanges",
+        &["queue", "exchange", "bind", "unbind", "policy"],
+    ),
     ("Publish and consume", &["publish", "consume", "lease"]),
     (
         "Settle leases",
@@ -188,6 +194,7 @@ impl Command {
             Command::Exchange(args) => &args.options,
             Command::Bind(args) => &args.options,
             Command::Unbind(args) => &args.options,
+            Command::Policy(args) => &args.options,
             Command::Publish(args) => &args.options,
             Command::Lease(args) => &args.options,
             Command::Ack(args) => &args.options,
@@ -220,6 +227,7 @@ impl Command {
             Command::Exchange(args) => exchange::run(args, context).await,
             Command::Bind(args) => binding::bind(args, context).await,
             Command::Unbind(args) => binding::unbind(args, context).await,
+            Command::Policy(args) => policy::run(args, context).await,
             Command::Publish(args) => publish::run(args, context).await,
             Command::Lease(args) => lease::run(args, context).await,
             Command::Ack(args) => settle::ack(args, context).await,
@@ -242,7 +250,7 @@ impl Command {
             Command::Token(args) => token::run(args, context).await,
             Command::Quota(args) => quota::run(args, context).await,
             Command::Auth(args) => auth::run(args, context).await,
-            Command::Connections(_) => connections::run(context).await,
+            Command::Connections(args) => connections::run(args, context).await,
         }
     }
 }

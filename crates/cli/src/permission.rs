@@ -1,8 +1,8 @@
 //! `quorate permission …`
 
 use clap::{ArgGroup, Args, Subcommand};
-use quorate_client::Permissions;
-use serde_json::json;
+use quorate_client::{Permissions, TopicPermissions};
+use serde_json::{Value, json};
 
 use crate::exit::Failure;
 use crate::json;
@@ -53,11 +53,54 @@ enum PermissionCommand {
     /// List the permissions of all users in all vhosts
     #[command(after_help = "Example:\n  quorate permission list")]
     List,
+    /// Restrict the routing keys that a user may use on a topic exchange
+    ///
+    /// A pattern is an unanchored regular expression over routing keys. An omitted pattern matches nothing.
+    #[command(
+        after_help = "Example:\n  quorate permission set-topic alice orders --write '^eu\\.' --read '.*'"
+    )]
+    #[command(group = ArgGroup::new("patterns").required(true).multiple(true))]
+    SetTopic {
+        /// Name of the user
+        name: String,
+        /// Name of the exchange
+        exchange: String,
+        /// Routing keys that the user may publish with
+        #[arg(long, value_name = "PATTERN", group = "patterns")]
+        write: Option<String>,
+        /// Routing keys that the user may bind with
+        #[arg(long, value_name = "PATTERN", group = "patterns")]
+        read: Option<String>,
+    },
+    /// Allow a user every routing key on a topic exchange again
+    #[command(after_help = "Example:\n  quorate permission clear-topic alice orders")]
+    ClearTopic {
+        /// Name of the user
+        name: String,
+        /// Name of the exchange
+        exchange: String,
+    },
+    /// List the topic permissions of all users in all vhosts
+    #[command(after_help = "Example:\n  quorate permission list-topics")]
+    ListTopics,
 }
 
 pub(crate) async fn run(args: PermissionArgs, context: &Context) -> Result<(), Failure> {
     let (name, permissions) = match args.command {
         PermissionCommand::List => return list(context).await,
+        PermissionCommand::ListTopics => return list_topics(context).await,
+        PermissionCommand::ClearTopic { name, exchange } => {
+            return set_topic(&name, &exchange, None, context).await;
+        }
+        PermissionCommand::SetTopic {
+            name,
+            exchange,
+            write,
+            read,
+        } => {
+            let [write, read] = [write, read].map(Option::unwrap_or_default);
+            return set_topic(&name, &exchange, Some(TopicPermissions { write, read }), context).await;
+        }
         PermissionCommand::Clear { name } => (name, None),
         PermissionCommand::Set {
             name,
@@ -117,5 +160,45 @@ async fn list(context: &Context) -> Result<(), Failure> {
                 }
             })
         },
+    )
+}
+
+async fn set_topic(
+    user: &str,
+    exchange: &str,
+    permissions: Option<TopicPermissions>,
+    context: &Context,
+) -> Result<(), Failure> {
+    let vhost = context.vhost.as_deref().unwrap_or("/");
+    let done = if permissions.is_some() { "set" } else { "cleared" };
+    let commit = context
+        .client
+        .set_topic_permissions(user, vhost, exchange, permissions)
+        .await?;
+    context.output.show(
+        || {
+            json::with_commit(
+                json!({ "user": user, "vhost": vhost, "exchange": exchange }),
+                &commit,
+            )
+        },
+        || format!("topic permissions of user {user} on exchange {exchange} in vhost {vhost} {done}\n"),
+    )
+}
+
+async fn list_topics(context: &Context) -> Result<(), Failure> {
+    let users = context.client.describe_access().await?.users;
+    let cell = |value: &Value| {
+        value
+            .as_str()
+            .filter(|text| !text.is_empty())
+            .unwrap_or("-")
+            .to_owned()
+    };
+    context.output.list(
+        &users.iter().flat_map(json::topic_permissions).collect::<Vec<_>>(),
+        Value::clone,
+        ["USER", "VHOST", "EXCHANGE", "WRITE", "READ"].map(|name| (name, Align::Left)),
+        |row| ["user", "vhost", "exchange", "write", "read"].map(|field| cell(&row[field])),
     )
 }

@@ -2,18 +2,20 @@
 
 use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
-use quorate_client::{Commit, Explanation, MessageState, QueueDetails, QueueInfo, SettingValues};
+use quorate_client::{
+    AppliedPolicies, Commit, Explanation, MessageState, QueueDetails, QueueInfo, SettingValues,
+};
 use serde_json::json;
 
 use crate::body::escaped;
 use crate::connections;
 use crate::exit::Failure;
 use crate::options::{Context, Options};
-use crate::queue_settings::{SettingsArgs, settings_pairs};
+use crate::queue_settings::{SettingsArgs, settings_pairs, value_text};
 use crate::table::{Align, indented, pairs, table};
 use crate::timestamp::{ago, now_ms};
 use crate::values::{States, bytes, messages, states};
-use crate::{hint, json};
+use crate::{hint, json, policy};
 
 /// Arguments of `queue`.
 #[derive(Debug, Args)]
@@ -156,13 +158,14 @@ async fn list(context: &Context) -> Result<(), Failure> {
     let mut queues = context.client.list_queues_with_settings();
     let mut rows = Vec::new();
     while let Some(queue) = queues.next().await {
-        let (queue, settings) = queue?;
+        let (queue, settings, policies) = queue?;
         if context.output.is_json() {
-            context
-                .output
-                .line(&json::queue_with_settings(&queue, &settings))?;
+            context.output.line(&json::with_policies(
+                json::queue_with_settings(&queue, &settings),
+                &policies,
+            ))?;
         } else {
-            rows.push(row(&queue));
+            rows.push(row(&queue, &policies));
         }
     }
     if context.output.is_json() {
@@ -178,9 +181,10 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.text(&list_text(&rows))
 }
 
-fn row(queue: &QueueInfo) -> [String; 8] {
+fn row(queue: &QueueInfo, policies: &AppliedPolicies) -> [String; 8] {
     let counts = &queue.counts;
-    let about = if queue.paused { "paused" } else { "" };
+    let mut about = policy::names(policies);
+    about.extend(queue.paused.then(|| "paused".to_owned()));
     [
         queue.name.clone(),
         counts.ready.to_string(),
@@ -189,7 +193,7 @@ fn row(queue: &QueueInfo) -> [String; 8] {
         counts.dead.to_string(),
         bytes(counts.bytes),
         counts.consumers.to_string(),
-        about.to_owned(),
+        about.join(", "),
     ]
 }
 
@@ -289,8 +293,9 @@ fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String
         ("duplicates", count(counts.duplicates)),
     ]);
     format!(
-        "{}\nnow\n{}\nsince it was declared\n{}",
+        "{}{}\nnow\n{}\nsince it was declared\n{}",
         pairs(&about),
+        policy::sources_text(&details.policies),
         indented(&holds),
         indented(&totals)
     )
@@ -328,9 +333,27 @@ fn explain_text(explanation: &Explanation) -> String {
 }
 
 async fn update(queue: &str, settings: SettingValues, context: &Context) -> Result<(), Failure> {
-    let call = context.client.update_queue(queue).setting_values(settings);
+    let call = context
+        .client
+        .update_queue(queue)
+        .setting_values(settings.clone());
     let commit = call.send().await.map_err(Failure::of_queue(queue))?;
-    changed(queue, "updated", &commit, context)
+    // The update is done, so a failure of this read must not fail the command.
+    let details = context.client.queue_details(queue).await.unwrap_or_default();
+    let overridden = details.overridden(&settings);
+    let about = json!({ "queue": queue, "overridden": json::overridden(&overridden) });
+    let notes = overridden.iter().filter_map(|(setting, source)| {
+        let value = value_text(setting.kind, details.settings.get(setting));
+        let source = policy::source_text(&details.policies, *source)?;
+        Some(format!(
+            "{source} overrides --{}: {value} is in force\n",
+            setting.flag
+        ))
+    });
+    context.output.show(
+        || json::with_commit(about, &commit),
+        || format!("queue {queue} updated\n{}", notes.collect::<String>()),
+    )
 }
 
 async fn pause(queue: &str, paused: bool, context: &Context) -> Result<(), Failure> {
@@ -422,7 +445,7 @@ mod tests {
 QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  ABOUT
 jobs       7        0       0     3  2.0 KiB          2  paused
 ";
-        assert_eq!(list_text(&[row(&jobs())]), expected);
+        assert_eq!(list_text(&[row(&jobs(), &AppliedPolicies::default())]), expected);
     }
 
     #[test]

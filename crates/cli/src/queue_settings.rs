@@ -16,7 +16,7 @@ use crate::values::{bytes, duration, group_weight, size, span};
 
 const NO_WEIGHTS: &str = "no-group-weights";
 
-/// The settings of `queue declare` and `queue update`.
+/// The settings of `queue declare`, `queue update` and `policy set`.
 #[derive(Debug, Default)]
 pub(crate) struct SettingsArgs(pub(crate) SettingValues);
 
@@ -161,7 +161,7 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
     pairs.collect()
 }
 
-fn value_text(kind: SettingKind, value: Option<SettingValue>) -> String {
+pub(crate) fn value_text(kind: SettingKind, value: Option<SettingValue>) -> String {
     match value {
         Some(SettingValue::Number(number)) if kind == SettingKind::Priority => number.to_string(),
         Some(

@@ -39,6 +39,16 @@ pub struct Permissions {
     pub read: String,
 }
 
+/// A user's permissions on one topic exchange, as unanchored regular expressions over routing keys. They apply in
+/// addition to the user's [`Permissions`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopicPermissions {
+    /// Routing keys the user may publish with.
+    pub write: String,
+    /// Routing keys the user may bind with.
+    pub read: String,
+}
+
 /// The vhost or user that a quota applies to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuotaOwner {
@@ -87,6 +97,8 @@ pub struct UserInfo {
     pub has_password: bool,
     /// Permissions, keyed by vhost.
     pub permissions: BTreeMap<String, Permissions>,
+    /// Topic permissions, keyed by vhost and exchange.
+    pub topic_permissions: BTreeMap<(String, String), TopicPermissions>,
 }
 
 /// An API token, without its secret.
@@ -201,6 +213,29 @@ impl Client {
             user: user.to_owned(),
             vhost: vhost.to_owned(),
             permissions,
+        };
+        Ok(commit(self.call(request).await?.commit))
+    }
+
+    /// Sets a user's permissions on a topic exchange. `None` allows every routing key.
+    ///
+    /// # Errors
+    ///
+    /// As for [`set_permissions`](Self::set_permissions).
+    pub async fn set_topic_permissions(
+        &self,
+        user: &str,
+        vhost: &str,
+        exchange: &str,
+        permissions: Option<TopicPermissions>,
+    ) -> Result<Commit> {
+        let request = v1::SetTopicPermissionsRequest {
+            request_id: None,
+            user: user.to_owned(),
+            vhost: vhost.to_owned(),
+            exchange: exchange.to_owned(),
+            permissions: permissions
+                .map(|TopicPermissions { write, read }| v1::TopicPermissions { write, read }),
         };
         Ok(commit(self.call(request).await?.commit))
     }
@@ -361,11 +396,16 @@ fn user_info(user: v1::UserInfo) -> UserInfo {
             },
         )
     };
+    let topics = user.topic_permissions.into_iter().map(|wire| {
+        let v1::TopicPermissions { write, read } = wire.permissions.unwrap_or_default();
+        ((wire.vhost, wire.exchange), TopicPermissions { write, read })
+    });
     UserInfo {
         name: user.name,
         role,
         has_password: user.has_password,
         permissions: user.permissions.into_iter().map(in_vhost).collect(),
+        topic_permissions: topics.collect(),
     }
 }
 

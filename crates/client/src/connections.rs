@@ -1,6 +1,7 @@
-//! Listing client connections and queue consumers.
+//! Listing and closing client connections, and listing queue consumers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_proto::v1;
@@ -10,6 +11,10 @@ use crate::cluster::Member;
 use crate::config::bare;
 use crate::error::{CallTarget, Error, Result};
 use crate::message::{given, nonzero};
+use crate::method::Call;
+
+/// Maximum connections that one request closes.
+const CLOSE_MAX: usize = 4096;
 
 /// The connections of all nodes.
 #[derive(Clone, Debug, Default)]
@@ -17,7 +22,7 @@ use crate::message::{given, nonzero};
 pub struct Connections {
     /// The connections, sorted by node and then oldest first.
     pub connections: Vec<ConnectionInfo>,
-    /// The number of connections left out because each node's response is limited to 4 MiB.
+    /// The number of connections left out because each node's response is limited to 4 MiB, or 64 MiB with details.
     pub omitted: u64,
     /// The address and error of each member that did not respond.
     pub failed: Vec<(String, Error)>,
@@ -49,6 +54,70 @@ pub struct ConnectionInfo {
     pub blocked: Option<String>,
     /// The [session](ConsumerInfo::session) of the connection's consumers.
     pub session: Option<u64>,
+    /// The id for [`Client::close_connections`]. Empty if the node is too old to close connections.
+    pub id: String,
+    /// `host:port` that the client connected to.
+    pub server_address: String,
+    /// Whether the connection uses TLS.
+    pub tls: bool,
+    /// Bytes that the node has read from the socket.
+    pub received_bytes: u64,
+    /// Bytes that the node has written to the socket.
+    pub sent_bytes: u64,
+    /// The SASL mechanism. This and the following fields are set for AMQP only.
+    pub auth_mechanism: Option<String>,
+    /// The negotiated heartbeat. Zero means none.
+    pub heartbeat: Duration,
+    /// The negotiated maximum bytes of a frame.
+    pub frame_max: u32,
+    /// The negotiated highest channel number.
+    pub channel_max: u32,
+    /// The client's properties as a JSON object; see [`Client::list_connection_details`].
+    pub client_properties: Option<String>,
+    /// The channels, sorted by number; see [`Client::list_connection_details`].
+    pub channel_details: Vec<ChannelInfo>,
+}
+
+/// An AMQP channel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChannelInfo {
+    /// The channel's number within its connection.
+    pub number: u32,
+    /// The prefetch of each new consumer; 0 means unlimited.
+    pub prefetch: u32,
+    /// The prefetch of all consumers together; 0 means unlimited.
+    pub global_prefetch: u32,
+    /// Whether publishes are confirmed.
+    pub confirm: bool,
+    /// Whether publishes and acks wait for a commit.
+    pub transactional: bool,
+    /// Deliveries that wait for an ack.
+    pub unacked: u64,
+    /// Publishes that wait for a confirm.
+    pub unconfirmed: u64,
+    /// The channel's consumers.
+    pub consumers: Vec<ChannelConsumer>,
+}
+
+/// A consumer on an AMQP channel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ChannelConsumer {
+    /// The consumer's [number](ConsumerInfo::consumer) within the connection's session.
+    pub consumer: u32,
+    /// The consumer tag. It may contain control characters.
+    pub tag: String,
+    /// The consumed queue.
+    pub queue: String,
+    /// Whether deliveries need no ack.
+    pub no_ack: bool,
+    /// Whether the consumer excludes others.
+    pub exclusive: bool,
+    /// The consumer's prefetch; 0 means unlimited.
+    pub prefetch: u32,
+    /// The arguments as a JSON object, which is empty if they exceed 256 bytes.
+    pub arguments: String,
 }
 
 /// The consumers of a queue.
@@ -81,6 +150,14 @@ pub struct ConsumerInfo {
     pub in_flight: u32,
 }
 
+/// The responses of all nodes to one call.
+struct NodeAnswers<T> {
+    /// Each with the name of its node, sorted by node id.
+    answers: Vec<(String, T)>,
+    /// The address and error of each member that did not respond.
+    failed: Vec<(String, Error)>,
+}
+
 impl Client {
     /// Lists the connections of every node, in all vhosts. Works without a leader. A client of the native API
     /// is listed from its first call in a vhost.
@@ -89,6 +166,63 @@ impl Client {
     ///
     /// Fails if no node returns its connections.
     pub async fn list_connections(&self) -> Result<Connections> {
+        self.connections(false).await
+    }
+
+    /// Like [`list_connections`](Self::list_connections), but also returns client properties and channels.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no node returns its connections.
+    pub async fn list_connection_details(&self) -> Result<Connections> {
+        self.connections(true).await
+    }
+
+    async fn connections(&self, details: bool) -> Result<Connections> {
+        let NodeAnswers { answers, failed } = self.call_all(v1::ListConnectionsRequest { details }).await?;
+        let mut all = Connections {
+            failed,
+            ..Connections::default()
+        };
+        for (name, answer) in answers {
+            all.connections
+                .extend(answer.connections.into_iter().map(|wire| connection(wire, &name)));
+            all.omitted += answer.omitted;
+        }
+        Ok(all)
+    }
+
+    /// Closes connections of any protocol on any node, and returns the [ids](ConnectionInfo::id) that were found.
+    /// Their leases are released without using an attempt. The reason, of up to 1,024 bytes, goes to the audit
+    /// log and to the clients whose protocol can carry it.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`](crate::Error::Refused) with `ACCESS_REFUSED` for another user's connection without the role
+    /// `admin`, or `INVALID_ARGUMENT`. The error of a node that did not respond, unless the other nodes had all
+    /// the connections. After an error, some of the connections may be closed.
+    pub async fn close_connections(&self, ids: &[String], reason: &str) -> Result<Vec<String>> {
+        let mut closed = Vec::new();
+        for ids in ids.chunks(CLOSE_MAX) {
+            let request = v1::CloseConnectionsRequest {
+                ids: ids.to_vec(),
+                reason: reason.to_owned(),
+            };
+            let NodeAnswers { answers, mut failed } = self.call_all(request).await?;
+            let found: Vec<_> = answers
+                .into_iter()
+                .flat_map(|(_, answer)| answer.closed)
+                .collect();
+            if let Some((_, error)) = failed.pop().filter(|_| ids.iter().any(|id| !found.contains(id))) {
+                return Err(error);
+            }
+            closed.extend(found);
+        }
+        Ok(closed)
+    }
+
+    /// Calls every node. Fails if none responds.
+    async fn call_all<C: Call + Clone>(&self, call: C) -> Result<NodeAnswers<C::Answer>> {
         let mut nodes = BTreeMap::new();
         let mut members: Vec<Member> = Vec::new();
         let mut failed = Vec::new();
@@ -117,26 +251,23 @@ impl Client {
         };
         failed.retain(|(address, _)| silent().any(|member| bare(&member.client_address) == address));
 
-        let asking = nodes.values().map(|address| {
-            self.caller
-                .call_node(address, v1::ListConnectionsRequest {}, self.timeout())
-        });
+        let asking = nodes
+            .values()
+            .map(|address| self.caller.call_node(address, call.clone(), self.timeout()));
         let answers = join_all(asking).await;
         if let Some(Err(error)) = answers.first().filter(|_| answers.iter().all(Result::is_err)) {
             return Err(error.clone());
         }
-        let mut all = Connections {
+        let mut all = NodeAnswers {
+            answers: Vec::new(),
             failed,
-            ..Connections::default()
         };
         for ((node_id, address), answer) in nodes.into_iter().zip(answers) {
             match answer {
                 Ok(answer) => {
                     let member = members.iter().find(|member| member.node_id == node_id);
                     let name = member.map_or("", |member| &member.name);
-                    all.connections
-                        .extend(answer.connections.into_iter().map(|wire| connection(wire, name)));
-                    all.omitted += answer.omitted;
+                    all.answers.push((name.to_owned(), answer));
                 }
                 Err(error) => all.failed.push((address, error)),
             }
@@ -183,5 +314,38 @@ fn connection(wire: v1::ConnectionInfo, node_name: &str) -> ConnectionInfo {
         connected_at_ms: wire.connected_at_ms,
         blocked: wire.blocked,
         session: nonzero(wire.session),
+        id: wire.id,
+        server_address: wire.server_address,
+        tls: wire.tls,
+        received_bytes: wire.received_bytes,
+        sent_bytes: wire.sent_bytes,
+        auth_mechanism: given(wire.auth_mechanism),
+        heartbeat: Duration::from_millis(wire.heartbeat_ms),
+        frame_max: wire.frame_max,
+        channel_max: wire.channel_max,
+        client_properties: given(wire.client_properties),
+        channel_details: wire.channel_details.into_iter().map(channel).collect(),
+    }
+}
+
+fn channel(wire: v1::ChannelInfo) -> ChannelInfo {
+    let consumers = wire.consumers.into_iter().map(|wire| ChannelConsumer {
+        consumer: wire.consumer,
+        tag: wire.tag,
+        queue: wire.queue,
+        no_ack: wire.no_ack,
+        exclusive: wire.exclusive,
+        prefetch: wire.prefetch,
+        arguments: wire.arguments,
+    });
+    ChannelInfo {
+        number: wire.number,
+        prefetch: wire.prefetch,
+        global_prefetch: wire.global_prefetch,
+        confirm: wire.confirm,
+        transactional: wire.transactional,
+        unacked: wire.unacked,
+        unconfirmed: wire.unconfirmed,
+        consumers: consumers.collect(),
     }
 }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use futures_util::Stream;
+use futures_util::{Stream, TryStreamExt as _};
 use quorate_proto::v1;
 
 use crate::binding::Binding;
@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Commit, commit, given, millis};
 use crate::pages::pages;
+use crate::policy::AppliedPolicies;
 use crate::queue::Declared;
 
 /// How an exchange matches messages to bindings.
@@ -66,6 +67,16 @@ pub struct ExchangeInfo {
     pub duplicates: u64,
     /// The bindings whose source is this exchange.
     pub bindings: Vec<Binding>,
+}
+
+/// An [`ExchangeInfo`] plus its policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ExchangeDetails {
+    /// Settings, counts and bindings.
+    pub info: ExchangeInfo,
+    /// The exchange's policy, and the sources of its settings.
+    pub policies: AppliedPolicies,
 }
 
 /// Builder for a request that declares an exchange; see [`Client::declare_exchange`].
@@ -157,6 +168,15 @@ impl Client {
     /// [`Refused`](crate::Error::Refused) with `EXCHANGE_NOT_FOUND`. [`Invalid`](crate::Error::Invalid) if
     /// the name is empty. [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn describe_exchange(&self, name: impl Into<String>) -> Result<ExchangeInfo> {
+        Ok(self.exchange_details(name).await?.info)
+    }
+
+    /// Like [`describe_exchange`](Self::describe_exchange), but also returns the exchange's policy.
+    ///
+    /// # Errors
+    ///
+    /// As for [`describe_exchange`](Self::describe_exchange).
+    pub async fn exchange_details(&self, name: impl Into<String>) -> Result<ExchangeDetails> {
         let name = name.into();
         if name.is_empty() {
             // On the wire, an empty name lists all exchanges.
@@ -193,6 +213,13 @@ impl Client {
     /// Streams all exchanges in name order, fetching pages on demand. Each page is a linearizable read. The
     /// stream ends after the first error.
     pub fn list_exchanges(&self) -> impl Stream<Item = Result<ExchangeInfo>> + Send + Unpin + 'static {
+        self.list_exchange_details().map_ok(|exchange| exchange.info)
+    }
+
+    /// Like [`list_exchanges`](Self::list_exchanges), but also returns the policy of each exchange.
+    pub fn list_exchange_details(
+        &self,
+    ) -> impl Stream<Item = Result<ExchangeDetails>> + Send + Unpin + 'static {
         let client = self.clone();
         pages(String::new(), move |after| {
             let client = client.clone();
@@ -203,7 +230,7 @@ impl Client {
                     name: String::new(),
                 };
                 let page = client.call(request).await?;
-                let exchanges = page.exchanges.into_iter().map(ExchangeInfo::from).collect();
+                let exchanges = page.exchanges.into_iter().map(ExchangeDetails::from).collect();
                 Ok((exchanges, given(page.next)))
             }
         })
@@ -374,6 +401,15 @@ impl From<v1::ExchangeSettings> for ExchangeSettings {
             alternate_exchange: wire.alternate_exchange,
             dedup_window: wire.dedup_window_ms.map(Duration::from_millis),
             dedup_max_ids: wire.dedup_max_ids,
+        }
+    }
+}
+
+impl From<v1::ExchangeInfo> for ExchangeDetails {
+    fn from(mut wire: v1::ExchangeInfo) -> Self {
+        Self {
+            policies: wire.policies.take().unwrap_or_default().into(),
+            info: wire.into(),
         }
     }
 }

@@ -110,6 +110,7 @@ mod method;
 mod operate;
 mod pages;
 mod pipeline;
+mod policy;
 mod pool;
 mod prefetch;
 mod publisher;
@@ -119,6 +120,7 @@ mod random;
 mod reason;
 mod redrive;
 mod request_id;
+mod resources;
 mod retry_policy;
 mod session;
 mod setting;
@@ -131,26 +133,28 @@ mod transaction;
 mod vhost;
 mod vhosts;
 
-pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, UserInfo};
+pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, TopicPermissions, UserInfo};
 pub use backup::{Backup, BackupPart};
 pub use binding::{Binding, Destination, HeaderMatch};
 pub use browse::{Browse, DeadInfo, GetMessage, LeaseInfo, MessageInfo, Page, Selector};
 pub use client::Client;
 pub use cluster::{Cluster, DiskUse, Member, NodeAddress, NodeDetails, NodeStatus, Usage};
 pub use config::Builder;
-pub use connections::{ConnectionInfo, Connections, ConsumerInfo, Consumers};
+pub use connections::{ChannelConsumer, ChannelInfo, ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};
 pub use definitions::{DefinitionCounts, Definitions, ImportReport};
 pub use delivery::{DeadLetterInfo, Delivery, SettleFuture};
 pub use error::{CallTarget, Error, Refusal, RefusedPart, Result, TransactionPart};
 pub use exchange::{
-    DeclareExchange, DeleteExchange, ExchangeInfo, ExchangeKind, ExchangeSettings, Route, UpdateExchange,
+    DeclareExchange, DeleteExchange, ExchangeDetails, ExchangeInfo, ExchangeKind, ExchangeSettings, Route,
+    UpdateExchange,
 };
 pub use explain::{Explanation, Obstacle};
 pub use filter::MessageFilter;
 pub use lease::Lease;
 pub use message::{Commit, Duplicate, Message, PUBLISH_BYTES_MAX, PUBLISH_MESSAGES_MAX, Published};
 pub use operate::{OPERATE_MAX, OperateResponse, OperateResult, Schedule};
+pub use policy::{AppliedPolicies, Cleared, Policy, PolicyKind, SettingSource};
 pub use publisher::{Confirm, Publisher, PublisherBuilder};
 pub use queue::{
     DeclareQueue, Declared, DeleteQueue, PurgeQueue, QueueCounts, QueueDetails, QueueInfo, Removed,
@@ -160,6 +164,7 @@ pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 pub use reason::{Reason, ReasonClass};
 pub use redrive::{Redrive, RedriveBatch, Redriven, Undone};
 pub use request_id::RequestId;
+pub use resources::{ListenerInfo, NodeResources};
 pub use setting::{Setting, SettingKind, SettingValue, SettingValues};
 pub use settle::{SETTLE_MAX, SettleResults, Settled, Verdict};
 pub use state::MessageState;

@@ -122,15 +122,20 @@ methods! {
     DeclareVhostRequest => DeclareVhostResponse, "declare vhost", Repeatable;
     DeleteVhostRequest => DeleteVhostResponse, "delete vhost", Repeatable;
     ListVhostsRequest => ListVhostsResponse, "list vhosts", None;
+    SetPolicyRequest => SetPolicyResponse, "set policy", Repeatable;
+    ClearPolicyRequest => ClearPolicyResponse, "clear policy", Repeatable;
+    ListPoliciesRequest => ListPoliciesResponse, "list policies", None;
     PutUserRequest => PutUserResponse, "put user", Repeatable;
     DeleteUserRequest => DeleteUserResponse, "delete user", Repeatable;
     SetPermissionsRequest => SetPermissionsResponse, "set permissions", Repeatable;
+    SetTopicPermissionsRequest => SetTopicPermissionsResponse, "set topic permissions", Repeatable;
     CreateTokenRequest => CreateTokenResponse, "create token", Once;
     RevokeTokenRequest => RevokeTokenResponse, "revoke token", Repeatable;
     SetQuotaRequest => SetQuotaResponse, "set quota", Repeatable;
     SetAuthRequest => SetAuthResponse, "switch authentication", Repeatable;
     DescribeAccessRequest => DescribeAccessResponse, "describe access", None;
     ListConnectionsRequest => ListConnectionsResponse, "list connections", None;
+    CloseConnectionsRequest => CloseConnectionsResponse, "close connections", None;
     ListConsumersRequest => ListConsumersResponse, "list consumers", None;
     PreviewRouteRequest => PreviewRouteResponse, "preview route", None;
     ImportDefinitionsRequest => ImportDefinitionsResponse, "import definitions", Idempotent;
@@ -144,6 +149,7 @@ methods! {
     RemoveNodeRequest => RemoveNodeResponse, "remove node", Once;
     TransferLeaderRequest => TransferLeaderResponse, "transfer leader", Once;
     SnapshotRequest => SnapshotResponse, "snapshot", None;
+    ResourcesRequest => ResourcesResponse, "resources", None;
     UsageRequest => UsageResponse, "usage", None;
 }
 

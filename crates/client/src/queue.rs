@@ -9,8 +9,9 @@ use crate::client::Client;
 use crate::error::Result;
 use crate::message::{Commit, commit, given, nonzero};
 use crate::pages::pages;
-use crate::queue_settings::QueueSettings;
-use crate::setting::SettingValues;
+use crate::policy::{AppliedPolicies, SettingSource};
+use crate::queue_settings::{QUEUE_SETTINGS, QueueSettings};
+use crate::setting::{Setting, SettingValues};
 use crate::state::MessageState;
 
 /// Settings and counts of a queue.
@@ -43,7 +44,7 @@ pub struct QueueInfo {
 pub struct QueueDetails {
     /// Settings and counts.
     pub info: QueueInfo,
-    /// All settings, including those that [`QueueSettings`] has no field for.
+    /// All effective settings, including those that [`QueueSettings`] has no field for.
     pub settings: SettingValues,
     /// The queue is deleted when the connection that declared it closes.
     pub exclusive: bool,
@@ -53,6 +54,23 @@ pub struct QueueDetails {
     pub transient: bool,
     /// The `x-` arguments that the broker honours, with their values as text.
     pub arguments: BTreeMap<String, String>,
+    /// The queue's policies, and the sources of its settings.
+    pub policies: AppliedPolicies,
+    /// The settings that the queue would have without policies.
+    pub declared_settings: SettingValues,
+}
+
+impl QueueDetails {
+    /// Returns those of the `given` settings for which a policy puts another value in force.
+    #[must_use]
+    pub fn overridden(&self, given: &SettingValues) -> Vec<(&'static Setting, SettingSource)> {
+        let overridden = QUEUE_SETTINGS.iter().filter_map(|setting| {
+            let source = *self.policies.sources.get(setting.name)?;
+            let differs = self.settings.get(setting) != Some(given.get(setting)?);
+            (differs && source != SettingSource::Declared).then_some((setting, source))
+        });
+        overridden.collect()
+    }
 }
 
 /// Counts of a queue. `published` = ready + delayed + leased + dead + acked +
@@ -202,9 +220,13 @@ impl Client {
     /// if no response arrives.
     pub async fn queue_details(&self, name: impl Into<String>) -> Result<QueueDetails> {
         let answer = self.call(v1::DescribeQueueRequest { name: name.into() }).await?;
-        let (info, settings) = with_settings(answer.queue.unwrap_or_default(), answer.read_index);
+        let (info, settings, policies) = with_settings(answer.queue.unwrap_or_default(), answer.read_index);
         Ok(QueueDetails {
             info,
+            policies,
+            declared_settings: answer
+                .declared_settings
+                .map_or_else(|| settings.clone(), SettingValues),
             settings,
             exclusive: answer.exclusive,
             auto_delete: answer.auto_delete,
@@ -216,13 +238,14 @@ impl Client {
     /// Streams all queues in name order, fetching pages on demand. Each page is a linearizable read. The
     /// stream ends after the first error.
     pub fn list_queues(&self) -> impl Stream<Item = Result<QueueInfo>> + Send + Unpin + 'static {
-        self.list_queues_with_settings().map_ok(|(queue, _)| queue)
+        self.list_queues_with_settings().map_ok(|(queue, ..)| queue)
     }
 
-    /// Like [`list_queues`](Self::list_queues), but also returns all settings of each queue.
+    /// Like [`list_queues`](Self::list_queues), but also returns all settings and the policies of each queue.
     pub fn list_queues_with_settings(
         &self,
-    ) -> impl Stream<Item = Result<(QueueInfo, SettingValues)>> + Send + Unpin + 'static {
+    ) -> impl Stream<Item = Result<(QueueInfo, SettingValues, AppliedPolicies)>> + Send + Unpin + 'static
+    {
         let client = self.clone();
         pages(String::new(), move |after| {
             let client = client.clone();
@@ -391,7 +414,8 @@ impl DeleteQueue {
     }
 }
 
-fn with_settings(wire: v1::QueueInfo, read_index: u64) -> (QueueInfo, SettingValues) {
+fn with_settings(mut wire: v1::QueueInfo, read_index: u64) -> (QueueInfo, SettingValues, AppliedPolicies) {
+    let policies = wire.policies.take().unwrap_or_default().into();
     let settings = SettingValues(wire.settings.clone().unwrap_or_default());
     (
         QueueInfo {
@@ -399,6 +423,7 @@ fn with_settings(wire: v1::QueueInfo, read_index: u64) -> (QueueInfo, SettingVal
             ..wire.into()
         },
         settings,
+        policies,
     )
 }
 

@@ -1,6 +1,6 @@
-//! The `Admin` service: vhosts, users, permissions, connections and consumers.
+//! The `Admin` service: vhosts, policies, users, permissions, connections and consumers.
 
-use quorate_node::types::{Role, TokenName};
+use quorate_node::types::{Role, TokenName, TopicPermissions};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_rabbitmq::definitions::{self, Exported, Report};
@@ -11,6 +11,9 @@ use crate::caller::Caller;
 use crate::error::invalid;
 use crate::service::{Answer, Service, respond};
 use crate::{answer_size, convert, queues};
+
+/// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
+const CONNECTION_DETAILS_BYTES_MAX: usize = 64 << 20;
 
 #[tonic::async_trait]
 impl v1::admin_server::Admin for Service {
@@ -47,6 +50,46 @@ impl v1::admin_server::Admin for Service {
             let (read_index, names) = broker.vhosts().await?;
             let names = names.iter().map(ToString::to_string).collect();
             Ok(v1::ListVhostsResponse { names, read_index })
+        })
+        .await
+    }
+
+    async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Answer<v1::SetPolicyResponse> {
+        let (_, vhost) = Caller::in_vhost(&request).await?;
+        self.change("set a policy", request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let policy = convert::policy(vhost, &request.policy.unwrap_or_default())?;
+            let (position, created) = broker.set_policy(id, policy).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::SetPolicyResponse { commit, created })
+        })
+        .await
+    }
+
+    async fn clear_policy(
+        &self,
+        request: Request<v1::ClearPolicyRequest>,
+    ) -> Answer<v1::ClearPolicyResponse> {
+        let (_, vhost) = Caller::in_vhost(&request).await?;
+        self.change("clear a policy", request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let policy = convert::policy_id(vhost, &request.name, request.operator)?;
+            let (position, existed) = broker.clear_policy(id, policy).await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::ClearPolicyResponse { commit, existed })
+        })
+        .await
+    }
+
+    async fn list_policies(
+        &self,
+        request: Request<v1::ListPoliciesRequest>,
+    ) -> Answer<v1::ListPoliciesResponse> {
+        self.answer(request, |broker, vhost, _| async move {
+            let (read_index, all) = broker.policies().await?;
+            let in_vhost = all.iter().filter(|policy| policy.id.vhost == vhost);
+            let policies = in_vhost.map(|policy| convert::policy_info(policy)).collect();
+            Ok(v1::ListPoliciesResponse { policies, read_index })
         })
         .await
     }
@@ -93,6 +136,26 @@ impl v1::admin_server::Admin for Service {
             let (position, ()) = broker.set_permissions(id, user, vhost, permissions).await?;
             let commit = Some(convert::commit(position));
             Ok(v1::SetPermissionsResponse { commit })
+        })
+        .await
+    }
+
+    async fn set_topic_permissions(
+        &self,
+        request: Request<v1::SetTopicPermissionsRequest>,
+    ) -> Answer<v1::SetTopicPermissionsResponse> {
+        self.change("set topic permissions", request, |broker, request| async move {
+            let id = convert::request_id(request.request_id)?;
+            let user = convert::user_name(&request.user)?;
+            let exchange = convert::exchange_name(&convert::vhost_name(&request.vhost)?, &request.exchange)?;
+            let permissions = request
+                .permissions
+                .map(|v1::TopicPermissions { write, read }| TopicPermissions { write, read });
+            let (position, ()) = broker
+                .set_topic_permissions(id, user, exchange, permissions)
+                .await?;
+            let commit = Some(convert::commit(position));
+            Ok(v1::SetTopicPermissionsResponse { commit })
         })
         .await
     }
@@ -174,11 +237,30 @@ impl v1::admin_server::Admin for Service {
         &self,
         request: Request<v1::ListConnectionsRequest>,
     ) -> Answer<v1::ListConnectionsResponse> {
-        self.answer_without_vhost(request, |broker, _| async move {
+        self.answer_without_vhost(request, |broker, request| async move {
             let info = |connection| convert::connection_info(broker.node_id(), connection);
-            let mut connections = broker.local_connections()?.into_iter().map(info).collect();
-            let omitted = answer_size::split_off(&mut connections).len() as u64;
+            let mut connections = broker
+                .local_connections(request.details)?
+                .into_iter()
+                .map(info)
+                .collect();
+            let rest = match request.details {
+                true => answer_size::split_off_beyond(&mut connections, CONNECTION_DETAILS_BYTES_MAX),
+                false => answer_size::split_off(&mut connections),
+            };
+            let omitted = rest.len() as u64;
             Ok(v1::ListConnectionsResponse { connections, omitted })
+        })
+        .await
+    }
+
+    async fn close_connections(
+        &self,
+        request: Request<v1::CloseConnectionsRequest>,
+    ) -> Answer<v1::CloseConnectionsResponse> {
+        self.change("close connections", request, |broker, request| async move {
+            let closed = broker.close_connections(&request.ids, &request.reason).await?;
+            Ok(v1::CloseConnectionsResponse { closed })
         })
         .await
     }

@@ -10,10 +10,15 @@ const ITEM_OVERHEAD: usize = 8;
 
 /// Keeps as many items as fit into one response, and returns the rest. The first item is always kept.
 pub(crate) fn split_off<T: Message>(items: &mut Vec<T>) -> Vec<T> {
+    split_off_beyond(items, ITEMS_BYTES_MAX)
+}
+
+/// [`split_off`] for a response with another limit.
+pub(crate) fn split_off_beyond<T: Message>(items: &mut Vec<T>, bytes_max: usize) -> Vec<T> {
     let mut bytes = 0;
     let beyond = items.iter().position(|item| {
         bytes += item.encoded_len() + ITEM_OVERHEAD;
-        bytes > ITEMS_BYTES_MAX
+        bytes > bytes_max
     });
     beyond.map_or_else(Vec::new, |beyond| items.split_off(beyond.max(1)))
 }

@@ -150,6 +150,33 @@ impl v1::cluster_server::Cluster for Service {
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
+    async fn resources(&self, request: Request<v1::ResourcesRequest>) -> Answer<v1::ResourcesResponse> {
+        self.answer_without_vhost(request, |broker, _| async move {
+            let resources = broker.resources().await?;
+            let listeners = broker.listeners().into_iter().map(|listener| v1::ListenerInfo {
+                protocol: listener.protocol.to_owned(),
+                address: listener.address.to_string(),
+                tls: listener.is_tls,
+            });
+            Ok(v1::ResourcesResponse {
+                pid: resources.pid,
+                processors: u32::try_from(resources.processors).unwrap_or(u32::MAX),
+                run_queue: resources.run_queue as u64,
+                open_files: resources.open_files as u64,
+                open_files_max: resources.open_files_max,
+                resident_bytes: resources.levels.resident_bytes,
+                memory_max_bytes: resources.levels.memory_max_bytes,
+                memory_alarm: resources.levels.has_memory_alarm,
+                disk_free_bytes: resources.levels.disk_free_bytes,
+                disk_free_min_bytes: resources.levels.disk_free_min_bytes,
+                disk_alarm: resources.levels.has_disk_alarm,
+                draining: resources.is_draining,
+                listeners: listeners.collect(),
+            })
+        })
+        .await
+    }
+
     async fn usage(&self, request: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
         let allowed = Caller::broker(&request)?.require_role(Role::Monitor);
         allowed.map_err(|error| error::status(&error, &Addresses::default()))?;

@@ -14,7 +14,7 @@
 //! | `trace` | the event history of a message |
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
-//! | `admin` | vhosts, users, permissions, connections and consumers |
+//! | `admin` | vhosts, policies, users, permissions, connections and consumers |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `receive` | reads requests within the node's memory budget |

@@ -50,6 +50,7 @@ pub(crate) async fn describe_queue(
         exclusive: queue.settings.owner.is_some(),
         auto_delete: queue.settings.auto_delete,
         transient: queue.settings.transient,
+        declared_settings: Some(convert::settings(&queue.settings.declared())),
         arguments: queue.settings.arguments,
     })
 }

@@ -10,6 +10,7 @@ import { path, url, vhost } from "./route.js";
 import { usersView, vhostsView } from "./views/access.js";
 import { connectionsView } from "./views/connections.js";
 import { overviewView } from "./views/overview.js";
+import { policiesView } from "./views/policies.js";
 import { queueView } from "./views/queue.js";
 import { queuesView } from "./views/queues.js";
 import { routingView } from "./views/routing.js";
@@ -31,6 +32,7 @@ const VIEWS = [
   ["queues", "Queues", (...rest) => (rest.length ? queueView(rest[0], rest[1], rest[2]) : queuesView())],
   ["trace", "Trace", traceView],
   ["routing", "Routing", routingView],
+  ["policies", "Policies", policiesView],
   ["connections", "Connections", connectionsView],
   ["users", "Users", usersView],
   ["vhosts", "Vhosts", vhostsView],

@@ -8,12 +8,19 @@
  * @typedef {{ queues: number, counts: Counts }} Totals
  * @typedef {Totals & { vhosts: Record<string, Totals>, without_consumers: Flagged, with_dead_letters: Flagged }} Overview
  *
+ * @typedef {"declared" | "policy" | "operator_policy"} Source
+ * @typedef {Record<string, string | number | boolean | Record<string, number> | null>} Settings
+ *
  * @typedef {object} Queue
  * @property {string} name
  * @property {number} id
  * @property {boolean} paused
  * @property {Counts} counts
- * @property {Record<string, string | number | boolean | Record<string, number> | null>} settings
+ * @property {Settings} settings
+ * @property {Settings} declared_settings
+ * @property {string | null} policy
+ * @property {string | null} operator_policy
+ * @property {Record<string, Source>} setting_sources Without the settings that have their default.
  * @property {Record<string, string>} arguments
  * @property {number | null} oldest_ready_published_at_ms
  * @property {number | null} oldest_leased_published_at_ms
@@ -84,10 +91,13 @@
  * @property {string} kind
  * @property {number} received
  * @property {number} unroutable
- * @property {{ alternate_exchange: string | null }} settings
+ * @property {{ alternate_exchange: string | null, dedup_window_ms: number, dedup_max_ids: number }} settings
+ * @property {string | null} policy
+ * @property {string | null} operator_policy
+ * @property {Record<string, Source>} setting_sources Without the settings that have their default.
  * @property {Binding[]} bindings
  *
- * @typedef {Record<"protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>
+ * @typedef {Record<"id" | "protocol" | "user" | "vhost" | "address" | "name" | "node_name", string>
  *   & { channels: number, connected_at_ms: number, blocked: string | null }} Connection
  */
 

@@ -35,6 +35,7 @@ const FILES: &[(&str, &str)] = files![
     "views/message.js",
     "views/messages.js",
     "views/overview.js",
+    "views/policies.js",
     "views/queue.js",
     "views/queues.js",
     "views/routing.js",

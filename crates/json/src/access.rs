@@ -21,6 +21,19 @@ pub fn permissions(
     json!({ "user": user, "vhost": vhost, "configure": configure, "write": write, "read": read })
 }
 
+/// The routing keys that a user may use, for each topic exchange that restricts them.
+pub fn topic_permissions(user: &UserInfo) -> impl Iterator<Item = Value> {
+    user.topic_permissions.iter().map(|((vhost, exchange), granted)| {
+        json!({
+            "user": user.name,
+            "vhost": vhost,
+            "exchange": exchange,
+            "write": granted.write,
+            "read": granted.read,
+        })
+    })
+}
+
 /// An API token, without its secret.
 pub fn token(token: &TokenInfo) -> Value {
     json!({ "user": token.user, "name": token.name, "expires_at_ms": token.expires_at_ms })

@@ -8,24 +8,30 @@
 //! | `lib` | queues, exchanges, messages and their traces |
 //! | `messages` | deliveries, and the results of publishes and settlements |
 //! | `cluster` | the status of the nodes |
+//! | `connections` | connections, channels and consumers |
+//! | `policies` | policies, and the sources of settings |
 //! | `access` | users, permissions, tokens and quotas |
 
 use std::time::Duration;
 
 use quorate_client::{
-    Binding, Commit, Connections, Consumers, Destination, Error, ExchangeInfo, ExchangeKind, Explanation,
+    Binding, Commit, Destination, Error, ExchangeDetails, ExchangeInfo, ExchangeKind, Explanation,
     ImportReport, LeaseInfo, MessageInfo, OperateResult, QUEUE_SETTINGS, QueueDetails, QueueInfo, Reason,
     Route, SettingValue, SettingValues, Trace, TraceEvent,
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 mod access;
 mod cluster;
+mod connections;
 pub mod messages;
+mod policies;
 
-pub use access::{permissions, quota, quota_owner, token, user};
+pub use access::{permissions, quota, quota_owner, token, topic_permissions, user};
 pub use cluster::{Answers, cluster_status, leader, machine_version, member_id, node};
+pub use connections::{connections, consumers};
 pub use messages::{delivery, published, settlement};
+pub use policies::{overridden, policy, with_policies};
 
 /// A value on one line.
 pub fn text(value: &Value) -> String {
@@ -109,31 +115,40 @@ pub fn queue_with_settings(queue: &QueueInfo, settings: &SettingValues) -> Value
     })
 }
 
-/// A [`queue`], and what AMQP has declared of it.
+/// A [`queue`], its policies, and what AMQP has declared of it.
 pub fn queue_details(details: &QueueDetails) -> Value {
     let mut value = queue_with_settings(&details.info, &details.settings);
     value["exclusive"] = details.exclusive.into();
     value["auto_delete"] = details.auto_delete.into();
     value["transient"] = details.transient.into();
     value["arguments"] = json!(details.arguments);
-    value
+    value["declared_settings"] = queue_settings(&details.declared_settings);
+    with_policies(value, &details.policies)
 }
 
 /// Leaves out an added setting that is not known, because `null` would say that there is no limit.
 fn queue_settings(settings: &SettingValues) -> Value {
+    let mut fields = given_settings(settings);
+    for setting in QUEUE_SETTINGS.iter().filter(|setting| !setting.is_added()) {
+        fields.entry(setting.name).or_insert(Value::Null);
+    }
+    fields.into()
+}
+
+/// The settings that have a value.
+pub fn given_settings(settings: &SettingValues) -> Map<String, Value> {
     let fields = QUEUE_SETTINGS.iter().filter_map(|setting| {
-        let value = match settings.get(setting) {
-            Some(SettingValue::Duration(span)) => json!(millis(span)),
-            Some(SettingValue::Number(number)) => json!(number),
-            Some(SettingValue::Limit(limit)) => json!(limit),
-            Some(SettingValue::Text(text)) => json!(text),
-            Some(SettingValue::Overflow(overflow)) => json!(overflow.as_str()),
-            Some(SettingValue::Weights(weights)) => json!(weights),
-            Some(SettingValue::Flag(is_on)) => json!(is_on),
-            _ if setting.is_added() => return None,
-            _ => Value::Null,
+        let value = match settings.get(setting)? {
+            SettingValue::Duration(span) => json!(millis(span)),
+            SettingValue::Number(number) => json!(number),
+            SettingValue::Limit(limit) => json!(limit),
+            SettingValue::Text(text) => json!(text),
+            SettingValue::Overflow(overflow) => json!(overflow.as_str()),
+            SettingValue::Weights(weights) => json!(weights),
+            SettingValue::Flag(is_on) => json!(is_on),
+            _ => return None,
         };
-        Some((setting.name, value))
+        Some((setting.name.to_owned(), value))
     });
     fields.collect()
 }
@@ -168,6 +183,11 @@ pub fn exchange(exchange: &ExchangeInfo) -> Value {
         "duplicates": exchange.duplicates,
         "bindings": exchange.bindings.iter().map(binding).collect::<Vec<_>>(),
     })
+}
+
+/// An [`exchange`] and its policy.
+pub fn exchange_details(details: &ExchangeDetails) -> Value {
+    with_policies(exchange(&details.info), &details.policies)
 }
 
 /// Where an exchange would route a message.
@@ -275,44 +295,6 @@ fn failed_nodes(failed: &[(String, Error)]) -> Value {
         .collect()
 }
 
-/// The connections of all nodes.
-pub fn connections(all: &Connections) -> Value {
-    json!({
-        "connections": all.connections.iter().map(|connection| json!({
-            "node_id": id(connection.node_id),
-            "node_name": connection.node_name,
-            "protocol": connection.protocol,
-            "user": connection.user,
-            "vhost": connection.vhost,
-            "address": connection.address,
-            "name": connection.name,
-            "channels": connection.channels,
-            "connected_at_ms": connection.connected_at_ms,
-            "blocked": connection.blocked,
-            "session": connection.session.map(id),
-        })).collect::<Vec<_>>(),
-        "omitted": all.omitted,
-        "failed": failed_nodes(&all.failed),
-    })
-}
-
-/// The consumers of a queue.
-pub fn consumers(queue: &str, all: &Consumers) -> Value {
-    json!({
-        "queue": queue,
-        "consumers": all.consumers.iter().map(|consumer| json!({
-            "name": consumer.name,
-            "node_id": id(consumer.node_id),
-            "credit": consumer.credit,
-            "in_flight": consumer.in_flight,
-            "session": id(consumer.session),
-            "consumer": consumer.consumer,
-        })).collect::<Vec<_>>(),
-        "omitted": all.omitted,
-        "read_index": all.read_index,
-    })
-}
-
 fn trace_event(event: &TraceEvent) -> Value {
     json!({
         "message_id": event.message_id,
@@ -342,6 +324,11 @@ fn trace_event(event: &TraceEvent) -> Value {
 /// than many readers of JSON keep.
 fn id(id: u64) -> String {
     id.to_string()
+}
+
+/// JSON text that a node has sent; `null` if it cannot be parsed.
+fn embedded(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_default()
 }
 
 /// A duration as JSON has it.

@@ -8,6 +8,7 @@ from urllib.parse import quote
 
 import pika
 import pytest
+from pika.exceptions import ConnectionClosedByBroker
 from selenium.common import WebDriverException
 from selenium.webdriver import ActionChains, Chrome, Keys
 
@@ -132,6 +133,7 @@ def test_markup_stays_text(cluster: Cluster, page: Dashboard) -> None:
     cluster.cli("queue", "declare", HTML, "--max-deliveries=1")
     cluster.cli("exchange", "declare", HTML, "--kind=topic")
     cluster.cli("bind", HTML, HTML, f"--key={HTML}")
+    cluster.cli("policy", "set", HTML, "bold", f"dead-letter-routing-key={HTML}")
     labels = ["--body", "--group", "--dedup-id", "--header=name"]
     published = json.loads(cluster.cli("publish", HTML, "--json", *(f"{label}={HTML}" for label in labels)))
     fail_one(cluster, HTML, HTML)
@@ -141,7 +143,7 @@ def test_markup_stays_text(cluster: Cluster, page: Dashboard) -> None:
     parameters.client_properties = {"connection_name": HTML}
     with pika.BlockingConnection(parameters):
         others = ["/", "/queues", f"/trace?id={name}", "/routing", "/connections", f"/queues/x{name}"]
-        for view in [*others, *(f"/queues/{name}{tab}" for tab in queue_views)]:
+        for view in [*others, "/policies", *(f"/queues/{name}{tab}" for tab in queue_views)]:
             page.browser.get("about:blank")
             page.open(view)
             page.wait_for(HTML)
@@ -190,6 +192,55 @@ def test_queues_and_messages_are_managed(cluster: Cluster, page: Dashboard) -> N
     page.click("Delete")
     page.confirm("Delete 1 message?", "Delete", "Done for 1 message.")
     assert counts(cluster, "other")["deleted"] == 1
+
+
+def test_a_policy_is_managed_and_never_becomes_declared(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs")
+    page.open("/policies")
+    page.click("New policy")
+    page.type("name", "limits")
+    page.type("pattern", "^jobs")
+    for definition, error in [("{", "is not JSON"), ('{"max-lenght": 1}', "max-lenght")]:
+        page.type("definition", definition)
+        page.click("Save")
+        page.wait_for(error, "dialog [role=alert]")
+    page.type("definition", '{"max-length": 10, "message-ttl": 60000}')
+    page.click("Save")
+    page.wait_for("max-length: 10")
+    page.click("Edit")
+    page.type("priority", "77", Keys.ENTER)
+    page.wait_for("77")
+
+    page.open("/queues/jobs")
+    page.wait_for("10 policy limits")
+    page.click("Edit settings")
+    page.type("max_ready", "20")
+    page.confirm("policy limits sets 1m", "Save", 'The policy limits overrides "Max ready')
+
+    page.click("limits")
+    page.click("Clear")
+    page.confirm("Clear the policy limits?", "Clear", "Cleared the policy limits.")
+    settings = json.loads(cluster.cli("queue", "show", "jobs", "--json"))["settings"]
+    assert (settings["max_ready"], settings["message_ttl_ms"]) == (20, 0)
+
+
+def test_topics_are_restricted_and_a_connection_is_closed(cluster: Cluster, page: Dashboard) -> None:
+    page.open("/users")
+    page.click("Restrict topics")
+    page.type("exchange", "orders")
+    page.type("write", "^eu", Keys.ENTER)
+    page.wait_for("^eu")
+    page.click("Clear")
+    page.confirm("every routing key on orders?", "Clear", "The topic permissions are cleared.")
+    assert cluster.cli("permission", "list-topics", "--json") == ""
+
+    connection = pika.BlockingConnection(pika.URLParameters(cluster.nodes[1].url))
+    page.open("/connections?search=amqp")
+    page.click("Close")
+    page.type("reason", "maintenance", Keys.ENTER)
+    with pytest.raises(ConnectionClosedByBroker, match=r"320.*maintenance"):
+        connection.sleep(60)
+    page.wait_for("No connections match.")
 
 
 def test_search_sort_and_routing_with_10000_queues(cluster: Cluster, page: Dashboard, logs: Path) -> None:

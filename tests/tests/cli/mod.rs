@@ -6,6 +6,7 @@ mod exec;
 mod input;
 mod messages;
 mod mistakes;
+mod policies;
 mod routing;
 mod settings;
 

@@ -1,12 +1,14 @@
 //! HTTP, the line protocol, Redis and ZeroMQ against real nodes. `tests/interop` runs their usual clients.
 
 mod access;
+mod connections;
 mod crossing;
 mod definitions;
 mod http;
 mod line;
 mod management;
 mod misuse;
+mod policies;
 mod redis;
 mod rules;
 

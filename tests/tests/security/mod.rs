@@ -1,5 +1,6 @@
 //! TLS, logins, permissions and quotas, against real nodes.
 
+mod closing;
 mod logins;
 mod permissions;
 mod quotas;

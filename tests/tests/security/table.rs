@@ -103,6 +103,12 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         owner: Some(v1::quota::Owner::User("nobody".to_owned())),
         ..Default::default()
     };
+    let policy = v1::Policy {
+        name: "p".to_owned(),
+        pattern: "^none$".to_owned(),
+        definition: r#"{"max-length":1}"#.to_owned(),
+        ..Default::default()
+    };
     let mut rows: Vec<Row> = rows! {
         "ca" broker.declare_queue DeclareQueueRequest { name: "q" };
         "a" broker.declare_queue DeclareQueueRequest { name: "dying", settings: dead_letters() };
@@ -144,18 +150,24 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" admin.put_user PutUserRequest { name: "new", exists: true, role: v1::Role::Admin };
         "a" admin.delete_user DeleteUserRequest { name: "new" };
         "a" admin.set_permissions SetPermissionsRequest { user: "nobody", vhost: "/" };
+        "a" admin.set_topic_permissions SetTopicPermissionsRequest { user: "nobody", vhost: "/", exchange: "x" };
+        "a" admin.set_policy SetPolicyRequest { policy: policy };
+        "a" admin.clear_policy ClearPolicyRequest { name: "p" };
+        "rwcma" admin.list_policies ListPoliciesRequest {};
         "a" admin.create_token CreateTokenRequest { user: "reader", name: "t" };
         "a" admin.revoke_token RevokeTokenRequest { user: "reader", name: "t" };
         "a" admin.set_quota SetQuotaRequest { quota: quota };
         "a" admin.set_auth SetAuthRequest { enabled: true };
         "a" admin.describe_access DescribeAccessRequest {};
         "orwcma" admin.list_connections ListConnectionsRequest {};
+        "orwcma" admin.close_connections CloseConnectionsRequest { ids: vec!["0".to_owned()] };
         "rwcma" admin.list_consumers ListConsumersRequest { queue: "q" };
         "rwcma" admin.preview_route PreviewRouteRequest { exchange: "x" };
         "a" admin.import_definitions ImportDefinitionsRequest { json: r#"{"queues":[{"name":"q"}]}"#, dry_run: true };
         "a" admin.export_definitions ExportDefinitionsRequest {};
         "orwcma" cluster.status StatusRequest {};
         "ma" cluster.usage UsageRequest {};
+        "ma" cluster.resources ResourcesRequest {};
         "a" cluster.add_node AddNodeRequest {};
         "a" cluster.remove_node RemoveNodeRequest { node_id: 1_u64 };
         "a" cluster.transfer_leader TransferLeaderRequest { to: 1_u64 };

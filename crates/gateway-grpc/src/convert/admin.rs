@@ -2,7 +2,7 @@
 
 use quorate_node::BrokerError;
 use quorate_node::broker::AccessView;
-use quorate_node::connection::{Availability, ConnectionInfo};
+use quorate_node::connection::{Availability, ChannelInfo, ChannelMode, ConnectionInfo};
 use quorate_node::types::{
     ApiToken, ConsumerView, NodeId, Permissions, Quota, QuotaOwner, Role, SessionId, User, UserName,
     VhostName,
@@ -17,7 +17,7 @@ use crate::error::invalid;
 const NAME_CHARS_MAX: usize = 255;
 
 pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::ConnectionInfo {
-    let client = connection.client;
+    let (client, socket, handshake) = (connection.client, connection.socket, connection.handshake);
     v1::ConnectionInfo {
         node_id: node.0,
         protocol: client.protocol.to_owned(),
@@ -32,6 +32,46 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
             Availability::Blocked(why) | Availability::Closed(_, why) => Some(why),
         },
         session: connection.session.map_or(0, |session| session.0),
+        id: connection.id,
+        server_address: socket
+            .server_address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+        tls: socket.is_tls,
+        received_bytes: socket.received_bytes as u64,
+        sent_bytes: socket.sent_bytes as u64,
+        auth_mechanism: handshake.auth_mechanism,
+        heartbeat_ms: u64::try_from(handshake.heartbeat.as_millis()).unwrap_or(u64::MAX),
+        frame_max: handshake.frame_max,
+        channel_max: handshake.channel_max.into(),
+        client_properties: handshake.client_properties,
+        channel_details: connection.channel_details.into_iter().map(channel_info).collect(),
+    }
+}
+
+fn channel_info(channel: ChannelInfo) -> v1::ChannelInfo {
+    let setup = channel.setup;
+    let consumers = setup
+        .consumers
+        .into_iter()
+        .map(|(id, consumer)| v1::ChannelConsumer {
+            consumer: id.0,
+            tag: consumer.tag,
+            queue: consumer.queue.to_string(),
+            no_ack: consumer.no_ack,
+            exclusive: consumer.is_exclusive,
+            prefetch: consumer.prefetch.into(),
+            arguments: consumer.arguments,
+        });
+    v1::ChannelInfo {
+        number: channel.number.into(),
+        prefetch: setup.prefetch.into(),
+        global_prefetch: setup.global_prefetch.into(),
+        confirm: setup.mode == ChannelMode::Confirm,
+        transactional: setup.mode == ChannelMode::Transaction,
+        unacked: channel.unacked,
+        unconfirmed: channel.unconfirmed,
+        consumers: consumers.collect(),
     }
 }
 
@@ -167,10 +207,22 @@ fn user_info(name: &UserName, user: &User) -> v1::UserInfo {
             },
         )
     };
+    let topics = user
+        .topic_permissions
+        .iter()
+        .map(|(exchange, granted)| v1::TopicPermissionsInfo {
+            vhost: exchange.vhost().to_owned(),
+            exchange: exchange.to_string(),
+            permissions: Some(v1::TopicPermissions {
+                write: granted.write.clone(),
+                read: granted.read.clone(),
+            }),
+        });
     v1::UserInfo {
         name: name.to_string(),
         role: role.into(),
         has_password: user.password_hash.is_some(),
         permissions: user.permissions.clone().into_iter().map(in_vhost).collect(),
+        topic_permissions: topics.collect(),
     }
 }

@@ -9,6 +9,7 @@ use quorate_node::types::{
 };
 use quorate_proto::v1;
 
+use super::policies::applied;
 use super::queues::cleared_if_empty;
 use super::{exchange_name, named, queue_name};
 use crate::error::invalid;
@@ -95,6 +96,7 @@ pub(crate) fn exchange_info(view: ExchangeView) -> v1::ExchangeInfo {
         name: view.name.to_string(),
         kind: kind.into(),
         settings: Some(exchange_settings(&view.settings)),
+        policies: Some(applied(&view.policies, view.settings.sources())),
         received: view.received,
         unroutable: view.unroutable,
         duplicates: view.duplicates,

@@ -5,6 +5,7 @@ mod browse;
 mod exchanges;
 mod explain;
 mod leasing;
+mod policies;
 mod publish;
 mod queues;
 mod trace;
@@ -24,8 +25,9 @@ pub(crate) use self::browse::{browse, filter, message_info, operation, selector,
 pub(crate) use self::exchanges::{binding, exchange_info, exchange_kind, exchange_settings_patch};
 pub(crate) use self::explain::explanation;
 pub(crate) use self::leasing::{delivery, settled, settled_result, settlements};
+pub(crate) use self::policies::{policy, policy_id, policy_info};
 pub(crate) use self::publish::{publish, published};
-pub(crate) use self::queues::{QUEUE_SETTINGS, purge_states, queue_info, settings_patch};
+pub(crate) use self::queues::{QUEUE_SETTINGS, purge_states, queue_info, settings, settings_patch};
 pub(crate) use self::trace::{trace_of, traced};
 use crate::error::invalid;
 

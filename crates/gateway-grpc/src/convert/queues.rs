@@ -9,6 +9,7 @@ use quorate_node::types::{
 };
 use quorate_proto::v1;
 
+use super::policies::applied;
 use super::{at_ms, named, optional};
 use crate::error::invalid;
 
@@ -32,7 +33,7 @@ macro_rules! settings {
             })
         }
 
-        fn settings(settings: &Settings) -> v1::QueueSettings {
+        pub(crate) fn settings(settings: &Settings) -> v1::QueueSettings {
             v1::QueueSettings { $($wire: settings.$core.wire(),)* }
         }
     };
@@ -146,6 +147,7 @@ pub(crate) fn queue_info(view: &QueueView) -> v1::QueueInfo {
         settings: Some(settings(&view.settings)),
         counts: Some(counts(&view.counts)),
         paused: view.paused,
+        policies: Some(applied(&view.policies, view.settings.sources())),
         oldest_ready_published_at_ms: at_ms(view.oldest_ready),
         oldest_leased_published_at_ms: at_ms(view.oldest_leased),
         active_consumer: view.active_consumer.clone().unwrap_or_default(),

@@ -11,17 +11,19 @@ import { alert, badge, button, link, section, table } from "../widgets.js";
  * @typedef {import("../dom.js").Child} Child
  * @typedef {{ name: string, role: string, has_password: boolean }} User
  * @typedef {Record<"user" | "vhost" | "configure" | "write" | "read", string>} Permission
+ * @typedef {Record<"user" | "vhost" | "exchange" | "write" | "read", string>} TopicPermission
  */
 
 const ROLES = ["user", "monitor", "admin"];
 
 /** @returns {Promise<Child[]>} */
 export async function usersView() {
-  /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }]} */
-  const [{ users }, { permissions }, { enabled }] = await Promise.all([
+  /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }, { topic_permissions: TopicPermission[] }]} */
+  const [{ users }, { permissions }, { enabled }, { topic_permissions }] = await Promise.all([
     get(["users"]),
     get(["permissions"]),
     get(["auth"]),
+    get(["topic-permissions"]),
   ]);
   /** @type {(pattern: string) => Child} */
   const pattern = (text) => (text ? h("code", {}, text) : "nothing");
@@ -43,7 +45,13 @@ export async function usersView() {
         ["Password", ({ has_password }) => (has_password ? "set" : "none")],
         [
           "",
-          ({ name }) => [button("Grant", () => grant(name)), " ", button("Delete", () => deleteUser(name), "danger")],
+          ({ name }) => [
+            button("Grant", () => grant(name)),
+            " ",
+            button("Restrict topics", () => restrictTopics(name)),
+            " ",
+            button("Delete", () => deleteUser(name), "danger"),
+          ],
           "number",
         ],
       ]),
@@ -61,6 +69,22 @@ export async function usersView() {
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
           ["", (it) => button("Revoke", () => revoke(it), "danger"), "number"],
+        ],
+      ),
+    ),
+    section(
+      "Topic permissions",
+      table(
+        topic_permissions,
+        (it) => JSON.stringify([it.user, it.vhost, it.exchange]),
+        "No routing keys are restricted.",
+        [
+          ["User", ({ user }) => user, "text"],
+          ["Vhost", (it) => it.vhost, "text"],
+          ["Exchange", ({ exchange }) => exchange, "text"],
+          ["Write", ({ write }) => pattern(write), "text"],
+          ["Read", ({ read }) => pattern(read), "text"],
+          ["", (it) => button("Clear", () => clearTopics(it), "danger"), "number"],
         ],
       ),
     ),
@@ -141,6 +165,37 @@ function revoke({ user, vhost: name }) {
     submit: "Revoke",
     isDestructive: true,
     run: () => request("DELETE", ["vhosts", name, "permissions", user]).then(() => ["The permissions are revoked."]),
+  });
+}
+
+/** @param {string} user */
+function restrictTopics(user) {
+  ask({
+    title: `Topic permissions of ${user}`,
+    text: "Regular expressions over the routing keys that the user may publish with (write) and bind with (read).",
+    fields: [
+      { name: "vhost", label: "Vhost", value: vhost(), required: true },
+      { name: "exchange", label: "Topic exchange", required: true },
+      ...["Write", "Read"].map((label) => ({ name: label.toLowerCase(), label, value: ".*" })),
+    ],
+    submit: "Save",
+    run: async ({ vhost: name, exchange, ...patterns }) => {
+      await request("PUT", ["vhosts", name.trim(), "topic-permissions", user, exchange.trim()], {}, patterns);
+      return ["The topic permissions are saved."];
+    },
+  });
+}
+
+/** @param {TopicPermission} permission */
+function clearTopics({ user, vhost: name, exchange }) {
+  ask({
+    title: `Allow ${user} every routing key on ${exchange}?`,
+    submit: "Clear",
+    isDestructive: true,
+    run: async () => {
+      await request("DELETE", ["vhosts", name, "topic-permissions", user, exchange]);
+      return ["The topic permissions are cleared."];
+    },
   });
 }
 

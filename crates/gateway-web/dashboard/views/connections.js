@@ -1,10 +1,11 @@
 // The connections of all nodes and protocols.
 
-import { get } from "../api.js";
+import { ask } from "../actions.js";
+import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number } from "../format.js";
 import { params } from "../route.js";
-import { alert, badge, filters, note, table } from "../widgets.js";
+import { alert, badge, button, filters, note, table } from "../widgets.js";
 
 const ROWS_MAX = 200;
 
@@ -33,7 +34,7 @@ export async function connectionsView() {
       ),
       table(
         shown.map((it, row) => ({ ...it, row })),
-        ({ row }) => String(row),
+        ({ id, row }) => id || String(row),
         "No connections match.",
         [
           ["Protocol", ({ protocol }) => protocol],
@@ -49,9 +50,26 @@ export async function connectionsView() {
             ({ blocked }) => (blocked ? [badge("blocked", "warning"), ` ${blocked}`] : badge("open", "good")),
             "text",
           ],
+          ["", (it) => it.id && button("Close", () => close(it), "danger"), "number"],
         ],
       ),
     ),
     note(`${number(shown.length)} of ${count(connections.length + omitted, "connection")}`),
   ];
+}
+
+/** @param {import("../types.js").Connection} connection */
+function close({ id, user, address }) {
+  ask({
+    title: `Close the connection of ${user} from ${address}?`,
+    text: "Its unacked messages are requeued, and its exclusive queues are deleted. The client may connect again.",
+    fields: [{ name: "reason", label: "Reason" }],
+    submit: "Close connection",
+    isDestructive: true,
+    run: async ({ reason }) => {
+      /** @type {{ closed: boolean }} */
+      const { closed } = await request("DELETE", ["connections", id], { reason });
+      return [closed ? "The connection is closed." : "The connection had already ended."];
+    },
+  });
 }

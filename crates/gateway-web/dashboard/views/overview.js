@@ -109,8 +109,7 @@ function clusterProblems(cluster, rows) {
       problems.push(alert("danger", `Node ${name} is down, or cannot be reached at ${status.address}.`));
     else if (status.diverged)
       problems.push(alert("danger", `Node ${name} has diverged and serves no clients. ${sentence(status.diverged)}`));
-    else if (status.alarm)
-      problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
+    else if (status.alarm) problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
     else if (status.not_ready && cluster.leader)
       problems.push(alert("warning", `Node ${name} is not ready. ${sentence(status.not_ready)}`));
     else if (lag && lag > LAG_MAX)

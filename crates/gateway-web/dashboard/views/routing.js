@@ -2,10 +2,11 @@
 
 import { get } from "../api.js";
 import { h } from "../dom.js";
-import { count, number } from "../format.js";
+import { count, duration, number } from "../format.js";
 import { params, withParams } from "../route.js";
-import { alert, filters, link, note, section, table } from "../widgets.js";
+import { alert, filters, link, note, pairs, section, table } from "../widgets.js";
 import { condition, graph } from "./graph.js";
+import { policyPairs, withSource } from "./policies.js";
 
 /** @typedef {import("../types.js").Exchange} Exchange */
 
@@ -50,6 +51,7 @@ export async function routingView() {
       h("div", { id: "route", role: "status" }, outcome(route?.queues)),
       graph(exchanges, roots, route),
     ),
+    chosen && settingsSection(chosen),
     h(
       "div",
       { class: "columns" },
@@ -58,6 +60,7 @@ export async function routingView() {
         table(exchanges.slice(0, ROWS_MAX), ({ name }) => name, "", [
           ["Name", ({ name }) => h("a", { href: withParams({ exchange: name }) }, name), "text"],
           ["Kind", ({ kind }) => kind],
+          ["Policy", ({ policy }) => policy && link(policy, ["policies"]), "text"],
           ["Received", ({ received }) => number(received), "number"],
           ["Unroutable", ({ unroutable }) => number(unroutable), "number"],
         ]),
@@ -76,6 +79,23 @@ export async function routingView() {
       ),
     ),
   ];
+}
+
+/**
+ * @param {Exchange} exchange
+ * @returns {HTMLElement}
+ */
+function settingsSection(exchange) {
+  const { alternate_exchange, dedup_window_ms, dedup_max_ids } = exchange.settings;
+  return section(
+    `Settings of ${exchange.name}`,
+    pairs([
+      ...policyPairs(exchange),
+      ["Alternate exchange", withSource(exchange, "alternate_exchange", alternate_exchange || "none")],
+      ["Dedup window (0: none)", withSource(exchange, "dedup_window_ms", duration(dedup_window_ms))],
+      ["Max dedup ids", withSource(exchange, "dedup_max_ids", number(dedup_max_ids))],
+    ]),
+  );
 }
 
 /**

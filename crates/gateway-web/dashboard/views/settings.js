@@ -5,6 +5,7 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { duration, parseCount, parseDuration, parsePairs } from "../format.js";
 import { button, pairs } from "../widgets.js";
+import { policyPairs, sourceText, withSource } from "./policies.js";
 
 /**
  * @typedef {import("../types.js").Queue} Queue
@@ -52,8 +53,12 @@ function fieldsOf(settings) {
  */
 export function settingsSection(queue) {
   const { settings } = queue;
-  /** @type {[string, string][]} */
-  const entries = fieldsOf(settings).map(([name, label, { show }]) => [label, show(settings[name]) || "none"]);
+  /** @type {[string, import("../dom.js").Child][]} */
+  const entries = fieldsOf(settings).map(([name, label, { show }]) => [
+    label,
+    withSource(queue, name, show(settings[name]) || "none"),
+  ]);
+  entries.unshift(...policyPairs(queue).filter(([, name]) => name));
   entries.push(...Object.entries(queue.arguments));
   const half = Math.ceil(entries.length / 2);
   return h(
@@ -69,14 +74,23 @@ export function settingsSection(queue) {
   );
 }
 
-/** @param {Queue} queue */
-function edit({ name: queue, settings }) {
+/**
+ * The form has the declared values, so that saving it cannot copy those of a policy into the queue.
+ * @param {Queue} queue
+ */
+function edit(queue) {
+  const settings = queue.declared_settings;
+  /** @type {(name: string, show: Kind["show"]) => string} */
+  const inForce = (name, show) => {
+    const source = queue.setting_sources[name] ?? "declared";
+    return source === "declared" ? "" : `; ${sourceText(queue, source)} sets ${show(queue.settings[name]) || "none"}`;
+  };
   const fields = fieldsOf(settings);
   ask({
-    title: `Settings of ${queue}`,
+    title: `Settings of ${queue.name}`,
     fields: fields.map(([name, label, { show, options, type }]) => ({
       name,
-      label,
+      label: label + inForce(name, show),
       options,
       type,
       value: show(settings[name]),
@@ -86,8 +100,12 @@ function edit({ name: queue, settings }) {
       // Only the changed ones are sent, so that a concurrent change of another setting is kept.
       const changed = fields.filter(([name, , { show }]) => values[name] !== show(settings[name]));
       const patch = Object.fromEntries(changed.map(([name, , { parse }]) => [name, parse(values[name])]));
-      await request("PATCH", ["queues", queue], {}, patch);
-      return ["The settings are saved."];
+      /** @type {{ overridden: Record<string, import("../types.js").Source> }} */
+      const { overridden } = await request("PATCH", ["queues", queue.name], {}, patch);
+      const notes = fields.map(
+        ([name, label]) => name in overridden && ` The ${sourceText(queue, overridden[name])} overrides "${label}".`,
+      );
+      return ["The settings are saved.", ...notes];
     },
   });
 }

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::Path;
-use quorate_client::{Client, Permissions, Quota, QuotaOwner, Role};
+use quorate_client::{Client, Permissions, Quota, QuotaOwner, Role, TopicPermissions};
 use serde::Deserialize;
 use serde_json::json;
 use utoipa::ToSchema;
@@ -37,6 +37,14 @@ struct PermissionsInput {
     read: String,
 }
 
+/// Regular expressions over routing keys. One that is not given matches nothing.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+struct TopicPermissionsInput {
+    write: String,
+    read: String,
+}
+
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct TokenInput {
@@ -66,6 +74,8 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(add_user, change_user, delete_user))
         .routes(routes!(list_permissions))
         .routes(routes!(set_permissions, clear_permissions))
+        .routes(routes!(list_topic_permissions))
+        .routes(routes!(set_topic_permissions, clear_topic_permissions))
         .routes(routes!(list_tokens))
         .routes(routes!(create_token, revoke_token))
         .routes(routes!(list_quotas))
@@ -173,6 +183,47 @@ async fn clear_permissions(
     changed(
         json!({ "user": user, "vhost": vhost }),
         &client.set_permissions(&user, &vhost, None).await?,
+    )
+}
+
+/// List the routing keys that each user may use on topic exchanges.
+#[utoipa::path(get, path = "/api/v1/topic-permissions")]
+async fn list_topic_permissions(ClusterCaller(client): ClusterCaller) -> Answer {
+    let users = client.describe_access().await?.users;
+    listed(
+        "topic_permissions",
+        users.iter().flat_map(quorate_json::topic_permissions),
+    )
+}
+
+/// Restrict the routing keys that a user may use on a topic exchange.
+#[utoipa::path(put, path = "/api/v1/vhosts/{name}/topic-permissions/{user}/{exchange}", request_body = TopicPermissionsInput)]
+async fn set_topic_permissions(
+    ClusterCaller(client): ClusterCaller,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+    Input(TopicPermissionsInput { write, read }): Input<TopicPermissionsInput>,
+) -> Answer {
+    let commit = client
+        .set_topic_permissions(&user, &vhost, &exchange, Some(TopicPermissions { write, read }))
+        .await?;
+    changed(
+        json!({ "user": user, "vhost": vhost, "exchange": exchange }),
+        &commit,
+    )
+}
+
+/// Allow a user every routing key on a topic exchange again.
+#[utoipa::path(delete, path = "/api/v1/vhosts/{name}/topic-permissions/{user}/{exchange}")]
+async fn clear_topic_permissions(
+    ClusterCaller(client): ClusterCaller,
+    Path((vhost, user, exchange)): Path<(String, String, String)>,
+) -> Answer {
+    let commit = client
+        .set_topic_permissions(&user, &vhost, &exchange, None)
+        .await?;
+    changed(
+        json!({ "user": user, "vhost": vhost, "exchange": exchange }),
+        &commit,
     )
 }
 

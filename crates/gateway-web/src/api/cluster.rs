@@ -53,6 +53,23 @@ struct DryRun {
     dry_run: bool,
 }
 
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct CloseReason {
+    /// For the client and the audit log: up to 1,024 bytes.
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Details {
+    /// Also the client properties and the channels of AMQP connections.
+    #[serde(default)]
+    details: bool,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(cluster_status))
@@ -63,6 +80,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(backup))
         .routes(routes!(export_definitions, import_definitions))
         .routes(routes!(list_connections))
+        .routes(routes!(close_connection))
         .routes(routes!(list_vhosts))
         .routes(routes!(add_vhost, delete_vhost))
 }
@@ -185,9 +203,29 @@ async fn import_definitions(
 }
 
 /// List the connections of all nodes.
-#[utoipa::path(get, path = "/api/v1/connections")]
-async fn list_connections(ClusterCaller(client): ClusterCaller) -> Answer {
-    Ok(Json(quorate_json::connections(&client.list_connections().await?)))
+#[utoipa::path(get, path = "/api/v1/connections", params(Details))]
+async fn list_connections(
+    ClusterCaller(client): ClusterCaller,
+    Query(Details { details }): Query<Details>,
+) -> Answer {
+    let all = match details {
+        true => client.list_connection_details().await?,
+        false => client.list_connections().await?,
+    };
+    Ok(Json(quorate_json::connections(&all)))
+}
+
+/// Close a connection to any node. `closed` is false if no node has it.
+#[utoipa::path(delete, path = "/api/v1/connections/{id}", params(CloseReason))]
+async fn close_connection(
+    ClusterCaller(client): ClusterCaller,
+    Path(id): Path<String>,
+    Query(CloseReason { reason }): Query<CloseReason>,
+) -> Answer {
+    let closed = client
+        .close_connections(std::slice::from_ref(&id), &reason)
+        .await?;
+    Ok(Json(json!({ "id": id, "closed": !closed.is_empty() })))
 }
 
 /// List the vhosts that the caller may use.

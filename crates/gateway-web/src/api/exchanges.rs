@@ -84,15 +84,15 @@ pub(super) fn routes() -> Routes {
 /// List all exchanges with their bindings.
 #[utoipa::path(get, path = "/api/v1/exchanges")]
 async fn list_exchanges(Caller(client): Caller) -> Answer {
-    let exchanges: Vec<_> = client.list_exchanges().try_collect().await?;
-    listed("exchanges", exchanges.iter().map(quorate_json::exchange))
+    let exchanges: Vec<_> = client.list_exchange_details().try_collect().await?;
+    listed("exchanges", exchanges.iter().map(quorate_json::exchange_details))
 }
 
 /// Show an exchange with its bindings.
 #[utoipa::path(get, path = "/api/v1/exchanges/{exchange}")]
 async fn show_exchange(Caller(client): Caller, Path(exchange): Path<String>) -> Answer {
-    Ok(Json(quorate_json::exchange(
-        &client.describe_exchange(&exchange).await?,
+    Ok(Json(quorate_json::exchange_details(
+        &client.exchange_details(&exchange).await?,
     )))
 }
 

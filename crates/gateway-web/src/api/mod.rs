@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `queues`, `exchanges` | what there is, and where messages go |
 //! | `queue_settings` | the body of a queue's declare and update, and its schema |
+//! | `policies` | policies and operator policies |
 //! | `summaries` | totals and queue lists for the dashboard |
 //! | `publish` | `/topics`, publishes and transactions |
 //! | `consume` | leases, their settlements, and server-sent events |
@@ -16,6 +17,7 @@ mod cluster;
 pub(crate) mod consume;
 mod exchanges;
 mod messages;
+mod policies;
 pub(crate) mod publish;
 mod queue_settings;
 mod queues;
@@ -53,6 +55,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
         queues::routes,
         summaries::routes,
         exchanges::routes,
+        policies::routes,
         publish::routes,
         consume::routes,
         messages::routes,

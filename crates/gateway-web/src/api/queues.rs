@@ -48,9 +48,9 @@ async fn list_queues(Caller(client): Caller) -> Answer {
     let queues: Vec<_> = client.list_queues_with_settings().try_collect().await?;
     listed(
         "queues",
-        queues
-            .iter()
-            .map(|(queue, settings)| quorate_json::queue_with_settings(queue, settings)),
+        queues.iter().map(|(queue, settings, policies)| {
+            quorate_json::with_policies(quorate_json::queue_with_settings(queue, settings), policies)
+        }),
     )
 }
 
@@ -80,7 +80,7 @@ async fn declare_queue(
     )
 }
 
-/// Change settings of a queue.
+/// Change settings of a queue. `overridden` has those for which a policy puts another value in force.
 #[utoipa::path(patch, path = "/api/v1/queues/{queue}", request_body = QueueSettingsInput)]
 async fn update_queue(
     Caller(client): Caller,
@@ -89,10 +89,13 @@ async fn update_queue(
 ) -> Answer {
     let commit = client
         .update_queue(&queue)
-        .setting_values(settings.0)
+        .setting_values(settings.0.clone())
         .send()
         .await?;
-    changed(json!({ "queue": queue }), &commit)
+    // The update is done, so a failure of this read must not fail the request.
+    let details = client.queue_details(&queue).await.unwrap_or_default();
+    let overridden = quorate_json::overridden(&details.overridden(&settings.0));
+    changed(json!({ "queue": queue, "overridden": overridden }), &commit)
 }
 
 /// Delete a queue with all its messages.

@@ -36,6 +36,7 @@ async fn on_a_current_node() -> Result<()> {
     let outcomes = [
         check!(publishes_and_receives(cluster)).await,
         check!(revocation_ends_a_consumer(cluster)).await,
+        check!(operator_closes_a_connection(cluster)).await,
         check!(quota_counts_the_connection(cluster)).await,
         check!(quota_counts_every_login_of_a_connection(cluster): GrpcCalls, HttpCalls).await,
         check!(typos_do_not_throttle_the_right_password(cluster)).await,
@@ -152,6 +153,38 @@ async fn revocation_ends_a_consumer<D: Driver>(cluster: &Secured) -> Result<()> 
         Revocation::Permission,
     ];
     each(revocations, case).await
+}
+
+async fn operator_closes_a_connection<D: Driver>(cluster: &Secured) -> Result<()> {
+    let caller = user_with_one_connection(cluster).await?;
+    let mut consumer = D::consumer(&caller).await?;
+    cluster
+        .root
+        .update_queue(&caller.queue)
+        .max_deliveries(1)
+        .send()
+        .await?;
+    cluster.send(&caller, 1).await?;
+    consumer.receive(&caller).await?;
+    let listed = async || {
+        let all = cluster.root.list_connections().await?.connections;
+        let own = all.into_iter().filter(|it| it.user == caller.user);
+        anyhow::Ok(own.map(|it| it.id).collect::<Vec<_>>())
+    };
+    let ids = listed().await?;
+    ensure!(ids.len() == 1 && cluster.root.close_connections(&ids, "stuck").await? == ids);
+    ensure!(listed().await?.is_empty(), "it is still listed");
+    let received = timeout(PATIENCE / 2, consumer.receive(&caller)).await;
+    ensure!(received.context("it did not end")?.is_err(), "it got a message");
+
+    let connect = async || Line::publisher(&caller, SMALL).await.ok().map(drop);
+    wait_until("the closed connection not to count", PATIENCE / 2, connect).await?;
+    let counts = wait_until("the end of its consumer", PATIENCE, async || {
+        let counts = cluster.root.describe_queue(&caller.queue).await.ok()?.counts;
+        (counts.consumers == 0).then_some(counts)
+    });
+    ensure!(counts.await?.dead == 0, "the close used an attempt");
+    Ok(())
 }
 
 async fn quota_counts_the_connection<D: Driver>(cluster: &Secured) -> Result<()> {

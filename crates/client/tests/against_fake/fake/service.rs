@@ -261,6 +261,10 @@ impl Cluster for Node {
         Ok(Response::new(v1::SnapshotResponse { snapshot_index: 17 }))
     }
 
+    async fn resources(&self, _: Request<v1::ResourcesRequest>) -> Answer<v1::ResourcesResponse> {
+        Ok(Response::new(v1::ResourcesResponse::default()))
+    }
+
     async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
         Ok(Response::new(v1::UsageResponse::default()))
     }

@@ -1,0 +1,204 @@
+//! `quorate policy …`, and the text that shows the policies of a queue or an exchange.
+
+use clap::{Args, Subcommand};
+use quorate_client::{AppliedPolicies, Policy, PolicyKind, SettingSource, SettingValues};
+use serde_json::{Map, Value, json};
+
+use crate::exit::Failure;
+use crate::json;
+use crate::options::{Context, Options};
+use crate::queue_settings::SettingsArgs;
+use crate::table::{Align, indented, pairs};
+
+type Definition = Map<String, Value>;
+
+/// Arguments of `policy`.
+#[derive(Debug, Args)]
+// As in `rabbitmqctl`.
+#[command(mut_arg("vhost", |vhost| vhost.short('p')))]
+pub struct PolicyArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    command: PolicyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum PolicyCommand {
+    /// Create or replace a policy; takes the arguments of `rabbitmqctl set_policy`
+    #[command(after_help = "Examples:\n  \
+        quorate policy set retries '^jobs\\.' --backoff-initial 1s --max-deliveries 10\n  \
+        quorate policy set dlx '.*' '{\"dead-letter-exchange\":\"dlx\"}' --apply-to queues\n  \
+        quorate policy set cap '.*' max-length=100000 --operator")]
+    Set(Box<SetArgs>),
+    /// Remove a policy
+    #[command(after_help = "Example:\n  quorate policy clear retries")]
+    Clear {
+        /// Name of the policy
+        name: String,
+        /// Remove an operator policy
+        #[arg(long)]
+        operator: bool,
+    },
+    /// List the policies and operator policies of the vhost
+    #[command(after_help = "Example:\n  quorate policy list")]
+    List,
+}
+
+#[derive(Debug, Args)]
+struct SetArgs {
+    /// Name of the policy: 1 to 255 bytes
+    name: String,
+    /// Unanchored regular expression over the names of queues and exchanges
+    pattern: String,
+    /// A JSON object, or KEY=VALUE pairs; a value that is not JSON is text
+    #[arg(value_parser = definition_part)]
+    definition: Vec<Definition>,
+    /// Objects that the policy applies to
+    #[arg(long, value_name = "KIND", default_value = "all",
+        value_parser = ["all", "queues", "exchanges", "classic_queues", "quorum_queues", "streams"])]
+    apply_to: String,
+    /// Of the matching policies, only that with the highest priority applies
+    #[arg(long, value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    priority: i64,
+    /// Set an operator policy, which caps the limits of declares and of other policies
+    #[arg(long)]
+    operator: bool,
+    #[command(flatten)]
+    settings: SettingsArgs,
+}
+
+pub(crate) async fn run(args: PolicyArgs, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        PolicyCommand::Set(args) => set(*args, context).await,
+        PolicyCommand::Clear { name, operator } => clear(&name, operator, context).await,
+        PolicyCommand::List => list(context).await,
+    }
+}
+
+async fn set(args: SetArgs, context: &Context) -> Result<(), Failure> {
+    let (name, kind) = (args.name, PolicyKind::operator_if(args.operator));
+    let policy = Policy::new(
+        &name,
+        args.pattern,
+        definition(args.definition, &args.settings.0)?,
+    );
+    let policy = policy.kind(kind).apply_to(args.apply_to).priority(args.priority);
+    let set = context.client.set_policy(policy).await?;
+    let about = json!({ "policy": name, "operator": args.operator, "created": set.created });
+    let done = if set.created { "created" } else { "replaced" };
+    context.output.show(
+        || json::with_commit(about, &set.commit),
+        || format!("{} {name} {done}\n", kind_text(kind)),
+    )
+}
+
+fn definition_part(text: &str) -> Result<Definition, String> {
+    if text.trim_start().starts_with('{') {
+        return serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"));
+    }
+    let (key, value) = text.split_once('=').ok_or("write a JSON object, or KEY=VALUE")?;
+    let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
+    Ok(Map::from_iter([(key.to_owned(), value)]))
+}
+
+fn definition(parts: Vec<Definition>, settings: &SettingValues) -> Result<String, Failure> {
+    let mut all = json::given_settings(settings);
+    for (key, value) in parts.into_iter().flatten() {
+        if all.insert(key.clone(), value).is_some() {
+            return Err(Failure::Usage(format!("the key {key} is given twice")));
+        }
+    }
+    if all.is_empty() {
+        let problem = "the policy sets nothing: give a JSON object, KEY=VALUE, or a flag such as --lease";
+        return Err(Failure::Usage(problem.to_owned()));
+    }
+    Ok(Value::from(all).to_string())
+}
+
+async fn clear(name: &str, is_operator: bool, context: &Context) -> Result<(), Failure> {
+    let kind = PolicyKind::operator_if(is_operator);
+    let cleared = context.client.clear_policy(name, kind).await?;
+    if !cleared.existed {
+        return Err(Failure::NotFound {
+            message: format!("there is no {} {name}", kind_text(kind)),
+            advice: "`quorate policy list` lists the policies; an operator policy needs --operator"
+                .to_owned(),
+        });
+    }
+    let about = json!({ "policy": name, "operator": is_operator, "existed": true });
+    context.output.show(
+        || json::with_commit(about, &cleared.commit),
+        || format!("{} {name} cleared\n", kind_text(kind)),
+    )
+}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    context.output.list(
+        &context.client.list_policies().await?,
+        json::policy,
+        ["NAME", "KIND", "PATTERN", "APPLY TO", "PRIORITY", "DEFINITION"].map(|name| (name, Align::Left)),
+        |policy| {
+            [
+                policy.name.clone(),
+                kind_text(policy.kind).to_owned(),
+                policy.pattern.clone(),
+                policy.apply_to.clone(),
+                policy.priority.to_string(),
+                policy.definition.clone(),
+            ]
+        },
+    )
+}
+
+fn kind_text(kind: PolicyKind) -> &'static str {
+    match kind {
+        PolicyKind::Regular => "policy",
+        PolicyKind::Operator => "operator policy",
+    }
+}
+
+/// Such as `policy retries`. None if no policy of that kind applies.
+pub(crate) fn source_text(applied: &AppliedPolicies, source: SettingSource) -> Option<String> {
+    let (kind, name) = match source {
+        SettingSource::Declared => return Some("declare or update".to_owned()),
+        SettingSource::Policy => (PolicyKind::Regular, &applied.policy),
+        SettingSource::OperatorPolicy => (PolicyKind::Operator, &applied.operator_policy),
+    };
+    Some(format!("{} {}", kind_text(kind), name.as_ref()?))
+}
+
+/// The policies that apply, for a row of a listing.
+pub(crate) fn names(applied: &AppliedPolicies) -> Vec<String> {
+    let sources = [SettingSource::Policy, SettingSource::OperatorPolicy];
+    sources
+        .into_iter()
+        .filter_map(|source| source_text(applied, source))
+        .collect()
+}
+
+/// A section with the settings that come from each source. Empty if no policy applies.
+pub(crate) fn sources_text(applied: &AppliedPolicies) -> String {
+    if names(applied).is_empty() {
+        return String::new();
+    }
+    let settings_of = |source| {
+        let of_source = applied.sources.iter().filter(|(_, of)| **of == source);
+        let names: Vec<_> = of_source.map(|(name, _)| name.as_str()).collect();
+        if names.is_empty() {
+            "none".to_owned()
+        } else {
+            names.join(", ")
+        }
+    };
+    let sources = [
+        SettingSource::OperatorPolicy,
+        SettingSource::Policy,
+        SettingSource::Declared,
+    ];
+    let labelled = sources.map(|source| (source_text(applied, source), source));
+    let rows = labelled
+        .iter()
+        .filter_map(|(label, source)| Some((label.as_deref()?, settings_of(*source))));
+    format!("\nsettings from\n{}", indented(&pairs(&rows.collect::<Vec<_>>())))
+}

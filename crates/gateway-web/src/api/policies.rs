@@ -1,0 +1,86 @@
+//! Policies and operator policies.
+
+use axum::extract::Path;
+use quorate_client::{Policy, PolicyKind};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::{Answer, Routes, changed, listed};
+use crate::caller::Caller;
+use crate::input::{Input, Query, With as _};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PolicyInput {
+    /// An unanchored regular expression over the names of queues and exchanges.
+    pattern: String,
+    /// Its keys are RabbitMQ's, or the settings of a queue or an exchange.
+    #[schema(value_type = Object)]
+    definition: Map<String, Value>,
+    /// `all` (the default), `queues`, `exchanges`, `classic_queues`, `quorum_queues` or `streams`.
+    apply_to: Option<String>,
+    /// Of the matching policies of one kind, only that with the highest priority applies.
+    #[serde(default)]
+    priority: i64,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct Kind {
+    /// It is an operator policy.
+    #[serde(default)]
+    operator: bool,
+}
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_policies))
+        .routes(routes!(set_policy, clear_policy))
+}
+
+/// List the policies and operator policies of the vhost.
+#[utoipa::path(get, path = "/api/v1/policies")]
+async fn list_policies(Caller(client): Caller) -> Answer {
+    listed(
+        "policies",
+        client.list_policies().await?.iter().map(quorate_json::policy),
+    )
+}
+
+/// Create or replace a policy.
+#[utoipa::path(put, path = "/api/v1/policies/{name}", params(Kind), request_body = PolicyInput)]
+async fn set_policy(
+    Caller(client): Caller,
+    Path(name): Path<String>,
+    Query(Kind { operator }): Query<Kind>,
+    Input(input): Input<PolicyInput>,
+) -> Answer {
+    let policy = Policy::new(&name, input.pattern, Value::from(input.definition).to_string())
+        .kind(PolicyKind::operator_if(operator))
+        .with(input.apply_to, Policy::apply_to)
+        .priority(input.priority);
+    let set = client.set_policy(policy).await?;
+    changed(
+        json!({ "policy": name, "operator": operator, "created": set.created }),
+        &set.commit,
+    )
+}
+
+/// Remove a policy, if it exists.
+#[utoipa::path(delete, path = "/api/v1/policies/{name}", params(Kind))]
+async fn clear_policy(
+    Caller(client): Caller,
+    Path(name): Path<String>,
+    Query(Kind { operator }): Query<Kind>,
+) -> Answer {
+    let cleared = client
+        .clear_policy(&name, PolicyKind::operator_if(operator))
+        .await?;
+    changed(
+        json!({ "policy": name, "operator": operator, "existed": cleared.existed }),
+        &cleared.commit,
+    )
+}
