@@ -1,3 +1,6 @@
+# The default target is a node of a cluster. `--target rabbitmq` is a single node that replaces
+# RabbitMQ's image in tests and compose files; see docs/rabbitmq.md.
+#
 # There are two ways to get the binary:
 #
 #   docker build -f deploy/Dockerfile -t quorate .
@@ -37,13 +40,34 @@ RUN set -eu; \
         *) echo "QUORATE_BUILD is 'source' or 'prebuilt', not '$QUORATE_BUILD'" >&2; exit 1 ;; \
     esac; \
     chmod 0755 /quorate
+# The default target also builds from a context that has only the binary.
+RUN mkdir -p deploy/rabbitmq && chmod -R 0755 deploy/rabbitmq
 
-FROM ${RUNTIME_IMAGE}
+FROM ${RUNTIME_IMAGE} AS runtime
 # A fixed id, so that a volume keeps its owner from one image to the next.
 RUN groupadd --system --gid 10001 quorate \
  && useradd --system --uid 10001 --gid quorate --no-create-home --home-dir /var/lib/quorate quorate \
  && install -d -o quorate -g quorate -m 0700 /var/lib/quorate
 COPY --from=build /quorate /usr/local/bin/quorate
+
+FROM runtime AS rabbitmq
+# The classic builder leaves this stage over too, when it builds the default target.
+LABEL quorate.stage=build
+COPY --from=build /src/deploy/rabbitmq/ /usr/local/bin/
+# Writable by all, as in RabbitMQ's image, so that the container can run as any user.
+RUN ln -s rabbitmq-diagnostics /usr/local/bin/rabbitmqctl \
+ && install -d -m 1777 /var/lib/rabbitmq /var/lib/rabbitmq/mnesia
+VOLUME /var/lib/rabbitmq
+EXPOSE 5672 15672
+# The data is below both directories that compose files mount. No address depends on the container's host name.
+# As in RabbitMQ, the web port answers under every name, which turns the check against DNS rebinding off.
+ENV QUORATE_BIND=0.0.0.0 QUORATE_DATA=/var/lib/rabbitmq/mnesia/quorate QUORATE_AMQP_PORT=5672 QUORATE_WEB_PORT=15672 \
+    QUORATE_STANDALONE=true QUORATE_RABBITMQ_DEFAULTS=true QUORATE_ADVERTISE_HOST=127.0.0.1 QUORATE_WEB_HOST=*
+HEALTHCHECK --interval=2s --timeout=4s --start-period=30s --retries=5 CMD ["rabbitmq-diagnostics", "ping"]
+CMD ["rabbitmq-server"]
+
+# The last stage is the default target.
+FROM runtime AS node
 USER quorate
 WORKDIR /var/lib/quorate
 VOLUME /var/lib/quorate

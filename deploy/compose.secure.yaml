@@ -7,6 +7,7 @@
 
 x-tls: &tls
   QUORATE_WEB_NODES: https://localhost:7407,https://localhost:7417,https://localhost:7427,https://127.0.0.1:7407,https://127.0.0.1:7417,https://127.0.0.1:7427
+  QUORATE_WEB_ORIGIN: https://localhost:${QUORATE_MANAGEMENT_PORT:-15672},https://127.0.0.1:${QUORATE_MANAGEMENT_PORT:-15672}
   QUORATE_TLS_CA: /tls/ca.pem
   # The image's health check speaks plain HTTP.
   QUORATE_TLS_OPTIONAL: http

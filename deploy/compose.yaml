@@ -20,6 +20,9 @@
 #
 # AMQP is on 5672, 5673 and 5674 of the host, and on 5672 of each service. The other protocols are on the host
 # where `quorate dev` has them, and on their usual ports of each service.
+#
+# The first node's dashboard and management API are also on 15672 of the host. If that port is taken, set
+# QUORATE_MANAGEMENT_PORT to another, or to 0 for any. A range of ports does not work: Docker takes the next one at every start.
 
 x-node: &node
   image: ${QUORATE_IMAGE:-quorate:local}
@@ -38,6 +41,7 @@ x-node: &node
     QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400
     # An open dashboard switches to another of these when its node fails.
     QUORATE_WEB_NODES: http://localhost:7407,http://localhost:7417,http://localhost:7427,http://127.0.0.1:7407,http://127.0.0.1:7417,http://127.0.0.1:7427
+    QUORATE_WEB_ORIGIN: http://localhost:${QUORATE_MANAGEMENT_PORT:-15672},http://127.0.0.1:${QUORATE_MANAGEMENT_PORT:-15672}
   restart: unless-stopped
   # Longer than the server's own deadline for leaving in order (20 s).
   stop_grace_period: 30s
@@ -58,7 +62,8 @@ services:
     command: serve --name quorate-1 --advertise-peer quorate-1:7401 --advertise-client 127.0.0.1:7400
     volumes: ["quorate-1:/var/lib/quorate"]
     ports: ["127.0.0.1:7400:7400", "127.0.0.1:7480:7480", "127.0.0.1:5672:5672",
-      "127.0.0.1:7402:7402", "127.0.0.1:7404:6379", "127.0.0.1:7405-7407:7405-7407"]
+      "127.0.0.1:7402:7402", "127.0.0.1:7404:6379", "127.0.0.1:7405-7407:7405-7407",
+      "127.0.0.1:${QUORATE_MANAGEMENT_PORT:-15672}:7407"]
   quorate-2:
     <<: *node
     command: serve --name quorate-2 --advertise-peer quorate-2:7401 --advertise-client 127.0.0.1:7410

@@ -22,6 +22,7 @@ use serde::Deserialize as _;
 
 use crate::exit::Fatal;
 use crate::gateways::Protocol;
+use crate::rabbitmq_defaults::RabbitmqDefaults;
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
 
@@ -99,6 +100,7 @@ pub(crate) struct Config {
     /// Set by [`load_certificates`](Self::load_certificates).
     pub(crate) tls: Option<Tls>,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
+    pub(crate) rabbitmq_defaults: Option<RabbitmqDefaults>,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
@@ -237,6 +239,11 @@ impl Config {
         if known(settings.standalone, "standalone")? {
             make_standalone(&mut node)?;
         }
+        let rabbitmq_defaults = match settings.rabbitmq_defaults {
+            Some(true) if !node.is_standalone => return refuse("rabbitmq-defaults", "needs standalone"),
+            Some(true) => Some(RabbitmqDefaults::from_environment()?),
+            _ => None,
+        };
         Ok(Self {
             bind,
             client_port,
@@ -246,8 +253,10 @@ impl Config {
                 (Protocol::Amqp, settings.amqp_port),
                 (Protocol::Amqp, settings.extra_amqp_port),
                 (Protocol::Web, settings.web_port),
+                (Protocol::Web, settings.extra_web_port),
                 (Protocol::Line, settings.line_port),
                 (Protocol::Redis, settings.redis_port),
+                (Protocol::Redis, settings.extra_redis_port),
                 (Protocol::ZmqIn, settings.zmq_in_port),
                 (Protocol::ZmqOut, settings.zmq_out_port),
             ]
@@ -264,6 +273,7 @@ impl Config {
             tls_settings: tls_settings(&settings)?,
             tls: None,
             reset_admin: None,
+            rabbitmq_defaults,
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),
@@ -610,6 +620,7 @@ mod tests {
                 "standalone = true\npeers = [\"127.0.0.1:7401\"]",
                 "standalone: cannot be combined with peers",
             ),
+            ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
             ("machine-version-max = 0", "machine-version-max: must be 1 to "),
             ("machine-version-max = 200", "machine-version-max: must be 1 to "),
             (

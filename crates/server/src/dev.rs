@@ -3,7 +3,7 @@
 //! Each node is a separate process with its own ports, so killing or suspending one behaves as in a real deployment.
 //! Nodes are not restarted.
 
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::PathBuf;
 
 use anstream::println;
@@ -29,6 +29,10 @@ const OTHER_PORTS: [(&str, u16, &str); 5] = [
 ];
 /// The default port of `amqp://localhost`.
 const STANDARD_AMQP_PORT: u16 = 5672;
+/// The default port of RabbitMQ's management tools.
+const STANDARD_WEB_PORT: u16 = 15672;
+/// The default port of `redis://localhost`.
+const STANDARD_REDIS_PORT: u16 = 6379;
 
 /// Options of `quorate dev`.
 #[derive(Debug, Args)]
@@ -38,7 +42,8 @@ pub(crate) struct DevArgs {
     data: PathBuf,
     /// Client port of the first node; the other nodes use +10 and +20. Relative to its client port, a node has its peer
     /// port at +1, the line protocol at +2, AMQP at +3, Redis at +4, ZeroMQ at +5 and +6, the HTTP API at +7, and
-    /// health and metrics at +80. With the default, AMQP also listens on 5672, 5673 and 5674 if those are free
+    /// health and metrics at +80. With the default, AMQP also listens on 5672, 5673 and 5674, and the first node
+    /// serves HTTP on 15672 and Redis on 6379, each if it is free
     #[arg(
         long,
         env = "QUORATE_FIRST_PORT",
@@ -60,12 +65,13 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         Fatal::usage("--first-port is too high: the nodes need ports up to this one plus 100")
     })?;
     let mut builder = args.engine.apply(Cluster::builder(NODES.into()));
+    let takes = |standard| args.first_port == FIRST_PORT && is_free(standard);
     let mut amqp_urls = Vec::new();
     for (node, standard) in (STANDARD_AMQP_PORT..).take(NODES.into()).enumerate() {
         let own = ports[node].client + AMQP_OFFSET;
         builder = builder.setting_of(node, "amqp-port", own.to_string());
         let mut urls = format!("amqp://127.0.0.1:{own}");
-        if args.first_port == FIRST_PORT && TcpListener::bind((Ipv4Addr::LOCALHOST, standard)).is_ok() {
+        if takes(standard) {
             builder = builder.setting_of(node, "extra-amqp-port", standard.to_string());
             urls += &format!(" amqp://127.0.0.1:{standard}");
         }
@@ -73,6 +79,22 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         for (setting, offset, _) in OTHER_PORTS {
             builder = builder.setting_of(node, setting, (ports[node].client + offset).to_string());
         }
+    }
+    let mut standard_urls = Vec::new();
+    if takes(STANDARD_WEB_PORT) {
+        let url = format!("http://127.0.0.1:{STANDARD_WEB_PORT}");
+        builder = builder
+            .setting_of(0, "extra-web-port", STANDARD_WEB_PORT.to_string())
+            // A dashboard from this port calls the other nodes when its own fails.
+            .setting(
+                "web-origin",
+                format!("{url},http://localhost:{STANDARD_WEB_PORT}"),
+            );
+        standard_urls.push(url);
+    }
+    if takes(STANDARD_REDIS_PORT) {
+        builder = builder.setting_of(0, "extra-redis-port", STANDARD_REDIS_PORT.to_string());
+        standard_urls.push(format!("redis://127.0.0.1:{STANDARD_REDIS_PORT}"));
     }
     let web_urls = |host| {
         ports
@@ -103,6 +125,9 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
         );
         let others = OTHER_PORTS.map(|(_, offset, shown)| format!("{shown}127.0.0.1:{}", client + offset));
         println!("        {}", others.join("  "));
+        if node == 0 && !standard_urls.is_empty() {
+            println!("        also {}", standard_urls.join("  "));
+        }
     }
     println!("data and logs are in {}; Ctrl-C stops all", args.data.display());
 
@@ -129,6 +154,13 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             format!("node {node} did not stop cleanly: {status}"),
         )),
     }
+}
+
+/// On macOS the bind succeeds beside a server that listens on all addresses, and would take over its local clients.
+fn is_free(port: u16) -> bool {
+    let address = (Ipv4Addr::LOCALHOST, port);
+    let can_bind = TcpListener::bind(address).is_ok();
+    can_bind && TcpStream::connect(address).is_err()
 }
 
 fn ports(first: u16) -> Option<Vec<Ports>> {

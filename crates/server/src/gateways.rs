@@ -105,7 +105,10 @@ impl Listeners {
         let (stop_pages, pages_stopped) = watch::channel(false);
         let mut clients = JoinSet::new();
         let mut pages = JoinSet::new();
+        self.client.announce(broker, "grpc");
+        self.http.announce(broker, "health");
         for (protocol, listener) in self.others {
+            listener.announce(broker, protocol.describe().0);
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
             let served = match protocol {
                 Protocol::Amqp => quorate_gateway_amqp::serve(listener, broker, stop),

@@ -6,7 +6,7 @@
 use std::num::NonZeroU8;
 use std::process::ExitCode;
 
-use anstream::print;
+use anstream::{print, println};
 use quorate_node::Node;
 use tracing::info;
 
@@ -22,6 +22,7 @@ mod dev;
 mod exit;
 mod gateways;
 mod log_engine;
+mod rabbitmq_defaults;
 mod ready_file;
 mod runtime;
 mod security;
@@ -105,6 +106,16 @@ async fn serve(config: Config) -> Result<(), Fatal> {
             .map_err(|error| Fatal::usage(format!("ready-file {}: {error}", path.display())))?;
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
+
+    if let Some(defaults) = &config.rabbitmq_defaults {
+        let broker = node.broker();
+        tokio::select! {
+            applied = defaults.apply_once(&broker, config.data()) => applied?,
+            failure = node.failed() => return Err(exit::stopped(&failure)),
+            at_once = signals.at_once() => return Err(at_once),
+        }
+        println!("{}", rabbitmq_defaults::STARTED);
+    }
 
     // Serve until a signal or a failure.
     let _security = security::start(&config, &node, hangups);

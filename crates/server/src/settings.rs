@@ -50,15 +50,21 @@ pub(crate) struct Settings {
     /// A second port for AMQP, which `quorate dev` uses for 5672
     #[arg(long, value_name = "PORT", hide = true)]
     pub(crate) extra_amqp_port: Option<u16>,
-    /// Port for the dashboard and the HTTP API, usually 7407; 0 picks one [default: none]
+    /// Port for the dashboard, the HTTP API and RabbitMQ's management API, usually 7407; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) web_port: Option<u16>,
+    /// A second web port, which `quorate dev` uses for 15672
+    #[arg(long, value_name = "PORT", hide = true)]
+    pub(crate) extra_web_port: Option<u16>,
     /// Port for the line protocol, usually 7402; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) line_port: Option<u16>,
     /// Port for Redis pub/sub, usually 6379; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) redis_port: Option<u16>,
+    /// A second port for Redis, which `quorate dev` uses for 6379
+    #[arg(long, value_name = "PORT", hide = true)]
+    pub(crate) extra_redis_port: Option<u16>,
     /// Port for ZeroMQ PUB sockets, usually 7405; 0 picks one [default: none]
     #[arg(long, value_name = "PORT")]
     pub(crate) zmq_in_port: Option<u16>,
@@ -69,7 +75,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "ORIGIN,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) web_origin: Option<Vec<String>>,
-    /// Further domain names under which the HTTP API serves callers without a login [default: none]
+    /// Further domain names under which the HTTP API serves callers without a login; * is any [default: none]
     #[arg(long, value_name = "NAME,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) web_host: Option<Vec<String>>,
@@ -135,6 +141,10 @@ pub(crate) struct Settings {
     /// survives restarts, but not the loss of its disk [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) standalone: Option<bool>,
+    /// With standalone: at the first start, create the administrator and the vhost of RABBITMQ_DEFAULT_USER,
+    /// RABBITMQ_DEFAULT_PASS and RABBITMQ_DEFAULT_VHOST; see docs/rabbitmq.md [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) rabbitmq_defaults: Option<bool>,
     /// Dial another address than a peer advertises, for address translation
     #[arg(long, value_name = "ADVERTISED=DIALLED,…")]
     #[serde(deserialize_with = "list")]

@@ -1,0 +1,83 @@
+#!/usr/bin/env bash
+# Builds the image target `rabbitmq` from deploy/prebuilt/quorate (see Dockerfile), and uses it as tests and compose
+# files use RabbitMQ's image. Needs curl. Removes its image, container and volume.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+name=quorate-rabbitmq-check-$$
+
+remove_container() { docker rm --force --volumes $name >/dev/null 2>&1 || true; }
+
+clean_up() {
+    # shellcheck disable=SC2181 # the script's status
+    [ $? -eq 0 ] || docker logs --tail 40 $name || true
+    remove_container
+    docker volume rm --force $name >/dev/null
+    docker image rm $name >/dev/null
+}
+trap clean_up EXIT
+
+fail() {
+    printf 'FAILED: %s\n' "$*" >&2
+    exit 1
+}
+
+start() { # options of docker run
+    remove_container
+    docker run --detach --name $name --publish 127.0.0.1::5672 --publish 127.0.0.1::15672 "$@" $name >/dev/null
+}
+
+wait_for() { # text, command that prints it
+    local deadline=$((SECONDS + 60))
+    until [[ $("${@:2}" 2>&1 || true) == *"$1"* ]]; do
+        [ $SECONDS -lt $deadline ] || fail "no '$1' from ${*:2}"
+        sleep 0.1
+    done
+}
+
+# It repeats a request only until there is a response, so it sees the node's first one.
+answers() { # status, path, options of curl
+    local status
+    status=$(curl --silent --noproxy '*' --max-time 60 --retry 30 --retry-delay 1 --retry-all-errors --output /dev/null \
+        --write-out '%{http_code}' "${@:3}" "http://$(docker port $name 15672)$2")
+    [ "$status" = "$1" ] || fail "${*:2} got $status, not $1"
+}
+
+carries_messages() { # login, vhost
+    deploy/prebuilt/quorate bench --amqp "amqp://$1@$(docker port $name 5672)/$2" --count 100 --json >/dev/null
+}
+
+docker build --quiet --file deploy/Dockerfile --target rabbitmq --tag $name \
+    --build-arg QUORATE_BUILD=prebuilt --build-arg BUILD_IMAGE=debian:bookworm-slim .
+
+echo "without variables"
+start
+wait_for 'Server startup complete' docker logs $name
+carries_messages guest:guest %2F
+answers 200 /
+answers 200 /api/overview --user guest:guest --header 'Host: rabbitmq.shop.svc:15672'
+docker exec $name sh -c 'rabbitmq-diagnostics -q ping && rabbitmqctl await_startup --timeout 5'
+! docker exec $name rabbitmqctl add_user a b 2>/dev/null || fail "an unsupported command succeeds"
+! docker run --rm $name rabbitmq-diagnostics ping 2>/dev/null || fail "ping succeeds without a node"
+[ "$(docker exec $name stat --format %U /proc/1)" = quorate ] || fail "the server runs as root"
+wait_for '"healthy"' docker inspect --format '{{json .State.Health.Status}}' $name
+
+echo "with a user, a password and a vhost"
+start --volume $name:/var/lib/rabbitmq --hostname my_rabbit \
+    --env RABBITMQ_DEFAULT_USER=shop --env RABBITMQ_DEFAULT_PASS=first --env RABBITMQ_DEFAULT_VHOST=eu
+answers 401 /api/overview
+answers 401 /api/overview --user guest:guest
+carries_messages shop:first eu
+answers 201 /api/queues/eu/kept --user shop:first --request PUT --json '{"durable": true}'
+docker exec $name rabbitmq-diagnostics check_local_alarms
+docker stop $name >/dev/null
+[ "$(docker wait $name)" = 0 ] || fail "the node does not stop cleanly"
+
+echo "a new container on that volume"
+start --volume $name:/var/lib/rabbitmq --env RABBITMQ_DEFAULT_USER=shop --env RABBITMQ_DEFAULT_PASS=second
+answers 401 /api/overview --user shop:second
+answers 200 /api/queues/eu/kept --user shop:first
+docker exec $name quorate auth disable --user shop --password first >/dev/null
+docker restart $name >/dev/null
+answers 200 /api/overview --user shop:first
+echo "the image passed"
