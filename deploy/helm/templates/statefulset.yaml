@@ -1,0 +1,98 @@
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ include "quorate.name" . }}
+  {{- include "quorate.metadata" . | nindent 2 }}
+spec:
+  serviceName: {{ include "quorate.name" . }}-nodes
+  replicas: {{ .Values.replicaCount }}
+  # No pod becomes ready alone, so all must start together. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  # Time for clients to reconnect before the next node restarts.
+  minReadySeconds: 15
+  selector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "quorate.selector" . | nindent 8 }}
+      annotations: {{ toJson .Values.podAnnotations }}
+    spec:
+      # Service links become QUORATE_* variables, which the node reads as settings.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ toJson .Values.nodeSelector }}
+      tolerations: {{ toJson .Values.tolerations }}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- with .Values.antiAffinityKey }}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: {{ quote . }}
+              labelSelector:
+                matchLabels: {{- include "quorate.selector" $ | nindent 18 }}
+      {{- end }}
+      containers:
+        - name: quorate
+          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
+          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          args:
+            - serve
+            {{- include "quorate.flags" . | nindent 12 }}
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: { fieldPath: metadata.name }
+          # The image's ports.
+          ports:
+            - { name: client, containerPort: 7400 }
+            - { name: peer, containerPort: 7401 }
+            - { name: http, containerPort: 7480 }
+            - { name: amqp, containerPort: 5672 }
+            - { name: web, containerPort: 7407 }
+            - { name: line, containerPort: 7402 }
+            - { name: redis, containerPort: 6379 }
+            - { name: zmq-in, containerPort: 7405 }
+            - { name: zmq-out, containerPort: 7406 }
+          # /healthz answers only after the node has loaded its data. This allows 30 minutes.
+          startupProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 5
+            timeoutSeconds: 4
+            failureThreshold: 360
+          # A minute, because one long log entry, such as a large purge, delays the answer.
+          livenessProbe:
+            httpGet: { path: /healthz, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 3
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/quorate }
+      {{- with .Values.tls.existingSecret }}
+            - { name: tls, mountPath: /tls, readOnly: true }
+      volumes:
+        - name: tls
+          secret: { secretName: {{ quote . }} }
+      {{- end }}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        {{- with .Values.persistence.storageClass }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests:
+            storage: {{ quote .Values.persistence.size }}

@@ -1,0 +1,64 @@
+# The default target of deploy/Dockerfile. No registry has it: build and push it yourself.
+image:
+  repository: quorate
+  tag: local
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The name of the StatefulSet and of the clients' Service. By default it is derived from the release's name.
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+# The first members. A later change does not change the membership: use `quorate cluster add` and `remove` as well.
+replicaCount: 3
+
+# Flags of `quorate serve`, without the dashes. The chart sets the addresses, ports, data directory and TLS files.
+settings:
+  # The default is half the cores of the machine, whatever the pod requests.
+  threads: 2
+  log-format: json
+
+# The clients' Service. gRPC works only where the pods' names resolve, because followers redirect to the leader's pod.
+service:
+  type: ClusterIP
+  annotations: {}
+  # Further names are line, redis, zmq-in and zmq-out. null removes a port.
+  ports:
+    client: 7400
+    amqp: 5672
+    web: 15672
+
+tls:
+  # A Secret with tls.crt, tls.key and ca.crt turns TLS on. All nodes use this certificate as servers and as clients.
+  # It must name the Service and each pod: NAME-0.NAME-nodes.NAMESPACE.svc, and so on.
+  existingSecret: ""
+
+# Opens the peer port to the nodes only. Without TLS, anyone who reaches that port controls the cluster.
+networkPolicy:
+  enabled: true
+
+persistence:
+  # A block device with ext4 or xfs, not a network file system. Empty is the default class.
+  storageClass: ""
+  size: 20Gi
+
+resources:
+  requests: { cpu: "2", memory: 4Gi }
+  # Publishes are refused above 60% of the memory limit. No CPU limit: throttling delays heartbeats.
+  limits: { memory: 4Gi }
+
+# No two pods run on Kubernetes nodes with the same value of this label. Empty allows it, for a cluster of one machine.
+antiAffinityKey: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+# Above the setting drain-timeout, which is 20 s by default.
+terminationGracePeriodSeconds: 30
+podSecurityContext:
+  runAsNonRoot: true
+  # The user of deploy/Dockerfile.
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
