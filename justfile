@@ -80,6 +80,11 @@ differential SEEDS="0..2000":
     cargo build --release
     tests/interop/run --suite differential --seeds {{SEEDS}}
 
+# The suites of amqpstorm, rabbitmq_http_client and rabbitmqadmin, then Ansible and policies, through a follower
+management:
+    cargo build --release
+    tests/interop/run --suite amqpstorm,rabbitmq-http-client,rabbitmqadmin,tools,policies --node follower
+
 # A rolling upgrade from each release, and its commands against this build
 upgrade:
     cargo test --workspace --no-run

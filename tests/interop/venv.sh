@@ -18,3 +18,5 @@ install_requirements() { # file in tests/interop
 
 install_requirements requirements.txt
 export PATH=$cache/venv/bin:$PATH PYTHONPATH=$interop PYTHONPYCACHEPREFIX=$cache/pycache
+# With a cache prefix that stays empty, every Python process would compile the standard library again.
+unset PYTHONDONTWRITEBYTECODE

@@ -13,7 +13,7 @@ from .options import Options, parse
 from .paths import CACHE
 from .process import HarnessError
 from .quorate import running_quorate
-from .rabbitmq import running_rabbitmq
+from .rabbitmq import MANAGEMENT_PLUGIN, running_rabbitmq
 from .results import Run
 from .suites import PROJECT
 from .suites.suite import Context, Suite
@@ -55,7 +55,7 @@ def _run(suite: Suite, source: Path, target: str, options: Options, logs: Path) 
     run = Run(suite.name, target)
     began = time.monotonic()
     try:
-        with _running_broker(target, options, logs) as broker:
+        with _running_broker(suite, target, options, logs) as broker:
             deadline = time.monotonic() + (options.timeout_s or suite.timeout_s)
             # One by one, so that the results before a timeout are kept.
             for result in suite.run(Context(source, logs, options.test_filter, deadline, broker)):
@@ -68,10 +68,15 @@ def _run(suite: Suite, source: Path, target: str, options: Options, logs: Path) 
     return run
 
 
-def _running_broker(target: str, options: Options, logs: Path) -> AbstractContextManager[Broker | None]:
+def _running_broker(
+    suite: Suite, target: str, options: Options, logs: Path
+) -> AbstractContextManager[Broker | None]:
     if target == "cluster":
         return nullcontext()
-    return running_rabbitmq(options.rabbitmq, logs) if options.rabbitmq else running_quorate(target, logs)
+    if options.rabbitmq:
+        plugins = [MANAGEMENT_PLUGIN] if suite.management else []
+        return running_rabbitmq(options.rabbitmq, logs, plugins=plugins)
+    return running_quorate(target, logs, suite.management)
 
 
 def _new_log_directory() -> Path:

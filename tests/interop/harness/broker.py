@@ -22,6 +22,11 @@ def amqp_url(port: int = PORT) -> str:
     return f"amqp://guest:guest@{HOST}:{port}"
 
 
+def management_port(amqp_port: int) -> int:
+    """The Rust suites have 15672 built in."""
+    return amqp_port + 10_000
+
+
 def is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex((HOST, port)) == 0

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from .broker import HOST, PORT, amqp_url, is_listening
+from .broker import HOST, PORT, amqp_url, is_listening, management_port
 from .paths import CACHE, ROOT
 from .process import HarnessError, Process, call, wait_for
 
@@ -22,8 +22,9 @@ def binary() -> Path:
 
 
 class Node:
-    def __init__(self, index: int, data: Path, logs: Path) -> None:
-        self.name = f"node-{index}"
+    def __init__(self, index: int, data: Path, logs: Path, management: bool) -> None:
+        self._management = management
+        self.name = f"rabbit@node-{index}" if management else f"node-{index}"
         self.client_port = 7400 + 10 * index
         self.address = f"{HOST}:{self.client_port}"
         self.peer_port = self.client_port + 1
@@ -51,6 +52,8 @@ class Node:
             "extra-amqp-port": self.client_port + 3,
             **{f"{name}-port": self.port(name) for name in PORT_OFFSETS},
         }
+        if self._management:
+            flags["extra-web-port"] = management_port(self.amqp_port)
         command = [str(binary()), "serve", *(f"--{flag}={value}" for flag, value in flags.items())]
         self.process = Process(command, self.log)
 
@@ -72,8 +75,9 @@ class Node:
 
 
 class Cluster:
-    def __init__(self, data: Path, logs: Path) -> None:
-        self.nodes = [Node(index, data, logs) for index in range(3)]
+    def __init__(self, data: Path, logs: Path, management: bool = False) -> None:
+        """With `management`, nodes have the names and the web port that RabbitMQ's tools expect."""
+        self.nodes = [Node(index, data, logs, management) for index in range(3)]
 
     def start(self, *nodes: Node) -> None:
         """Starts the nodes, and waits until all running nodes are ready."""
@@ -139,10 +143,10 @@ class Cluster:
 
 
 @contextmanager
-def running_cluster(logs: Path) -> Iterator[Cluster]:
+def running_cluster(logs: Path, management: bool = False) -> Iterator[Cluster]:
     """A new cluster. On exit it is killed and its data removed; a node that crashed is an error."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=CACHE) as data:
-        cluster = Cluster(Path(data), logs)
+        cluster = Cluster(Path(data), logs, management)
         try:
             cluster.start(*cluster.nodes)
             yield cluster

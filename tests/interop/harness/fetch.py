@@ -1,8 +1,9 @@
-"""Downloads pinned packages into the cache, with pip and apt."""
+"""Downloads pinned packages into the cache, with pip, cargo and apt."""
 
 import fcntl
 import functools
 import hashlib
+import os
 import platform
 import shutil
 import sys
@@ -39,10 +40,29 @@ def require(program: str, package: str) -> None:
 
 
 def python_source(package: str, version: str, sha256: str, into: Path) -> None:
-    """Unpacks a source distribution. Wheels contain no tests."""
+    """Unpacks a source distribution. Most wheels contain no tests."""
     download = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps"]
     call([*download, "--no-binary", package, f"{package}=={version}"], cwd=into)
     _unpack(into / f"{package}-{version}.tar.gz", sha256)
+
+
+def python_wheels(*requirements: str) -> Path:
+    """A directory with these packages, whose other dependencies are in requirements.txt."""
+
+    def install(directory: Path) -> None:
+        options = ["--quiet", "--no-deps", "--no-compile", f"--target={directory}"]
+        call([sys.executable, "-m", "pip", "install", *options, *requirements])
+
+    return cached(requirements[0].replace("==", "-"), install)
+
+
+def rust_source(crate: str, version: str, sha256: str, into: Path) -> None:
+    """Unpacks a crate, which `cargo info` downloads, into a new directory."""
+    into.mkdir()
+    call(["cargo", "info", f"{crate}@{version}"], cwd=Path("/"))
+    home = Path(os.environ.get("CARGO_HOME", Path.home() / ".cargo"))
+    archive = next(home.glob(f"registry/cache/*/{crate}-{version}.crate"))
+    _unpack(Path(shutil.copy(archive, into)), sha256)
 
 
 def debian_packages(versions: dict[str, str], into: Path) -> None:

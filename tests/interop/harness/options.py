@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .cluster import binary
-from .suites import PROJECT, REDIS, THIRD_PARTY
+from .suites import MANAGEMENT, PROJECT, REDIS, THIRD_PARTY
 from .suites.differential import DIFFERENTIAL, SEEDS, differential
 from .suites.suite import Suite
 
@@ -24,7 +24,7 @@ class Options:
 
 
 def parse() -> Options:
-    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *REDIS, *PROJECT)}
+    by_name = {suite.name: suite for suite in (*THIRD_PARTY, *MANAGEMENT, *REDIS, *PROJECT)}
     parser = argparse.ArgumentParser(
         prog="tests/interop/run",
         description="Run client suites against three nodes of $QUORATE_BIN "
@@ -57,7 +57,7 @@ def parse() -> Options:
     rabbitmq = given.rabbitmq.resolve() if given.rabbitmq else None
     comparison = by_name[DIFFERENTIAL.name] = differential(given.seeds, rabbitmq)
 
-    default = THIRD_PARTY if given.rabbitmq or given.write_docs else (*THIRD_PARTY, *REDIS, *PROJECT)
+    default = THIRD_PARTY if given.rabbitmq or given.write_docs else by_name.values()
     names = given.suite.split(",") if given.suite else [suite.name for suite in default]
     if unknown := [name for name in names if name not in by_name]:
         parser.error(f"no suite is called {unknown[0]!r}; choose from {', '.join(by_name)}")
@@ -66,8 +66,8 @@ def parse() -> Options:
 
     if given.rabbitmq:
         targets = ["rabbitmq"]
-        if any(suite not in (*THIRD_PARTY, comparison) for suite in suites):
-            parser.error("--rabbitmq is for the third-party AMQP suites and the differential suite")
+        if any(suite not in (*THIRD_PARTY, *MANAGEMENT, comparison) for suite in suites):
+            parser.error("--rabbitmq is for third-party AMQP and management suites, and the differential one")
         if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
             parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
     needs_quorate = (not rabbitmq or comparison in suites) and not given.write_differences

@@ -67,7 +67,9 @@ class Process:
         return self.log.read_text(errors="replace")
 
 
-def call(command: Command, env: Mapping[str, str] | None = None, cwd: Path | None = None) -> str:
+def call(
+    command: Command, env: Mapping[str, str] | None = None, cwd: Path | None = None, timeout_s: float = 600
+) -> str:
     """Runs a command that must succeed, and returns its standard output."""
     line = " ".join(map(str, command))
     try:
@@ -78,7 +80,7 @@ def call(command: Command, env: Mapping[str, str] | None = None, cwd: Path | Non
             text=True,
             env={**os.environ, **(env or {})},
             cwd=cwd,
-            timeout=600,
+            timeout=timeout_s,
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise HarnessError(f"`{line}` failed: {error}") from error

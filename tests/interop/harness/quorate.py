@@ -33,8 +33,8 @@ class Quorate:
 
 
 @contextmanager
-def running_quorate(role: str, logs: Path) -> Iterator[Quorate]:
-    with running_cluster(logs) as cluster:
+def running_quorate(role: str, logs: Path, management: bool = False) -> Iterator[Quorate]:
+    with running_cluster(logs, management) as cluster:
         broker = Quorate(cluster, role)
         broker.assign_role()
         yield broker

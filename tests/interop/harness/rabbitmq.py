@@ -8,12 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from . import fetch
-from .broker import PORT, is_listening
+from .broker import PORT, is_listening, management_port
 from .paths import CACHE
 from .process import HarnessError, Process, call, wait_for
 
 EPMD_PORT = 4369
 VERSION = "4.2.5"
+MANAGEMENT_PLUGIN = "rabbitmq_management"
 
 
 class RabbitMq:
@@ -22,6 +23,9 @@ class RabbitMq:
         self._port = port
         self._server: Process | None = None
         (data / "plugins").write_text(f"[{','.join(plugins)}].\n")
+        # The management API shows a change only after the statistics interval, by default 5 s.
+        settings = f"management.tcp.port = {management_port(port)}\ncollect_statistics_interval = 250\n"
+        (data / "rabbitmq.conf").write_text(settings if MANAGEMENT_PLUGIN in plugins else "")
         self.env = {
             "PATH": f"{prefix / 'bin'}:{os.environ['PATH']}",
             "HOME": str(data),
@@ -31,6 +35,7 @@ class RabbitMq:
             # One scheduler that does not spin leaves the processor to the tests.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+sbwt none +sbwtdcpu none +sbwtdio none +S 1",
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(data / "plugins"),
+            "RABBITMQ_CONFIG_FILE": str(data / "rabbitmq.conf"),
             "RABBITMQ_MNESIA_BASE": str(data),
             "RABBITMQ_LOG_BASE": str(logs),
         }

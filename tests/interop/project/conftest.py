@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
+from harness import rabbitmq
 from harness.cluster import Cluster, running_cluster
+from harness.management import Management
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -31,6 +33,21 @@ def cluster(logs: Path) -> Iterator[Cluster]:
     with running_cluster(logs) as cluster:
         cluster.make_follower(cluster.nodes[0])
         yield cluster
+
+
+@pytest.fixture(scope="module", params=["on_rabbitmq", "on_quorate"])
+def api(request: pytest.FixtureRequest) -> Iterator[Management]:
+    """An administrator of RabbitMQ, then one of a follower that enforces logins. A test must pass on both."""
+    logs = Path(os.environ["INTEROP_LOGS"])
+    if request.param == "on_rabbitmq":
+        with rabbitmq.running_rabbitmq(rabbitmq.install(), logs, plugins=[rabbitmq.MANAGEMENT_PLUGIN]):
+            yield Management().add_user("root", "administrator")
+    else:
+        with running_cluster(logs, management=True) as cluster:
+            cluster.make_follower(cluster.nodes[0])
+            root = Management().add_user("root", "administrator")
+            cluster.cli("auth", "enable")
+            yield root
 
 
 @pytest.fixture(scope="module")

@@ -130,8 +130,8 @@ ALLOWED = (
     ),
     Row(
         "Not supported",
-        "AMQP 1.0, streams, `channel.flow` off, other exchange types, policies, the `impersonator` tag, "
-        "`rabbitmqctl`, and most of the [management API](rabbitmq.md#the-management-api). "
+        "AMQP 1.0, streams, `channel.flow` off, other exchange types, `rabbitmqctl`, and the plugins' "
+        "paths of the [management API](management-api.md). "
         "`connection.update-secret` has no effect.",
         [matchers.unsupported],
     ),

@@ -1,5 +1,6 @@
 """All suites, in the order in which they run."""
 
+from .amqpstorm import AMQPSTORM
 from .differential import DIFFERENTIAL
 from .go import AMQP091_GO
 from .java import JAVA_FUNCTIONAL, JAVA_SERVER
@@ -12,17 +13,25 @@ from .project import (
     FLOWER,
     GRPC,
     MONITORING,
+    MOVING_IN,
     OPENAPI,
     PAGES,
+    POLICIES,
     TLS,
+    TOOLS,
     ZEROMQ,
 )
 from .python import CELERY_INSPECT, CELERY_TASKS, KOMBU, PY_AMQP, REDIS_PY_RESP2, REDIS_PY_RESP3
+from .rust import HTTP_CLIENT, RABBITMQADMIN
 
 THIRD_PARTY = (PY_AMQP, KOMBU, AMQP091_GO, JAVA_FUNCTIONAL, JAVA_SERVER, CELERY_INSPECT, CELERY_TASKS)
+MANAGEMENT = (AMQPSTORM, HTTP_CLIENT, RABBITMQADMIN)
 REDIS = (REDIS_PY_RESP2, REDIS_PY_RESP3)
 PROJECT = (
     DIFFERENTIAL,
+    POLICIES,
+    TOOLS,
+    MOVING_IN,
     CELERY_CRASHES,
     EXAMPLES,
     FAILOVER,

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from .. import fetch, prometheus
+from .. import fetch, prometheus, rabbitmq, tools
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
@@ -34,11 +34,14 @@ def _suite(
 
 
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 7, {"chromedriver": "chromium-driver"})
+DASHBOARD = _suite("dashboard", 9, {"chromedriver": "chromium-driver"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 OPENAPI = _suite("openapi", 1)
 PAGES = _suite("pages", 4, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
+MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
+POLICIES = _suite("policies", 162, download=rabbitmq.install)
+TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))
 ZEROMQ = _suite("zeromq", 3)
 CELERY_CRASHES = _suite("celery-crashes", 2)
 EXAMPLES = _suite("examples", 2)

@@ -34,3 +34,5 @@ class Suite:
     # Downloads and builds the suite unless it is cached. Only this step has a network.
     prepare: Callable[[], Path]
     run: Callable[[Context], Iterator[Result]]
+    # Whether a third-party suite calls RabbitMQ's management API.
+    management: bool = False
