@@ -210,6 +210,7 @@ def test_a_policy_is_managed_and_never_becomes_declared(cluster: Cluster, page: 
     page.click("Edit")
     page.type("priority", "77", Keys.ENTER)
     page.wait_for("77")
+    page.click("Dismiss")
 
     page.open("/queues/jobs")
     page.wait_for("10 policy limits")
@@ -217,6 +218,7 @@ def test_a_policy_is_managed_and_never_becomes_declared(cluster: Cluster, page: 
     page.type("max_ready", "20")
     page.confirm("policy limits sets 1m", "Save", 'The policy limits overrides "Max ready')
 
+    page.click("Dismiss")
     page.click("limits")
     page.click("Clear")
     page.confirm("Clear the policy limits?", "Clear", "Cleared the policy limits.")
