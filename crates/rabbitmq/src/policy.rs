@@ -200,7 +200,7 @@ fn settings(vhost: &VhostName, definition: &Arguments) -> Result<(SettingsPatch,
         let invalid = |expected| Invalid(format!("invalid key '{key}': expected {expected}, got {value}"));
         if !(queue.set(&name, &given).map_err(invalid)? | exchange.set(&name, &given).map_err(invalid)?) {
             return Err(Invalid(format!(
-                "the key '{key}' cannot be honoured; a policy takes RabbitMQ's keys, such as max-length, and the names of settings, \
+                "the key '{key}' is not recognised; a policy takes RabbitMQ's keys, such as max-length, and the names of settings, \
                  such as backoff_initial_ms, but no plugin's keys"
             )));
         }
@@ -260,7 +260,7 @@ mod tests {
             ("{}", "no key"),
             (
                 r#"{"federation-upstream-set": "all"}"#,
-                "'federation-upstream-set' cannot be honoured",
+                "'federation-upstream-set' is not recognised",
             ),
             (r#"{"max-length": -1}"#, "key 'max-length': expected an integer"),
             (

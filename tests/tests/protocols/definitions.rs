@@ -147,7 +147,7 @@ async fn everything_that_is_not_honoured_is_listed_by_a_dry_run_too() -> Result<
         "leader-locator",
         "vhost 'nowhere' does not",
         "queue 'log' does not",
-        "'federation-upstream-set' cannot be honoured",
+        "'federation-upstream-set' is not recognised",
         "federation-upstream",
         "topic permissions",
     ] {
