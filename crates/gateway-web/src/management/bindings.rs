@@ -3,6 +3,7 @@
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse as _;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use quorate_node::Reason;
 use quorate_node::types::{Binding, Destination, ExchangeKind, QueueName, QueueView, VhostName};
 use quorate_rabbitmq::exchanges::{DEFAULT_EXCHANGE, name as exchange_name, shown};
 use quorate_rabbitmq::table::field_table;
@@ -104,7 +105,10 @@ async fn selected(call: &Call) -> Result<Vec<(Binding, ExchangeKind)>> {
 async fn implicit(call: &Call, to: Option<&Destination>) -> Result<Vec<(Binding, ExchangeKind)>> {
     let mut queues = Vec::new();
     match to {
-        Some(Destination::Queue(name)) => queues.push(call.broker.queue(name).await?.1.name),
+        Some(Destination::Queue(name)) => match call.broker.queue(name).await {
+            Err(error) if error.reason() == Reason::QueueNotFound => {}
+            found => queues.push(found?.1.name),
+        },
         Some(Destination::Exchange(_)) => {}
         None => {
             call.broker

@@ -1,11 +1,11 @@
 //! A request: its caller, its path parameters, and the fields of its body.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::extract::{FromRequest as _, Request};
 use axum::http::Method;
 use axum::http::request::Parts;
+use bytes::Bytes;
 use quorate_node::Broker;
 use quorate_node::types::{ExchangeName, QueueName, UserName, VhostName};
 use quorate_rabbitmq::exchanges;
@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::routes::Parameters;
 use crate::caller::{Visitor, existing_vhost};
-use crate::input::Input;
+use crate::input::{Input, Raw};
 use crate::problem::{Problem, Result};
 
 pub(super) type Object = Map<String, Value>;
@@ -24,7 +24,9 @@ pub(super) struct Call {
     pub(super) broker: Broker,
     pub(super) head: Parts,
     pub(super) query: BTreeMap<String, String>,
-    pub(super) body: Arc<Object>,
+    pub(super) body: Object,
+    /// The body of an import, unparsed: a definitions file may have more fields than other requests.
+    pub(super) file: Bytes,
     parameters: Parameters,
 }
 
@@ -35,14 +37,18 @@ impl Call {
         let (head, body) = request.into_parts();
         let query: Vec<(String, String)> =
             serde_html_form::from_str(head.uri.query().unwrap_or_default()).map_err(Problem::invalid)?;
-        let Input::<Option<Object>>(body) =
-            Input::from_request(Request::from_parts(head.clone(), body), &()).await?;
+        let request = Request::from_parts(head.clone(), body);
+        let (body, file): (Option<Object>, _) = match head.uri.path().starts_with("/api/definitions") {
+            true => (None, Raw::from_request(request, &()).await?.0),
+            false => (Input::from_request(request, &()).await?.0, Bytes::new()),
+        };
         Ok(Self {
             visitor,
             broker,
             head,
             query: query.into_iter().collect(),
-            body: body.unwrap_or_default().into(),
+            body: body.unwrap_or_default(),
+            file,
             parameters,
         })
     }

@@ -1,5 +1,6 @@
 //! Export and import of definitions, for the cluster or for one vhost.
 
+use quorate_node::types::Role;
 use quorate_rabbitmq::definitions;
 use serde_json::{Value, json};
 
@@ -27,7 +28,7 @@ pub(super) async fn export(call: &Call) -> Answer {
     let metadata = vhosts::metadata(&call.broker.vhost_info(&vhost));
     let write = move || {
         let all = serde_json::from_str(&text).expect("an export is a JSON object");
-        let mut file = vhost_file(&all, Some(vhost.as_str()));
+        let mut file = vhost_file(all, Some(vhost.as_str()));
         file["metadata"] = metadata;
         Ok(file.to_string())
     };
@@ -37,14 +38,16 @@ pub(super) async fn export(call: &Call) -> Answer {
 /// Fails if a definition was skipped. The others stay imported.
 pub(super) async fn import(call: &Call) -> Answer {
     let vhost = call.optional_vhost().await.map_err(not_found_as_invalid)?;
-    let (body, is_for_vhost) = (call.body.clone(), vhost.is_some());
+    // The import checks this too, but only an administrator may make this node parse a large file.
+    call.broker.require_role(Role::Admin)?;
+    let (file, is_for_vhost) = (call.file.clone(), vhost.is_some());
     let write = move || {
-        Ok(if is_for_vhost {
-            vhost_file(&body, None)
-        } else {
-            json!(*body)
-        }
-        .to_string())
+        let text = str::from_utf8(&file).map_err(|_| Problem::invalid("the file is not UTF-8"))?;
+        let text = text.trim_start_matches('\u{feff}');
+        Ok(match is_for_vhost {
+            true => vhost_file(serde_json::from_str(text).map_err(Problem::invalid)?, None).to_string(),
+            false => text.to_owned(),
+        })
     };
     let text = off_runtime(Box::new(write)).await?;
     let report = definitions::import(&call.broker, vhost.unwrap_or_default(), text, false).await?;
@@ -58,10 +61,10 @@ pub(super) async fn import(call: &Call) -> Answer {
 }
 
 /// A file whose items name no vhost. With `only`, the items of other vhosts are left out.
-fn vhost_file(all: &Object, only: Option<&str>) -> Value {
+fn vhost_file(mut all: Object, only: Option<&str>) -> Value {
     let mut file = json!({ "rabbit_version": RABBITMQ_VERSION, "rabbitmq_version": RABBITMQ_VERSION });
     for key in VHOST_LISTS {
-        file[key] = all.get(key).cloned().unwrap_or_else(|| json!([]));
+        file[key] = all.remove(key).unwrap_or_else(|| json!([]));
         if let Value::Array(items) = &mut file[key] {
             items.retain_mut(|item| {
                 let vhost = item.as_object_mut().and_then(|item| item.remove("vhost"));

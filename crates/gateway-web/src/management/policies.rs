@@ -27,7 +27,8 @@ pub(super) async fn put(call: &Call) -> Answer {
         call.text("apply-to")?.unwrap_or_default(),
         call.integer("priority")?.unwrap_or(0),
         &call.object("definition")?,
-    )?;
+    )
+    .map_err(|invalid| Problem::invalid(format_args!("Validation failed: {}", invalid.0)))?;
     exchanges::declare_standard(call, &policy.id.vhost).await?;
     stored(call.broker.set_policy(None, policy).await?.1)
 }
