@@ -34,7 +34,7 @@ class Management:
         self.put(f"permissions/{vhost}/{name}", configure=".*", write=".*", read=".*")
         return Management(self.amqp_port, name, name)
 
-    def _call(self, method: str, path: str, body: object = None) -> requests.Response:
+    def _call(self, method: str, path: str, body: dict[str, Any] | None = None) -> requests.Response:
         url = f"http://{HOST}:{self.port}/api/{path}"
         response = requests.request(method, url, json=body, auth=(self.user, self.password), timeout=60)
         if not response.ok:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from . import fetch
 from .broker import PORT, is_listening, management_port
+from .management import Management
 from .paths import CACHE
 from .process import HarnessError, Process, call, wait_for
 
@@ -72,9 +73,19 @@ def running_rabbitmq(
             wait_for("epmd to listen", lambda: is_listening(EPMD_PORT))
             try:
                 broker.start()
+                if MANAGEMENT_PLUGIN in plugins:
+                    wait_for("RabbitMQ's first statistics", lambda: _has_statistics(Management(port)))
                 yield broker
             finally:
                 broker.kill()
+
+
+def _has_statistics(api: Management) -> bool:
+    """Until then, the management API answers some requests with status 500."""
+    try:
+        return "uptime" in api.get(f"nodes/{api.get('overview')['node']}")
+    except (HarnessError, OSError):
+        return False
 
 
 def install() -> Path:

@@ -12,7 +12,7 @@ import certifi
 
 from .. import fetch
 from ..management import Management
-from ..process import HarnessError, Process, call, wait_for
+from ..process import HarnessError, Process, call
 from ..results import Outcome, Result
 from .suite import Context, Suite
 
@@ -80,8 +80,6 @@ def _run(crate: Crate, context: Context) -> Iterator[Result]:
     # The user and the cluster name of the crates' own bin/ci/before_build.sh.
     api = Management().add_user("guest", "administrator")
     api.put("cluster-name", name="rabbitmq@localhost")
-    node = api.get("overview")["node"]
-    wait_for("the node's first statistics", lambda: "uptime" in api.get(f"nodes/{node}"))
     program = context.source / "integration"
     env = _environment(context.logs)
     listing = call([program, "--list", context.test_filter, *(f"--skip={part}" for part in crate.left_out)])
