@@ -41,6 +41,8 @@ use crate::broker::{Answered, Broker, Position};
 use crate::budget::{ByteBudget, Reservation};
 use crate::error::BrokerError;
 use crate::forward::{self, Submission};
+use crate::memory::ALLOWANCE_BYTES;
+use crate::watermarks::MEASURE_EVERY;
 use crate::{upgrade, work};
 
 /// Maximum bytes of buffered publishes. Acks queue behind them, so it is only a few batches.
@@ -106,7 +108,7 @@ impl Pipeline {
         self.push(command, None, Vec::new(), COMMAND_BYTES + settlements, None)
     }
 
-    /// Submits a client's command. One that publishes waits for buffer space.
+    /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
     pub(crate) async fn submit_for(
         &self,
         consensus: &Consensus,
@@ -131,7 +133,14 @@ impl Pipeline {
             }
             .checked_bytes()?;
         }
-        let buffered = self.buffer.wait_for(weight).await;
+        // An alarm stops new uploads, but those that began before it could together fill the disk.
+        let is_upload = bytes > ALLOWANCE_BYTES && !matches!(command, Command::Transact { .. });
+        let mut buffered = self.buffer.wait_for(weight).await;
+        while is_upload && consensus.alarm().is_some() {
+            drop(buffered);
+            tokio::time::sleep(MEASURE_EVERY).await;
+            buffered = self.buffer.wait_for(weight).await;
+        }
         Ok(self.push(Some(command), Some(caller), contents, weight, Some(buffered)))
     }
 

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::metrics::Usage;
 use crate::shard::Shard;
 
-const MEASURE_EVERY: Duration = Duration::from_millis(100);
+pub(crate) const MEASURE_EVERY: Duration = Duration::from_millis(100);
 /// The default for free disk space is a quarter of the file system, and at most this.
 const DISK_FREE_DEFAULT: u64 = 1 << 30;
 /// The default for memory. The rest is for snapshots, which keep old pages of the state, and for the page cache.

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use lapin::types::FieldTable;
+use quorate_test_cluster::Cluster;
 use quorate_tests::{rounds, seed};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -107,6 +108,54 @@ async fn a_malformed_frame_closes_its_connection_alone_and_says_why() -> Result<
         assert!(std::fs::read_to_string(cluster.nodes.log_file(0))?.contains(logged));
     }
     declare(&channel, "jobs", table([])).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_that_began_before_an_alarm_waits_for_its_end() -> Result<()> {
+    let builder = Cluster::builder(3).setting_of(2, "disk-free-min", "1000000GiB");
+    let AmqpCluster { mut nodes, ports } = AmqpCluster::of(builder, 3).await?;
+    let client = nodes.client().await?;
+    client.declare_queue("jobs").send().await?;
+    let ready = async || Some(client.describe_queue("jobs").await.ok()?.counts.ready);
+    let body = frame(3, 1, &vec![7; 100_000]);
+    let header = frame(
+        2,
+        1,
+        &[&[0, 60, 0, 0][..], &100_000_u64.to_be_bytes(), &[0, 0]].concat(),
+    );
+    let start = [method(1, (60, 40), b"\0\0\0\x04jobs\0"), header].concat();
+    let mut socket = TcpStream::connect(("127.0.0.1", ports[0])).await?;
+    socket
+        .write_all(&[opening(), start.clone(), body.clone(), start].concat())
+        .await?;
+    nodes
+        .wait_until("the first message", async || {
+            ready().await.filter(|count| *count == 1)
+        })
+        .await?;
+
+    nodes.kill(1).await?;
+    let alarm = async || {
+        nodes
+            .http(0, "/metrics")
+            .await
+            .ok()
+            .filter(|(_, text)| text.contains("\nquorate_watermark_alarm 1"))
+    };
+    nodes.wait_until("the alarm", alarm).await?;
+    socket.write_all(&body).await?;
+    // Each of these commits takes as long as that of the message would.
+    for round in 0..20 {
+        client.declare_queue(format!("other-{round}")).send().await?;
+    }
+    assert_eq!(ready().await, Some(1));
+    nodes.restart(1).await?;
+    nodes
+        .wait_until("the second message", async || {
+            ready().await.filter(|count| *count == 2)
+        })
+        .await?;
     Ok(())
 }
 
