@@ -1,4 +1,4 @@
-//! The allocator, and its setting for a small machine. See `docs/adr/0027-mimalloc.md`.
+//! The allocator and its setting. See `docs/adr/0027-mimalloc.md`.
 
 use std::env;
 use std::os::unix::process::CommandExt as _;
@@ -9,20 +9,21 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The milliseconds for which mimalloc keeps freed memory: 1,000 by default.
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
-/// Below this many bytes of memory, what a busy node frees in a second is too much to keep.
+/// Below this many bytes of memory, a node keeps none.
 const SMALL_MACHINE_BYTES: u64 = 1 << 30;
 
-/// On a small machine, replaces this process by one that returns freed memory at once. mimalloc reads that setting only
-/// at the start of a process. If the replacement fails, this process goes on.
-pub(crate) fn restart_on_small_machine() {
-    let is_small = quorate_node::memory_limit().is_some_and(|bytes| bytes < SMALL_MACHINE_BYTES);
-    if is_small
-        && env::var_os(PURGE_DELAY).is_none()
-        && let Ok(program) = env::current_exe()
+/// Replaces this process by one that returns freed memory sooner. mimalloc reads that setting only at the start of a
+/// process. If the replacement fails, this process goes on.
+pub(crate) fn restart_with_purge_delay() {
+    let mut arguments = env::args_os();
+    if env::var_os(PURGE_DELAY).is_none()
+        && let (Ok(program), Some(name)) = (env::current_exe(), arguments.next())
     {
+        let is_small = quorate_node::memory_limit().is_some_and(|bytes| bytes < SMALL_MACHINE_BYTES);
         let _failed = Command::new(program)
-            .args(env::args_os().skip(1))
-            .env(PURGE_DELAY, "0")
+            .arg0(name)
+            .args(arguments)
+            .env(PURGE_DELAY, if is_small { "0" } else { "100" })
             .exec();
     }
 }

@@ -24,6 +24,8 @@ pub(super) const LINGER_FOR_ENTRY: Duration = Duration::from_millis(5);
 /// How long a batch waits for the next requests of publishers that were just confirmed. If none come, the
 /// whole wait is added latency.
 pub(crate) const LINGER_FOR_PUBLISHERS: Duration = Duration::from_micros(400);
+/// The batcher waits for two thirds of a slow round instead, up to this. Publishers on followers need that long.
+const LINGER_FOR_PUBLISHERS_MAX: Duration = Duration::from_millis(2);
 /// The batcher is congested when the waiting weight exceeds this many full entries.
 pub(super) const CONGESTION_ENTRIES: usize = 16;
 
@@ -70,9 +72,10 @@ impl Lanes {
 
     /// Records that `answered` publishers were just confirmed. If they are several, or other requests are waiting, the
     /// next batch waits for those publishers; otherwise two groups would keep alternating, with one round each.
-    pub(super) fn expect_back(&mut self, answered: usize, now: Instant) {
+    pub(super) fn expect_back(&mut self, answered: usize, round: Duration, now: Instant) {
         if answered > 1 || !self.publish.is_empty() || !self.control.is_empty() {
-            self.expected = Some((self.publish.len() + answered, now + LINGER_FOR_PUBLISHERS));
+            let linger = (round * 2 / 3).clamp(LINGER_FOR_PUBLISHERS, LINGER_FOR_PUBLISHERS_MAX);
+            self.expected = Some((self.publish.len() + answered, now + linger));
         }
     }
 

@@ -103,7 +103,7 @@ impl Task {
                 }
                 Some((number, publishers)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.undecided.end(number);
-                    self.waiting.expect_back(publishers, Instant::now());
+                    self.waiting.expect_back(publishers, self.last_entry_at.elapsed(), Instant::now());
                 }
                 Ok(()) = self.appended.changed(), if !self.undecided.is_empty() => {}
                 sample = starting(&mut self.role) => self.start_clock(sample),

@@ -82,14 +82,14 @@ fn next_entry(lanes: &mut Lanes) -> Merged {
 fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
     let (mut lanes, made) = (Lanes::default(), Instant::now());
     let answered = made + Duration::from_millis(3);
-    lanes.expect_back(1, made);
+    lanes.expect_back(1, Duration::ZERO, made);
     add_publish(&mut lanes, 100);
     assert_eq!(lanes.linger(0, made), None);
     let first = next_entry(&mut lanes);
 
     add_publish(&mut lanes, 100);
     assert_eq!(lanes.linger(1, made), Some(made + LINGER_FOR_ENTRY));
-    lanes.expect_back(first.publishers, answered);
+    lanes.expect_back(first.publishers, Duration::ZERO, answered);
     assert_eq!(lanes.linger(0, made), Some(answered + LINGER_FOR_PUBLISHERS));
     add_publish(&mut lanes, 100);
     assert_eq!(lanes.linger(0, made), None);
@@ -101,7 +101,7 @@ fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
     assert_eq!(lanes.linger(1, made), None, "it is worth a round");
 
     next_entry(&mut lanes);
-    lanes.expect_back(2, answered);
+    lanes.expect_back(2, Duration::ZERO, answered);
     add_publish(&mut lanes, 100);
     assert!(
         lanes.linger(0, made).is_some(),
@@ -113,10 +113,14 @@ fn a_lone_publisher_never_lingers_and_two_come_to_share_a_round() {
 fn an_ack_waits_for_publishers_that_were_just_answered_and_for_no_others() {
     let (mut lanes, now) = (Lanes::default(), Instant::now());
     lanes.join(waiting(&Sequence::default(), Vec::new(), now).0);
-    lanes.expect_back(0, now);
+    lanes.expect_back(0, Duration::ZERO, now);
     assert_eq!(lanes.linger(0, now), None);
-    lanes.expect_back(1, now);
+    lanes.expect_back(1, Duration::ZERO, now);
     assert_eq!(lanes.linger(0, now), Some(now + LINGER_FOR_PUBLISHERS));
+    for (round, linger) in [(1_500, 1_000), (9_000, 2_000)] {
+        lanes.expect_back(1, Duration::from_micros(round), now);
+        assert_eq!(lanes.linger(0, now), Some(now + Duration::from_micros(linger)));
+    }
     add_publish(&mut lanes, 100);
     assert_eq!(lanes.linger(0, now), None);
 }
