@@ -79,7 +79,7 @@ impl Broker {
         let lacks_key = settings.dead_letter_exchange.is_some()
             && settings.dead_letter_routing_key.is_none()
             && Some(position) < settings.keys_kept_from;
-        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax && !lacks_key;
+        let discards = settings.discard_dead_letters && reason != DeadReason::DeliveriesMax;
         match self.dead_letter_route(queue, position, reason, evictions) {
             Ok(route) => self.send_letter(queue, position, reason, &route, evictions),
             // Removes the message before its target has accepted it.
@@ -95,6 +95,7 @@ impl Broker {
                     evictions,
                 );
             }
+            Err(Blocked::NoTarget { .. }) if lacks_key => self.die(queue, position, reason, true),
             Err(Blocked::NoTarget { .. } | Blocked::ForGood) if discards => {
                 self.remove(queue, position, RemovalReason::Dropped);
             }

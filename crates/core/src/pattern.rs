@@ -62,7 +62,9 @@ impl Pattern {
         if let Ok(regex) = regex_lite::RegexBuilder::new(text).size_limit(bytes_max).build() {
             return Ok(Self(Arc::new(Engine::Linear(regex))));
         }
-        let regex = fancy_regex::RegexBuilder::new(text)
+        // PCRE takes a hyphen after a class literally, as in `[\w-.]`.
+        let text = text.replace(r"\w-", r"\w\-").replace(r"\d-", r"\d\-");
+        let regex = fancy_regex::RegexBuilder::new(&text)
             .bytes_mode(fancy_regex::BytesMode::Ascii)
             .backtrack_limit(PATTERN_BACKTRACKS_MAX)
             .max_prog_size(INSTRUCTIONS_MAX)

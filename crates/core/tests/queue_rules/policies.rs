@@ -6,7 +6,7 @@ use quorate_core::outcome::Reply;
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType, Source};
 
-use crate::log::{Log, declare_exchange, exchange, queue, support};
+use crate::log::{Log, binding, declare_exchange, exchange, queue, support};
 
 macro_rules! patch {
     ($($field:ident: $value:expr),*) => { SettingsPatch { $($field: Some($value),)* ..SettingsPatch::default() } };
@@ -174,6 +174,21 @@ fn an_unroutable_dead_letter_from_before_the_policy_is_kept() {
 }
 
 #[test]
+fn a_dead_letter_from_before_the_policy_is_dropped_in_a_cycle() {
+    let mut log = Log::new();
+    log.declare("jobs", SettingsPatch::amqp_defaults());
+    log.run(declare_exchange("x", ExchangeSettingsPatch::default()));
+    log.run(Command::Bind(binding("x", "jobs", "jobs")));
+    log.publish("jobs", &[0, 0, 0]);
+    log.set(policy(
+        "p",
+        "",
+        patch!(ready_max: Some(1), dead_letter_exchange: Some(exchange("x"))),
+    ));
+    assert_eq!((log.counts("jobs").dead, log.counts("jobs").dropped), (0, 2));
+}
+
+#[test]
 fn a_change_takes_several_entries_and_ends_while_other_policies_keep_changing() {
     const QUEUES: usize = 2_500;
     let mut log = Log::new();
@@ -210,6 +225,7 @@ fn patterns_take_look_around() {
     for (pattern, matching, other) in [
         (r"^(?!(amq\.)|(.*_fanout_)|(reply_)).*", "jobs", "a_fanout_1"),
         (r"(?<!\.dlq)$", "bücher", "bücher.dlq"),
+        (r"^[\w-.]+$", "a-b.c", "a,b"),
         (r"^((?!ü).)*$", "bar", "tür"),
         (r"(?i)^(?=\w+\d\b)JOBS", "jobs1", "jobs"),
     ] {
