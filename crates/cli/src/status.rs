@@ -230,7 +230,7 @@ fn problems_text(answers: &Answers) -> String {
     for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
         if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
             text.push_str(&format!(
-                "\n{address} belongs to another cluster than the leader. To bring it into this one, stop it, empty its \
+                "\n{address} belongs to another cluster than the leader. To bring it into this one, consume its messages, stop it, empty its \
                  data directory, start it, and run `quorate cluster add` with its peer address.\n"
             ));
         }
@@ -240,7 +240,7 @@ fn problems_text(answers: &Answers) -> String {
         let effect = if refusing.is_some() {
             "Publishes are refused"
         } else {
-            "A node is low on disk space or memory"
+            "A node has an alarm"
         };
         text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }

@@ -69,7 +69,7 @@ pub struct BenchArgs {
     /// Consume the messages in the queue, without publishers
     #[arg(long, conflicts_with_all = ["count", "duration", "rate"])]
     drain: bool,
-    /// Queue to use, created if missing [default: bench for --fill and --drain, otherwise a temporary queue]
+    /// Queue to use, created if missing. Its messages are consumed and discarded [default: bench for --fill and --drain, otherwise a temporary queue]
     #[arg(long)]
     queue: Option<String>,
     /// How long consumers may take to empty the queue at the end
@@ -172,6 +172,11 @@ fn run_on<'a>(
 async fn measure(args: &BenchArgs, target: &Target, queue: &str) -> Result<(Report, Counts)> {
     let ready = async || target.ready(queue).await.context("describe the queue");
     let ready_before = ready().await?;
+    // With `--endpoint`, released command lines run on a filled queue.
+    ensure!(
+        ready_before == 0 || args.amqp.is_empty() || args.drain || args.fill.is_some(),
+        "queue {queue} has {ready_before} messages, which the run would discard; choose another queue, or empty it with --drain"
+    );
     let mut bench = Bench {
         workload: Workload::on(target.clone(), queue, args.shape()),
         progress: Progress::new(args.json),

@@ -31,6 +31,12 @@ async fn a_bench_over_amqp_accounts_for_every_message_and_removes_its_queue() ->
     }
     ensure!(cluster.nodes.client().await?.list_queues().next().await.is_none());
 
+    let (_connection, channel) = cluster.channel(0).await?;
+    super::declare(&channel, "orders", super::table([])).await?;
+    super::publish(&channel, "orders", "keep", super::table([])).await?;
+    let refused = program::at("", &["bench", &urls, "--queue", "orders", "--count", "1"])?.exits(1)?;
+    ensure!(refused.error.contains("would discard"), "{}", refused.error);
+
     let wrong_login = format!("--amqp=guest:secret@127.0.0.1:{}", cluster.ports[0]);
     let refused = program::at("", &["bench", "--json", &wrong_login])?.exits(1)?;
     let said = refused.json_error()?["message"].to_string();
