@@ -45,7 +45,7 @@ async fn main() -> Result<()> {
     let second = set(r#"{"max-length": 5}"#).await?.commit;
     println!(
         "policy    applied in {seconds:.2} s and {} entries, with {} elections",
-        second.index - first.index,
+        second.log_index - first.log_index,
         second.term - first.term
     );
 
