@@ -7,8 +7,10 @@
 //!    a switch). A large account therefore always leaves space for smaller ones.
 //! 2. The largest account is outside the budget, and may grow to 80 MiB. So one request can always be
 //!    completed, and partly received requests cannot deadlock.
-//! 3. Any other account waits. [`socket`](crate::socket) then closes the sockets that hold memory and are slow.
-//! 4. A socket that still needs a login draws nothing.
+//! 3. Output may always be drawn while that of all accounts is less than a quarter of the budget. Requests that wait
+//!    for the end of an alarm therefore cannot stop the deliveries that end it.
+//! 4. Any other account waits. [`socket`](crate::socket) then closes the sockets that hold memory and are slow.
+//! 5. A socket that still needs a login draws nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -25,6 +27,8 @@ use crate::error::BrokerError;
 pub const ALLOWANCE_BYTES: usize = 64 * 1024;
 /// Bytes that the largest account may always reach. It holds the largest AMQP transaction.
 const ACCOUNT_BYTES_MAX: usize = 80 << 20;
+/// Output is guaranteed the budget divided by this. It is more than slow readers may keep in a shortage.
+const OUTPUT_DIVISOR: usize = 4;
 /// Bytes that a parsed field, list item or map entry counts for.
 const FIELD_BYTES: usize = 112;
 /// Maximum fields of one request, so that its parsed form fits into an account.
@@ -58,6 +62,8 @@ pub(crate) struct Budget {
 struct Shared {
     /// The drawn bytes and the id of each account that draws any.
     holders: BTreeSet<(usize, u64)>,
+    /// The part of all drawn bytes that is output.
+    output: usize,
     /// By account id.
     waiters: BTreeMap<u64, Waiter>,
 }
@@ -66,6 +72,7 @@ struct Waiter {
     drawn: usize,
     /// The least that one of its tasks waits for.
     more: usize,
+    wants_output: bool,
     wakers: Vec<Waker>,
 }
 
@@ -152,6 +159,11 @@ impl Budget {
         needed <= self.bytes && after <= ACCOUNT_BYTES_MAX
     }
 
+    /// Rule 3.
+    fn guarantees_output(&self, shared: &Shared) -> bool {
+        shared.output < self.bytes / OUTPUT_DIVISOR
+    }
+
     fn record(&self, shared: &mut Shared, id: u64, before: usize, after: usize) {
         shared.holders.remove(&(before, id));
         if after > 0 {
@@ -162,9 +174,11 @@ impl Budget {
         if after > before {
             return;
         }
-        let largest = shared.largest();
+        let (largest, guarantees_output) = (shared.largest(), self.guarantees_output(shared));
         shared.waiters.retain(|waiter_id, waiter| {
-            let may_fit = *waiter_id == id || self.admits(largest, waiter.drawn, waiter.more);
+            let may_fit = *waiter_id == id
+                || (waiter.wants_output && guarantees_output)
+                || self.admits(largest, waiter.drawn, waiter.more);
             if may_fit {
                 waiter.wakers.drain(..).for_each(Waker::wake);
             }
@@ -291,7 +305,8 @@ impl Account {
         let (own, more) = (drawn(&*held), excess.min(bytes));
         let mut shared = self.budget.shared.lock();
         if !self.needs_login() {
-            if self.budget.admits(shared.largest(), own, more) {
+            let is_guaranteed = purpose == Use::Output && self.budget.guarantees_output(&shared);
+            if is_guaranteed || self.budget.admits(shared.largest(), own, more) {
                 return true;
             }
             self.budget.was_short.store(true, Relaxed);
@@ -300,9 +315,11 @@ impl Account {
             let waiter = shared.waiters.entry(self.id).or_insert(Waiter {
                 drawn: own,
                 more,
+                wants_output: false,
                 wakers: Vec::new(),
             });
             waiter.more = waiter.more.min(more);
+            waiter.wants_output |= purpose == Use::Output;
             if !waiter.wakers.iter().any(|known| known.will_wake(waker)) {
                 waiter.wakers.push(waker.clone());
             }
@@ -316,8 +333,11 @@ impl Account {
         held[purpose as usize] = held[purpose as usize] - from + to;
         let after = drawn(&*held);
         if after != before {
-            self.budget
-                .record(&mut self.budget.shared.lock(), self.id, before, after);
+            let mut shared = self.budget.shared.lock();
+            if purpose == Use::Output {
+                shared.output = shared.output + after - before;
+            }
+            self.budget.record(&mut shared, self.id, before, after);
         }
     }
 }
@@ -425,6 +445,19 @@ mod tests {
         drop(held);
         assert_eq!(waiting.await.unwrap(), 6 * MIB);
         assert_eq!(budget.drawn.load(Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn requests_that_hold_the_whole_budget_do_not_stop_deliveries() {
+        let budget = Budget::new(8 * MIB);
+        let _uploads = [(); 10].map(|()| budget.open_account().charge(Use::Work, MIB));
+        let (first, second) = (budget.open_account(), budget.open_account());
+        let delivery = first.try_reserve(Use::Output, 7 * MIB).unwrap();
+        let waiting = tokio::spawn(async move { second.reserve(Use::Output, MIB).await.bytes() });
+        tokio::task::yield_now().await;
+        assert!(!waiting.is_finished());
+        drop(delivery);
+        assert_eq!(waiting.await.unwrap(), MIB);
     }
 
     #[test]
