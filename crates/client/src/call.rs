@@ -155,27 +155,38 @@ impl Caller {
         patience: Duration,
     ) -> BoxFuture<'a, Result<AnyAnswer>> {
         Box::pin(async move {
-            debug_assert_eq!(call.effect(), Effect::None);
-            let unreachable = |cause: String| Error::Unreachable {
-                who: CallTarget::Node(address.to_owned()),
-                cause,
-                request_id: None,
-            };
+            let failed =
+                |may_have_run: bool, cause: String| match may_have_run && call.effect() != Effect::None {
+                    true => Error::Unknown {
+                        action: call.action(),
+                        cause,
+                        request_id: None,
+                    },
+                    false => Error::Unreachable {
+                        who: CallTarget::Node(address.to_owned()),
+                        cause,
+                        request_id: None,
+                    },
+                };
             let ask = async {
-                let link = self.pool.link(address).await.map_err(unreachable)?;
+                let link = self
+                    .pool
+                    .link(address)
+                    .await
+                    .map_err(|cause| failed(false, cause))?;
                 match call.send(&link, None).await {
                     Ok(answer) => Ok(answer),
                     Err(status) => Err(match Failure::from_status(&status) {
                         Failure::Final(refusal)
                         | Failure::Forgotten(refusal)
                         | Failure::SessionLost(refusal) => refusal.into(),
-                        Failure::Retryable(hint) => unreachable(hint.cause),
+                        Failure::Retryable(hint) => failed(hint.maybe, hint.cause),
                     }),
                 }
             };
             timeout(patience, ask)
                 .await
-                .unwrap_or_else(|_| Err(unreachable("no answer in time".to_owned())))
+                .unwrap_or_else(|_| Err(failed(true, "no answer in time".to_owned())))
         })
     }
 

@@ -135,7 +135,7 @@ methods! {
     SetAuthRequest => SetAuthResponse, "switch authentication", Repeatable;
     DescribeAccessRequest => DescribeAccessResponse, "describe access", None;
     ListConnectionsRequest => ListConnectionsResponse, "list connections", None;
-    CloseConnectionsRequest => CloseConnectionsResponse, "close connections", None;
+    CloseConnectionsRequest => CloseConnectionsResponse, "close connections", Once;
     ListConsumersRequest => ListConsumersResponse, "list consumers", None;
     PreviewRouteRequest => PreviewRouteResponse, "preview route", None;
     ImportDefinitionsRequest => ImportDefinitionsResponse, "import definitions", Idempotent;
