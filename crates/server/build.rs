@@ -7,7 +7,7 @@ fn main() {
     println!("cargo::rerun-if-env-changed=QUORATE_COMMIT");
     // Grows with every commit and checkout; absent outside a git work tree.
     let history = "../../.git/logs/HEAD";
-    if Path::new(history).exists() {
+    if std::env::var_os("QUORATE_COMMIT").is_none() && Path::new(history).exists() {
         println!("cargo::rerun-if-changed={history}");
     } else {
         println!("cargo::rerun-if-changed=build.rs");
