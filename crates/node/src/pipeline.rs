@@ -37,7 +37,7 @@ use self::batch::{Batch, Item, Waiter, is_unlimited};
 use self::linger::LingerBackoff;
 use crate::access::Caller;
 use crate::batcher::{Committed, LINGER_FOR_PUBLISHERS, Proposal};
-use crate::broker::{Answered, Broker, Position};
+use crate::broker::{Answered, Broker, Position, is_refused_by_alarm};
 use crate::budget::{ByteBudget, Reservation};
 use crate::error::BrokerError;
 use crate::forward::{self, Submission};
@@ -134,7 +134,7 @@ impl Pipeline {
             .checked_bytes()?;
         }
         // An alarm stops new uploads, but those that began before it could together fill the disk.
-        let is_upload = bytes > ALLOWANCE_BYTES && !matches!(command, Command::Transact { .. });
+        let is_upload = bytes > ALLOWANCE_BYTES && is_refused_by_alarm(&command);
         let mut buffered = self.buffer.wait_for(weight).await;
         while is_upload && consensus.alarm().is_some() {
             drop(buffered);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::TryStreamExt as _;
-use quorate_client::{Message, Reason, Role, TraceQuery, Verdict};
+use quorate_client::{Message, Policy, Reason, Role, TraceQuery, Verdict};
 use quorate_proto::v1;
 use quorate_test_cluster::Cluster;
 use quorate_tests::raw;
@@ -192,5 +192,17 @@ async fn metrics_need_a_monitor_and_health_needs_nobody() -> Result<()> {
         socket.read_to_string(&mut answer).await?;
         assert!(answer.contains(expected), "{answer}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_letter_routing_key_needs_permission_for_the_exchange_of_a_policy() -> Result<()> {
+    let (cluster, root) = secured(Cluster::builder(1), 1).await?;
+    let ann = user(&cluster.nodes, &root, "ann", ["^ann\\."; 3]).await?;
+    root.set_policy(Policy::new("all", ".*", r#"{"dead-letter-exchange":"failed"}"#))
+        .await?;
+    ann.declare_queue("ann.plain").send().await?;
+    let routed = ann.declare_queue("ann.routed").dead_letter_routing_key("payroll");
+    assert_eq!(reason(routed.send().await)?, Reason::AccessRefused);
     Ok(())
 }

@@ -20,7 +20,7 @@ pub(crate) use self::sweep::Sweep;
 use crate::access::{check_count, check_metadata};
 use crate::broker::Broker;
 use crate::command::{ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch};
-use crate::ids::{ExchangeName, PolicyName, VhostName};
+use crate::ids::{ExchangeName, PolicyName, QueueName, VhostName};
 use crate::limits::POLICIES_MAX;
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pattern::Pattern;
@@ -113,6 +113,16 @@ impl Broker {
     /// All policies, by vhost, kind and name.
     pub fn policies(&self) -> impl Iterator<Item = &Arc<Policy>> {
         self.policies.iter()
+    }
+
+    /// The settings that a queue would have under the current policies, after a declare or an update with this patch.
+    #[must_use]
+    pub fn settings_after(&self, name: &QueueName, patch: &SettingsPatch) -> Settings {
+        let declared = match self.settings(name) {
+            Some(settings) => settings.declared().patched(patch),
+            None => Settings::default().patched(patch),
+        };
+        self.policies.effective(name.vhost(), name.as_str(), declared)
     }
 
     pub(crate) fn set_policy(&mut self, policy: &Policy) -> Outcome {

@@ -81,7 +81,7 @@ impl Broker {
 
     /// A queue counts for the quota of the user who declares it. A declare leaves out what the machine version in force
     /// cannot store.
-    pub(crate) fn completed(&self, mut command: Command) -> Command {
+    pub(crate) fn complete_declare(&self, mut command: Command) -> Command {
         if let Command::DeclareQueue { settings, .. } = &mut command {
             settings.declared_by = self
                 .user()
@@ -119,7 +119,7 @@ impl Rights<'_> {
     /// Authorizes a command and builds the request that goes into the log.
     pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
         self.command(&command)?;
-        let command = self.broker.completed(command);
+        let command = self.broker.complete_declare(command);
         Ok(Request {
             id: id.map(|id| self.broker.scoped_request(id)),
             command,
@@ -316,9 +316,9 @@ impl Rights<'_> {
         if !sets_target && patch.dead_letter_routing_key.is_none() {
             return Ok(());
         }
+        // A policy can supply the exchange for the patch's routing key.
         let settings = self
-            .look(|state| state.settings(queue).cloned())
-            .unwrap_or_default()
+            .look(|state| state.settings_after(queue, patch))
             .patched(patch);
         if let Some(target) = &settings.dead_letter_queue {
             self.check(Action::Read, queue)?;

@@ -47,7 +47,7 @@ pub use self::cluster::MembershipChange;
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
-pub(crate) use self::propose::Route;
+pub(crate) use self::propose::{Route, is_refused_by_alarm};
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;

@@ -158,7 +158,7 @@ impl Broker {
             self.confirm_refusal().await?;
             check()?;
         }
-        Ok(self.completed(command))
+        Ok(self.complete_declare(command))
     }
 
     /// The caller's rights, for a command that is proposed on this node. Only a leader's state is current.
@@ -245,7 +245,7 @@ impl Broker {
 
 /// A transaction that acks at least as many messages as it publishes passes an alarm. It is a consumer in a
 /// pipeline, and refusing it would use up the attempts of its messages.
-fn is_refused_by_alarm(command: &Command) -> bool {
+pub(crate) fn is_refused_by_alarm(command: &Command) -> bool {
     let acks = match command {
         Command::Transact { settlements, .. } => settlements
             .iter()
