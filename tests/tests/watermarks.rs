@@ -135,19 +135,14 @@ async fn one_node_without_room_does_not_stop_publishes_and_two_do() -> Result<()
     let client = cluster.client().await?;
     client.declare_queue("probe").send().await?;
     harm::lead(&cluster, &client, 0).await?;
-    assert!(
-        refused(&cluster, &client)
-            .await?
-            .to_string()
-            .contains("disk-free-min")
-    );
     let leader = cluster.new_leader(0).await?;
     alive::serves(&client).await?;
 
     let other = 3 - leader;
     cluster.set_setting(other, "disk-free-min", MORE_THAN_ANY_DISK);
     cluster.restart(other).await?;
-    refused(&cluster, &client).await?;
+    let refusal = refused(&cluster, &client).await?;
+    assert!(refusal.to_string().contains("disk-free-min"), "{refusal}");
 
     cluster.set_setting(other, "disk-free-min", "0");
     cluster.restart(other).await?;
