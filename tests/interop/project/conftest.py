@@ -10,6 +10,7 @@ from selenium.webdriver import Chrome, ChromeOptions, ChromeService
 
 from harness import rabbitmq
 from harness.cluster import Cluster, running_cluster
+from harness.dashboard import Dashboard
 from harness.management import Management
 
 
@@ -63,3 +64,14 @@ def browser() -> Iterator[Chrome]:
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     with Chrome(options, ChromeService("/usr/bin/chromedriver")) as browser:
         yield browser
+
+
+@pytest.fixture
+def page(cluster: Cluster, browser: Chrome) -> Iterator[Dashboard]:
+    """Served by the first node. A script error or a policy violation fails the test."""
+    browser.switch_to.new_window("tab")
+    browser.set_window_size(1280, 900)
+    yield Dashboard(browser, cluster.nodes[0].web_url)
+    browser.get("about:blank")
+    log = browser.execute("getLog", {"type": "browser"})["value"]
+    assert [line for line in log if line["source"] != "network"] == []

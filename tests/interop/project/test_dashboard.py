@@ -2,81 +2,17 @@
 
 import json
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import quote
 
 import pika
 import pytest
 from pika.exceptions import ConnectionClosedByBroker
-from selenium.common import WebDriverException
-from selenium.webdriver import ActionChains, Chrome, Keys
+from selenium.webdriver import ActionChains, Keys
 
 from harness.cluster import Cluster
+from harness.dashboard import HTML, Dashboard, counts, fail_one
 from harness.process import wait_for
-
-HTML = "<img src=x onerror=document.body.remove()><b>bold</b>"
-
-
-class Dashboard:
-    def __init__(self, browser: Chrome, base: str) -> None:
-        self.browser = browser
-        self._base = base
-
-    def open(self, view: str) -> None:
-        self.browser.get(f"{self._base}/#{view}")
-
-    def text(self, selector: str) -> str:
-        script = "return document.querySelector(arguments[0])?.innerText ?? ''"
-        return str(self.browser.execute_script(script, selector))
-
-    def wait_for(self, text: str, selector: str = "main") -> None:
-        try:
-            wait_for(repr(text), lambda: text in self.text(selector))
-        except Exception as error:
-            raise AssertionError(f"no {text!r} in {selector} of:\n{self.text('body')}") from error
-
-    def click(self, text: str, within: str = "") -> None:
-        """`within` is an XPath. An update may replace the element, so it is looked up until it is clicked."""
-
-        def has_clicked() -> bool:
-            try:
-                self.browser.find_element(
-                    "xpath", f"{within}//*[self::a or self::button][.='{text}']"
-                ).click()
-            except WebDriverException:
-                return False
-            return True
-
-        wait_for(f"a click on {text!r}", has_clicked)
-
-    def type(self, name: str, *keys: str) -> None:
-        field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
-        field.send_keys(Keys.CONTROL, "a", Keys.NULL, *keys)
-
-    def confirm(self, question: str, button: str, result: str) -> None:
-        self.wait_for(question, "dialog")
-        self.click(button, "//dialog")
-        self.wait_for(result, "#notice")
-
-
-@pytest.fixture
-def page(cluster: Cluster, browser: Chrome) -> Iterator[Dashboard]:
-    """Served by the first node. A script error or a policy violation fails the test."""
-    browser.switch_to.new_window("tab")
-    browser.set_window_size(1280, 900)
-    yield Dashboard(browser, cluster.nodes[0].web_url)
-    browser.get("about:blank")
-    log = browser.execute("getLog", {"type": "browser"})["value"]
-    assert [line for line in log if line["source"] != "network"] == []
-
-
-def counts(cluster: Cluster, queue: str) -> dict[str, int]:
-    return dict(json.loads(cluster.cli("queue", "show", queue, "--json"))["counts"])
-
-
-def fail_one(cluster: Cluster, queue: str, error: str) -> None:
-    cluster.cli("consume", queue, "--count=1", "--prefetch=1", f"--exec=echo '{error}' >&2; exit 1")
 
 
 def test_a_dead_letter_is_found_redriven_and_acked(cluster: Cluster, page: Dashboard) -> None:

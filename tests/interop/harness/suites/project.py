@@ -17,7 +17,7 @@ def _suite(
     packages: dict[str, str] | None = None,
     download: Callable[[], object] | None = None,
 ) -> Suite:
-    """`packages` has the Debian package of each program that it needs."""
+    """The tests in test_NAME*.py. `packages` has the Debian package of each program that they need."""
 
     def prepare() -> Path:
         for program, package in (packages or {}).items():
@@ -28,7 +28,8 @@ def _suite(
 
     def run(context: Context) -> Iterator[Result]:
         env = {"QUORATE_BIN": str(binary()), "INTEROP_LOGS": str(context.logs)}
-        return run_pytest(context, [f"project/test_{name.replace('-', '_')}.py"], env, test_timeout_s=600)
+        files = sorted(INTEROP.glob(f"project/test_{name.replace('-', '_')}*.py"))
+        return run_pytest(context, [str(file) for file in files], env, test_timeout_s=600)
 
     return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
 

@@ -1,0 +1,66 @@
+"""Drives the dashboard in a browser, for the tests in project/test_dashboard*.py."""
+
+import json
+
+from selenium.common import WebDriverException
+from selenium.webdriver import Chrome, Keys
+from selenium.webdriver.support.select import Select
+
+from .cluster import Cluster
+from .process import wait_for
+
+HTML = "<img src=x onerror=document.body.remove()><b>bold</b>"
+
+
+class Dashboard:
+    def __init__(self, browser: Chrome, base: str) -> None:
+        self.browser = browser
+        self._base = base
+
+    def open(self, view: str) -> None:
+        self.browser.get(f"{self._base}/#{view}")
+
+    def text(self, selector: str) -> str:
+        script = "return document.querySelector(arguments[0])?.innerText ?? ''"
+        return str(self.browser.execute_script(script, selector))
+
+    def wait_for(self, text: str, selector: str = "main") -> None:
+        try:
+            wait_for(repr(text), lambda: text in self.text(selector))
+        except Exception as error:
+            raise AssertionError(f"no {text!r} in {selector} of:\n{self.text('body')}") from error
+
+    def click(self, text: str, within: str = "") -> None:
+        """`within` is an XPath. An update may replace the element, so it is looked up until it is clicked."""
+
+        def has_clicked() -> bool:
+            try:
+                self.browser.find_element(
+                    "xpath", f"{within}//*[self::a or self::button][.='{text}']"
+                ).click()
+            except WebDriverException:
+                return False
+            return True
+
+        wait_for(f"a click on {text!r}", has_clicked)
+
+    def type(self, name: str, *keys: str) -> None:
+        field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
+        field.send_keys(Keys.CONTROL, "a", Keys.NULL, *keys)
+
+    def select(self, name: str, value: str) -> None:
+        field = wait_for(f"the field {name}", lambda: self.browser.find_elements("name", name))[-1]
+        Select(field).select_by_value(value)
+
+    def confirm(self, question: str, button: str, result: str) -> None:
+        self.wait_for(question, "dialog")
+        self.click(button, "//dialog")
+        self.wait_for(result, "#notice")
+
+
+def counts(cluster: Cluster, queue: str) -> dict[str, int]:
+    return dict(json.loads(cluster.cli("queue", "show", queue, "--json"))["counts"])
+
+
+def fail_one(cluster: Cluster, queue: str, error: str) -> None:
+    cluster.cli("consume", queue, "--count=1", "--prefetch=1", f"--exec=echo '{error}' >&2; exit 1")
