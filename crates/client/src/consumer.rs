@@ -1,6 +1,6 @@
 //! Push consumers: one stream carries both deliveries and settlements.
 //!
-//! Each consumer has a *session*, a random id under which the broker keeps its credit and leases. If the
+//! Each consumer has a *session*, a random id under which the broker keeps its prefetch and leases. If the
 //! stream breaks, the client resumes the session on a new stream to the current leader. The broker resends
 //! all the session's deliveries, and the client skips those it has already received. Unanswered settlements
 //! are resent with the same request ids. If the session is lost, its leases are lost too, and the client
@@ -25,7 +25,7 @@ use crate::message::millis;
 use crate::prefetch::{self, BUFFER_BYTES, Reader};
 use crate::session::{Command, Session};
 
-/// The maximum credit (prefetch) of a consumer.
+/// The maximum prefetch of a consumer.
 pub const CREDIT_MAX: u32 = 65_535;
 
 /// Builder for a [`Consumer`]; see [`Client::consume`].
@@ -98,7 +98,7 @@ impl Consume {
 
     /// Sets the maximum bytes of buffered deliveries, which one delivery may exceed; default 128 MiB.
     ///
-    /// At the limit, the consumer lowers its credit until the application has caught up, and releases the
+    /// At the limit, the consumer lowers its prefetch until the application has caught up, and releases the
     /// deliveries that were already under way. They are redelivered without counting an attempt.
     pub fn buffer_bytes(mut self, bytes: usize) -> Self {
         self.buffer_bytes = bytes.max(1);
@@ -141,7 +141,7 @@ impl Consume {
     }
 
     /// Sets the consumer's priority; default 0. A consumer receives nothing while one with a higher priority
-    /// has credit. A lease call has priority 0.
+    /// is below its prefetch. A lease call has priority 0.
     pub fn priority(mut self, priority: i32) -> Self {
         self.open.priority = priority;
         self
@@ -194,7 +194,7 @@ impl Consumer {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// Sets the maximum number of unsettled deliveries: 0 (pause) to 65,535. Deliveries in flight still arrive.
+    /// Sets the prefetch: 0 (pause) to 65,535. Deliveries that were already sent still arrive.
     ///
     /// # Errors
     ///
@@ -242,6 +242,6 @@ fn check_credit(credit: u64, min: u64) -> Result<()> {
         return Ok(());
     }
     Err(Error::Invalid(format!(
-        "the credit (prefetch) must be {min} to {CREDIT_MAX}, not {credit}"
+        "the prefetch must be {min} to {CREDIT_MAX}, not {credit}"
     )))
 }

@@ -183,7 +183,7 @@ queue_settings! {
         /// 1, keeps each group in order.
         group_concurrency: u32 = group_concurrency, Count(0, u32::MAX as u64), "group-concurrency",
             "Group concurrency",
-            "Maximum number of messages in flight per group: 1 (in order) to 1,000 [new queue: 1]";
+            "Maximum messages per group that are leased or await a retry: 1 (in order) to 1,000 [new queue: 1]";
         /// Each group's relative share of deliveries: 1 to 1,000. Unlisted groups have weight 1.
         group_weights: Weights = group_weights, Weights, "group-weight",
             "Group weights (group=weight)",

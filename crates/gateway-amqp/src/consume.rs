@@ -455,7 +455,7 @@ impl Connection {
             channel.status.set_unacked(channel.unacked.len());
         } else {
             return Err(Code::NotAllowed.because(format_args!(
-                "channel {id} has {UNACKED_MAX} unacked deliveries; ack them, or set a prefetch"
+                "channel {id} has {UNACKED_MAX} leased messages; ack them, or set a prefetch"
             )));
         }
         Ok((tag, message))
