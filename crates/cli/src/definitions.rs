@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use quorate_client::ImportReport;
+use quorate_values::text::lookalike;
 use serde_json::json;
 
 use crate::body::escaped_line;
@@ -59,6 +60,7 @@ pub(crate) async fn run(args: DefinitionsArgs, context: &Context) -> Result<(), 
 
 async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Failure> {
     let text = input::read_text(file, FILE_BYTES_MAX)?;
+    check_syntax(file, &text)?;
     let report = context
         .patient_client(TIMEOUT_DEFAULT)
         .import_definitions(text, dry_run)
@@ -75,6 +77,31 @@ async fn import(file: &Path, dry_run: bool, context: &Context) -> Result<(), Fai
             message: format!("{skipped} of the definitions {verb} skipped; the others {verb} imported"),
         }),
     }
+}
+
+/// Explains the mistakes that come from saving or copying a file. The broker reports all others.
+fn check_syntax(file: &Path, text: &str) -> Result<(), Failure> {
+    let problem = match serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        Ok(_) => None,
+        Err(_) if text.trim().is_empty() => Some(
+            "the file is empty; `rabbitmqctl export_definitions` and `quorate definitions export` write one"
+                .to_owned(),
+        ),
+        Err(error) if error.is_eof() => Some(format!(
+            "the JSON is cut off at line {}; export or copy the file again",
+            error.line()
+        )),
+        Err(error) => {
+            let line = text.lines().nth(error.line().saturating_sub(1));
+            line.and_then(lookalike).map(|found| format!("{error}: {found}"))
+        }
+    };
+    problem.map_or(Ok(()), |problem| {
+        Err(Failure::Partly {
+            class: Class::Refused,
+            message: format!("{}: {problem}", file.display()),
+        })
+    })
 }
 
 fn report_text(report: &ImportReport, dry_run: bool) -> String {

@@ -1,12 +1,15 @@
 //! Reads files and standard input.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read as _};
+use std::io::{self, BufRead, Read as _};
 use std::path::Path;
 
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use quorate_values::text;
 
 use crate::exit::Failure;
+
+/// Far above the broker's limits for a password and a token.
+const SECRET_BYTES_MAX: usize = 64 << 10;
 
 /// Opens a file, or standard input for `-`.
 pub(crate) fn open(path: &Path) -> Result<Box<dyn io::Read + Send>, Failure> {
@@ -16,14 +19,19 @@ pub(crate) fn open(path: &Path) -> Result<Box<dyn io::Read + Send>, Failure> {
     })
 }
 
-/// Opens text. A byte order mark is removed, and UTF-16 that has one becomes UTF-8.
+/// Opens text, which may be UTF-16.
 pub(crate) fn open_text(path: &Path) -> Result<impl BufRead + Send + use<>, Failure> {
-    Ok(BufReader::new(
-        DecodeReaderBytesBuilder::new()
-            .utf8_passthru(true)
-            .strip_bom(true)
-            .build(open(path)?),
-    ))
+    text::decode(open(path)?).map_err(failed(path))
+}
+
+/// The password or token in the first line of a text.
+pub(crate) fn read_secret(input: impl io::Read + Send + 'static) -> io::Result<Option<String>> {
+    let line = text::lines(text::decode(input)?, SECRET_BYTES_MAX)
+        .next()
+        .transpose()?;
+    line.map(String::from_utf8)
+        .transpose()
+        .map_err(|_| io::Error::other("the text is not UTF-8"))
 }
 
 pub(crate) fn read_text(path: &Path, bytes_max: usize) -> Result<String, Failure> {

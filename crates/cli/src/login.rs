@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use quorate_client::{Builder, Tls};
 
+use crate::input::read_secret;
+
 const HEADING: &str = "Login and TLS";
 
 /// Options of every command that calls a cluster.
@@ -95,11 +97,9 @@ impl LoginOptions {
 
 fn secret(given: Option<String>, file: Option<&Path>) -> Result<Option<String>, String> {
     match (given.filter(|given| !given.is_empty()), file) {
-        (None, Some(file)) => {
-            let text =
-                String::from_utf8(read(file)?).map_err(|_| format!("{}: is not UTF-8", file.display()))?;
-            Ok(text.lines().next().map(str::to_owned))
-        }
+        (None, Some(file)) => std::fs::File::open(file)
+            .and_then(read_secret)
+            .map_err(|error| format!("{}: {error}", file.display())),
         (given, _) => Ok(given),
     }
 }

@@ -1,7 +1,7 @@
 //! `quorate publish`
 
 use std::collections::VecDeque;
-use std::io::{BufRead as _, IsTerminal as _, Read as _};
+use std::io::{ErrorKind, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,8 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
-use quorate_client::{Message, Published, Target};
+use quorate_client::{Confirm, Message, Published, Target};
+use quorate_values::text;
 use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, Subject, quoted};
@@ -52,7 +53,7 @@ pub struct PublishArgs {
     /// Read the body from this file; - is standard input
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    /// Publish each line of --file or standard input as a message, except empty lines
+    /// Publish each line of --file or standard input as a message, except blank lines
     #[arg(long, conflicts_with_all = ["body", "count", "dedup_id"])]
     lines: bool,
     /// Publish this many messages: copies of the given body, or numbered messages if there is none
@@ -158,31 +159,17 @@ fn read_body(path: &Path) -> Result<Bytes, Failure> {
     Ok(bytes.into())
 }
 
-/// The lines that are not empty, with their numbers and without their line ends.
+/// The lines that are not blank, with their numbers and without their line ends.
 fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failure>>, Failure> {
-    let mut text = input::open_text(path)?;
-    let read = move |number: u64| {
-        let mut line = Vec::new();
-        if text
-            .by_ref()
-            .take(BODY_BYTES_MAX + 2)
-            .read_until(b'\n', &mut line)
-            .map_err(input::failed(path))?
-            == 0
-        {
-            return Ok(None);
+    let lines = text::lines(input::open_text(path)?, BODY_BYTES_MAX as usize);
+    Ok((1..).zip(lines).filter_map(move |(number, line)| match line {
+        Ok(line) if line.trim_ascii().is_empty() => None,
+        Ok(line) => Some(Ok((number, line.into()))),
+        Err(error) if error.kind() == ErrorKind::InvalidData => {
+            Some(Err(too_large(&format!("line {number}"))))
         }
-        line.pop_if(|byte| *byte == b'\n');
-        line.pop_if(|byte| *byte == b'\r');
-        if line.len() as u64 > BODY_BYTES_MAX {
-            return Err(too_large(&format!("line {number}")));
-        }
-        Ok(Some((number, Bytes::from(line))))
-    };
-    Ok((1..)
-        .map(read)
-        .map_while(Result::transpose)
-        .filter(|line| !line.as_ref().is_ok_and(|(_, body)| body.is_empty())))
+        Err(error) => Some(Err(input::failed(path)(error))),
+    }))
 }
 
 fn too_large(what: &str) -> Failure {
@@ -194,7 +181,7 @@ async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Resu
     let published = call.await.map_err(Failure::of(args.subject()))?;
     context.output.show(
         || {
-            let mut value = json::published(&published);
+            let mut value = json!(json::published(&published));
             let subject = args.subject();
             value[subject.kind()] = subject.name().into();
             json::with_commit(value, &published.commit)
@@ -223,7 +210,8 @@ fn note(subject: &Subject, published: &Published) -> String {
     String::new()
 }
 
-/// Publishes numbered bodies in order. If reading one fails, those before it are still confirmed and reported.
+/// Publishes numbered bodies in order, until one fails or cannot be read. Those that were sent by then are still
+/// confirmed and reported.
 async fn publish_many(
     args: &PublishArgs,
     bodies: impl Iterator<Item = Result<(u64, Bytes), Failure>>,
@@ -235,13 +223,12 @@ async fn publish_many(
             unit: if args.lines { "line" } else { "message" },
             ..Tally::default()
         },
-        VecDeque::new(),
+        VecDeque::<(u64, Confirm)>::new(),
         Ok(()),
     );
     let (start, mut reported) = (Instant::now(), Instant::now());
     let shows_progress = !context.output.is_json() && (args.lines || std::io::stderr().is_terminal());
     for (number, body) in bodies.map_while(|body| body.map_err(|failure| input = Err(failure)).ok()) {
-        confirms.push_back((number, publisher.send(message(args, body)).await));
         while let (must_wait, Some((number, confirm))) =
             (confirms.len() > CONFIRMS_KEPT, confirms.front_mut())
         {
@@ -255,10 +242,11 @@ async fn publish_many(
             tally.add(*number, result);
             confirms.pop_front();
         }
-        // If the first message is refused, for example because the queue is missing, the rest would be too.
-        if tally.published == 0 && tally.failed > 0 {
+        if tally.first_error.is_some() {
+            tally.first_unsent = Some(number);
             break;
         }
+        confirms.push_back((number, publisher.send(message(args, body)).await));
         if shows_progress && reported.elapsed() >= PROGRESS_EVERY {
             note!("{} published, at {} {number}", tally.published, tally.unit);
             reported = Instant::now();
@@ -271,7 +259,9 @@ async fn publish_many(
     let elapsed = start.elapsed();
     match tally.first_error {
         // Nothing was published, so the first error is the whole result.
-        Some(error) if tally.published == 0 => return Err(Failure::of(args.subject())(error)),
+        Some(error) if tally.published == 0 && (tally.unknown == 0 || error.may_have_applied()) => {
+            return Err(Failure::of(args.subject())(error));
+        }
         _ => {}
     }
     context.output.show(
@@ -299,6 +289,10 @@ struct Tally {
     first_error: Option<quorate_client::Error>,
     /// The number of the line or message that had the first error.
     first_failed: u64,
+    /// Messages that were already sent when the first error arrived, and were published.
+    published_after_error: u64,
+    /// The number of the line or message before which the command stopped.
+    first_unsent: Option<u64>,
     /// `line` or `message`.
     unit: &'static str,
 }
@@ -314,6 +308,8 @@ impl Default for Tally {
             worst: Class::Ok,
             first_error: None,
             first_failed: 0,
+            published_after_error: 0,
+            first_unsent: None,
             unit: "message",
         }
     }
@@ -324,6 +320,7 @@ impl Tally {
         match result {
             Ok(published) => {
                 self.published += 1;
+                self.published_after_error += u64::from(self.first_error.is_some());
                 self.duplicates += published.duplicates.len() as u64;
                 self.unroutable += published.unroutable.len() as u64;
             }
@@ -349,12 +346,25 @@ impl Tally {
             .filter(|(count, _)| *count > 0)
             .map(|(count, what)| format!("{} {what}", messages(count)))
             .collect();
-        format!(
+        let mut text = format!(
             "{}; the first error, at {} {}: {first}",
             parts.join(", "),
             self.unit,
             self.first_failed
-        )
+        );
+        if self.published_after_error > 0 {
+            text.push_str(&format!(
+                "; {} published after it",
+                messages(self.published_after_error)
+            ));
+        }
+        if let Some(number) = self.first_unsent {
+            text.push_str(&format!(
+                "; stopped: nothing was sent from {} {number} on",
+                self.unit
+            ));
+        }
+        text
     }
 
     fn to_json(&self, subject: &Subject, elapsed: Duration) -> Value {
@@ -365,6 +375,9 @@ impl Tally {
             "unroutable": self.unroutable,
             "failed": self.failed,
             "unknown": self.unknown,
+            "first_failed": self.first_error.as_ref().map(|_| self.first_failed),
+            "published_after_error": self.published_after_error,
+            "first_unsent": self.first_unsent,
             "elapsed_ms": json::millis(elapsed),
         })
     }

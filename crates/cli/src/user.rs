@@ -1,7 +1,7 @@
 //! `quorate user …`
 
 use std::fmt;
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
@@ -9,12 +9,11 @@ use quorate_client::{Role, UserInfo};
 use serde_json::json;
 
 use crate::exit::Failure;
+use crate::input::read_secret;
 use crate::json;
 use crate::options::{Context, Options};
 use crate::table::Align;
 
-/// Maximum bytes read from standard input; far above the broker's limit for a password.
-const INPUT_BYTES_MAX: u64 = 64 * 1024;
 const ROLES: [Role; 3] = [Role::User, Role::Monitor, Role::Admin];
 
 /// Arguments of `user`.
@@ -159,11 +158,9 @@ impl Credentials {
             .is_terminal()
             .then(|| HiddenInput::ask(&self.name))
             .transpose()?;
-        let mut line = String::new();
-        let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_line(&mut line);
-        read.map_err(Failure::io("read the password from standard input"))?;
-        let password = line.lines().next().filter(|password| !password.is_empty());
-        password.map(str::to_owned).ok_or_else(no_password)
+        let line = read_secret(io::stdin()).map_err(Failure::io("read the password from standard input"))?;
+        line.filter(|password| !password.is_empty())
+            .ok_or_else(no_password)
     }
 }
 

@@ -19,7 +19,7 @@ use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 use crate::tls_init::TlsCommand;
-use crate::{arguments, build_info};
+use crate::{arguments, build_info, hyphens};
 
 /// Quorate, a Raft-replicated message broker.
 #[derive(Debug, Parser)]
@@ -67,6 +67,7 @@ impl Cli {
     pub(crate) fn from_command_line() -> Self {
         let program = Self::program();
         let arguments = arguments::with_options_last(&program, std::env::args_os().collect());
+        let arguments = hyphens::mark_values(&program, arguments).unwrap_or_else(|error| error.exit());
         let matches = grouped(program).get_matches_from(arguments);
         Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::fs;
+use std::fs::File;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use quorate_node::audit::{Audit, AuditFile};
 use quorate_node::listener::PeerTransport;
 use quorate_node::tls::{Port, Tls, TlsSettings};
 use quorate_node::types::{MachineVersion, Secret, UserName};
-use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, items};
+use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
 use serde::Deserialize as _;
 
 use crate::exit::Fatal;
@@ -28,6 +29,9 @@ use crate::telemetry::LogFormat;
 
 /// A smaller journal keeps so few chunks that most traces find nothing.
 const JOURNAL_BYTES_MIN: u64 = 1 << 20;
+
+/// A smaller size was probably meant in MiB or GiB.
+const PLAUSIBLE_BYTES_MIN: u64 = 16 << 10;
 
 /// Arguments of `quorate serve`.
 #[derive(Debug, Args)]
@@ -64,10 +68,15 @@ impl ServeArgs {
             let path = self.config.as_deref().unwrap_or(Path::new("settings"));
             Fatal::usage(format!("{}: {problem}", path.display()))
         };
-        let file = self.config.as_ref().map(fs::read_to_string).transpose();
+        let read = |path: &PathBuf| io::read_to_string(text::decode(File::open(path)?)?);
+        let file = self.config.as_ref().map(read).transpose();
         let file = file.map_err(|error| in_file(format!("cannot read the configuration file: {error}")))?;
-        let mut config =
-            Config::new(Settings::merge(&self.overrides, &file.unwrap_or_default()).map_err(in_file)?)?;
+        let mut config = Config::new(
+            Settings::merge(&self.overrides, file.as_deref().unwrap_or_default()).map_err(in_file)?,
+        )?;
+        if file.is_some_and(|file| file.trim().is_empty()) {
+            config.warnings.push("the configuration file is empty".to_owned());
+        }
         // Flags only: in a file or a variable they would act again at every start.
         let forced = self.force_new_cluster.then_some(Recovery::ForceNewCluster);
         config.node.recovery = self.restore.map(Recovery::Restore).or(forced);
@@ -89,6 +98,8 @@ impl ServeArgs {
 pub(crate) struct Config {
     /// For `--print-config`.
     settings: Settings,
+    /// Settings that are valid, but probably mistakes.
+    pub(crate) warnings: Vec<String>,
     pub(crate) bind: IpAddr,
     pub(crate) client_port: u16,
     pub(crate) client_aliases: ClientAliases,
@@ -245,6 +256,7 @@ impl Config {
             _ => None,
         };
         Ok(Self {
+            warnings: sizes_without_unit(&settings),
             bind,
             client_port,
             client_aliases: client_aliases(&client_alias)?,
@@ -329,6 +341,22 @@ impl Config {
     pub(crate) fn to_toml(&self) -> String {
         toml::to_string_pretty(&self.settings).expect("all settings can be written as TOML")
     }
+}
+
+fn sizes_without_unit(settings: &Settings) -> Vec<String> {
+    let sizes = [
+        ("memory-max", settings.memory_max),
+        ("disk-free-min", settings.disk_free_min),
+        ("snapshot-log-bytes", settings.snapshot_log_bytes),
+        ("log-keep-bytes", settings.log_keep_bytes),
+    ];
+    let warnings = sizes.into_iter().filter_map(|(key, size)| {
+        let bytes = size?.0;
+        (1..PLAUSIBLE_BYTES_MIN)
+            .contains(&bytes)
+            .then(|| format!("{key} is only {bytes} bytes; a larger size needs a unit, as in {bytes}MiB"))
+    });
+    warnings.collect()
 }
 
 fn tls_settings(settings: &Settings) -> Result<Option<TlsSettings>, Fatal> {
@@ -437,10 +465,9 @@ fn refuse<T>(key: &str, problem: impl fmt::Display) -> Result<T, Fatal> {
 }
 
 fn is_loopback(address: &str) -> bool {
-    address.rsplit_once(':').is_some_and(|(host, _)| {
-        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
-    })
+    address
+        .rsplit_once(':')
+        .is_some_and(|(host, _)| ip_address(host).is_ok_and(|ip| ip.is_loopback()))
 }
 
 #[cfg(test)]
@@ -487,6 +514,22 @@ mod tests {
             Some(node.data_dir),
             std::env::home_dir().map(|home| home.join("q"))
         );
+    }
+
+    #[test]
+    fn localhost_is_an_address() {
+        assert_eq!(config(&["--bind", "LocalHost"], "").bind, Ipv4Addr::LOCALHOST);
+        assert_eq!(
+            config(&[], "# CR\rbind = \"localhost\"\r").bind,
+            Ipv4Addr::LOCALHOST
+        );
+        assert_eq!(config(&["--bind", "[::1]"], "").bind, Ipv6Addr::LOCALHOST);
+    }
+
+    #[test]
+    fn a_size_that_lacks_its_unit_gets_a_warning() {
+        assert!(config(&[], "memory-max = 512").warnings[0].contains("512MiB"));
+        assert!(config(&[], "memory-max = 0").warnings.is_empty());
     }
 
     #[test]
@@ -587,6 +630,9 @@ mod tests {
     #[test]
     fn what_cannot_work_is_refused_with_the_key() {
         for (text, expected) in [
+            ("name\u{a0}= \"a\"", "line 1: column 5 has a no-break space"),
+            ("name = “a”", "line 1: column 8 has a typographic quote"),
+            ("bind = \"localhost:1\"", "line 1: `localhost:1` has a port"),
             ("heartbeat = \"150ms\"", "election-timeout-min: "),
             ("election-timeout-min = \"400ms\"", "election-timeout-max: "),
             ("peers = [\"a:b\"]", "peers: `a:b` is not"),

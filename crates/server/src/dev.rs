@@ -138,6 +138,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
             signal = signals.next() => break signal,
             (node, status) = cluster.any_exit(&gone) => {
                 println!("node {node} has ended: {status}; its log is {}", cluster.log_file(node).display());
+                println!("to start it again, press Ctrl-C and repeat this command");
                 gone.push(node);
             }
         }

@@ -21,6 +21,7 @@ mod descriptors;
 mod dev;
 mod exit;
 mod gateways;
+mod hyphens;
 mod log_engine;
 mod rabbitmq_defaults;
 mod ready_file;
@@ -72,10 +73,16 @@ fn start(args: ServeArgs) -> Result<ExitCode, Fatal> {
     let print_config = args.print_config;
     let mut config = args.load()?;
     if print_config {
+        for warning in &config.warnings {
+            anstream::eprintln!("warning: {warning}");
+        }
         print!("{}", config.to_toml());
         return Ok(ExitCode::SUCCESS);
     }
     telemetry::start(&config.log, config.log_format)?;
+    for warning in &config.warnings {
+        tracing::warn!("{warning}");
+    }
     config.load_certificates()?;
     Ok(runtime::run(config.threads, async {
         exit::report(serve(config).await)

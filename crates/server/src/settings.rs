@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgMatches, Args, Command, FromArgMatches, ValueEnum};
+use quorate_values::text::lookalike;
 use quorate_values::{CLIENT_PORT, Duration, PEER_PORT, Size};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -31,9 +32,10 @@ pub(crate) struct Settings {
     #[serde(deserialize_with = "choice")]
     pub(crate) log_engine: Option<LogEngine>,
 
-    /// Address of all listeners. Before you open it to a network, turn on TLS and
+    /// IP address of all listeners, or localhost. Before you open it to a network, turn on TLS and
     /// logins: see docs/security.md [default: 127.0.0.1]
-    #[arg(long, value_name = "ADDR")]
+    #[arg(long, value_name = "ADDR", value_parser = quorate_values::ip_address)]
+    #[serde(deserialize_with = "ip_address")]
     pub(crate) bind: Option<IpAddr>,
     /// Port for clients; 0 picks one [default: 7400]
     #[arg(long, value_name = "PORT")]
@@ -41,7 +43,8 @@ pub(crate) struct Settings {
     /// Port for the other nodes; 0 picks one [default: 7401]
     #[arg(long, value_name = "PORT")]
     pub(crate) peer_port: Option<u16>,
-    /// Port for health and metrics; 0 picks one [default: 7480]
+    /// Port for /healthz, /readyz and /metrics; 0 picks one. The HTTP API and the dashboard are on
+    /// --web-port [default: 7480]
     #[arg(long, value_name = "PORT")]
     pub(crate) http_port: Option<u16>,
     /// Port for AMQP 0-9-1, usually 5672; 0 picks one [default: none]
@@ -222,12 +225,8 @@ pub(crate) struct Overrides(ArgMatches);
 impl Settings {
     /// Merges all sources. An error of the file names its line.
     pub(crate) fn merge(overrides: &Overrides, file: &str) -> Result<Self, String> {
-        let from_file: Self = toml::from_str(file).map_err(|error: toml::de::Error| {
-            let line = error
-                .span()
-                .map(|span| format!("line {}: ", file[..span.start].matches('\n').count() + 1));
-            format!("{}{}", line.unwrap_or_default(), error.message())
-        })?;
+        let file = file.replace("\r\n", "\n").replace('\r', "\n");
+        let from_file: Self = toml::from_str(&file).map_err(|error| describe(&error, &file))?;
         let mut table = toml::Table::new();
         for layer in [Self::defaults(), from_file] {
             table.extend(toml::Table::try_from(layer).map_err(|error| error.to_string())?);
@@ -303,6 +302,18 @@ pub(crate) fn host_name() -> String {
         .unwrap_or_else(|| "localhost".to_owned())
 }
 
+fn describe(error: &toml::de::Error, file: &str) -> String {
+    let Some(span) = error.span() else {
+        return error.message().to_owned();
+    };
+    let index = file[..span.start].matches('\n').count();
+    let without_comment = file.lines().nth(index).and_then(|line| line.split('#').next());
+    match without_comment.and_then(lookalike) {
+        Some(found) => format!("line {}: {found} ({})", index + 1, error.message()),
+        None => format!("line {}: {}", index + 1, error.message()),
+    }
+}
+
 /// An array, or one string as in a flag.
 fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     match toml::Value::deserialize(deserializer)? {
@@ -321,6 +332,12 @@ fn choice<'de, D: Deserializer<'de>, T: ValueEnum>(deserializer: D) -> Result<Op
         let names: Vec<_> = names.map(|value| format!("`{}`", value.get_name())).collect();
         D::Error::custom(format!("unknown value `{text}`, expected {}", names.join(" or ")))
     })
+}
+
+fn ip_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
+    quorate_values::ip_address(&String::deserialize(deserializer)?)
+        .map(Some)
+        .map_err(D::Error::custom)
 }
 
 fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {

@@ -1,6 +1,6 @@
 //! Hosts, and addresses of the form `host:port`.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The default port of the gRPC API.
 pub const CLIENT_PORT: u16 = 7400;
@@ -45,6 +45,21 @@ pub fn address(text: &str, default_port: u16) -> Result<String, String> {
         Some((host, port @ 1..)) => Ok(host_port(host, port)),
         _ => Err(format!("`{}` is not of the form host:port", text.escape_debug())),
     }
+}
+
+/// Parses the address of a listener: an IP address, or `localhost` for 127.0.0.1.
+///
+/// # Errors
+///
+/// If it has a port or is another name, which may resolve differently at each start.
+pub fn ip_address(text: &str) -> Result<IpAddr, String> {
+    let text = host(text)?;
+    if text.eq_ignore_ascii_case("localhost") {
+        return Ok(Ipv4Addr::LOCALHOST.into());
+    }
+    text.trim_matches(['[', ']']).parse().map_err(|_| {
+        format!("`{text}` is not an IP address; give one of this machine, localhost, or 0.0.0.0 for all")
+    })
 }
 
 /// Joins a host and a port, with brackets around an IPv6 address.

@@ -8,9 +8,10 @@ mod address;
 mod duration;
 mod path;
 mod size;
+pub mod text;
 mod timestamp;
 
-pub use self::address::{CLIENT_PORT, PEER_PORT, address, host, host_port};
+pub use self::address::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address};
 pub use self::duration::{Duration, duration};
 pub use self::path::path;
 pub use self::size::Size;

@@ -1,17 +1,22 @@
 //! Paths that start with `~`. A shell does not expand it in `--flag=~/x`, and nothing does in a settings file.
 
-use std::path::{Component, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 /// Replaces a leading `~` with the home directory. A path that exists as it is written stays, so that a node finds data
 /// that it keeps under a directory named `~`.
 ///
 /// # Errors
 ///
-/// For `~user/…`, and if there is no home directory.
+/// For `~user/…` and `$VARIABLE/…`, and if there is no home directory.
 pub fn path(written: PathBuf) -> Result<PathBuf, String> {
     let mut parts = written.components();
     let first = match parts.next() {
         Some(Component::Normal(first)) if first.as_encoded_bytes().starts_with(b"~") && !written.exists() => {
+            first
+        }
+        Some(Component::Normal(first))
+            if first.as_encoded_bytes().starts_with(b"$") && !Path::new(first).exists() =>
+        {
             first
         }
         _ => return Ok(written),
@@ -39,6 +44,8 @@ mod tests {
         for unchanged in ["a/~/q", "./~/q", "/q", "~draft", ""] {
             assert_eq!(path(unchanged.into()), Ok(unchanged.into()));
         }
-        assert!(path("~ann/q".into()).is_err());
+        for unexpanded in ["~ann/q", "$HOME/q", "${HOME}/q"] {
+            assert!(path(unexpanded.into()).is_err(), "{unexpanded}");
+        }
     }
 }

@@ -65,6 +65,69 @@ async fn bodies_come_from_arguments_pipes_and_lines() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn lines_may_end_with_cr_and_be_utf16_without_a_mark() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare jobs")?;
+    for input in [&b"a\r \t\rb \r"[..], b"a\0\r\0\n\0b\0 \0", b"\0a\0\r\0b\0 "] {
+        assert_eq!(piped(&cluster, "publish jobs --lines", input)?.0, Some(DONE));
+        assert_eq!(
+            run(&cluster, &["consume", "jobs", "--until-empty"])?.output,
+            "a\nb \n"
+        );
+    }
+    for (input, problem) in [
+        ("\n", "is empty"),
+        ("{\"queues\": [", "cut off"),
+        ("{\u{a0}}", "no-break space"),
+    ] {
+        let (code, error) = piped(&cluster, "definitions import -", input.as_bytes())?;
+        assert!(code == Some(REFUSED) && error.contains(problem), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bulk_publish_stops_at_a_refusal() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare jobs --max-length 2")?;
+    let ran = run(&cluster, &["publish", "jobs", "--count", "1000000000"])?.exits(REFUSED)?;
+    assert!(ran.output.starts_with("2 messages published"), "{ran:?}");
+    assert!(
+        ran.error.contains("at message 3:") && ran.error.contains("nothing was sent from"),
+        "{ran:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_may_start_with_a_hyphen_but_an_option_is_never_a_value() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    one(&cluster, "queue declare -jobs")?;
+    for (rest, code) in [
+        ("-5 --group -a --header -b=-c", DONE),
+        ("--body -x", DONE),
+        ("--body =", DONE),
+        ("--json ---", DONE),
+        ("--body=--json", DONE),
+        ("-- --lines", DONE),
+        ("--body", USAGE),
+        ("--body --json", USAGE),
+        ("--body --jsno", USAGE),
+        ("--lnies", USAGE),
+        ("-lines", USAGE),
+        ("-v", USAGE),
+        ("a --delay -5s", USAGE),
+        ("a --user ann --password --json", USAGE),
+    ] {
+        let (status, error) = piped(&cluster, &format!("publish -jobs {rest}"), b"")?;
+        assert_eq!(status, Some(code), "{rest}: {error}");
+    }
+    let bodies = run(&cluster, &["consume", "-jobs", "--until-empty"])?.output;
+    assert_eq!(bodies, "-5\n-x\n=\n---\n--json\n--lines\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn ambiguous_times_are_read_as_meant_or_refused() -> Result<()> {
     let cluster = Cluster::start(1).await?;
     let now_ms = one(&cluster, "queue declare jobs")?["cluster_time_ms"]
