@@ -212,6 +212,9 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
         Error::Unreachable { cause, .. } if cause.contains("TLS") || cause.contains("alert") => {
             Some("--tls-ca FILE turns TLS on, and --tls-cert with --tls-key presents a client certificate.".to_owned())
         }
+        Error::Unreachable { cause, .. } if cause.contains("advertised address") => {
+            Some("--endpoint takes the addresses of all nodes, as this machine reaches them: host:port,…".to_owned())
+        }
         Error::Unreachable {
             who: CallTarget::Node(_), ..
         } => Some("`quorate cluster status` shows the reachable nodes and their client addresses.".to_owned()),

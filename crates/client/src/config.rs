@@ -85,7 +85,7 @@ impl Builder {
     }
 
     /// Adds a node, as `host:port` or `http://host:port`. `https://host:port` enables [TLS](Self::tls) for
-    /// all nodes, by default with the operating system's root certificates.
+    /// all nodes, by default with the operating system's root certificates. The default port is 7400.
     ///
     /// One reachable endpoint is enough, because the client discovers the other nodes from it. Give several
     /// so that the first connection does not depend on one node.
@@ -95,7 +95,7 @@ impl Builder {
         if endpoint.trim().starts_with("https://") {
             self.config.tls.get_or_insert_with(Tls::with_system_roots);
         }
-        self.config.endpoints.push(bare(&endpoint).to_owned());
+        self.config.endpoints.push(with_port(bare(&endpoint)));
         self
     }
 
@@ -279,6 +279,16 @@ pub(crate) fn bare(endpoint: &str) -> &str {
         .trim_end_matches('/')
 }
 
+/// Adds the default port to a host. A number alone is more likely a port, and is refused later.
+fn with_port(endpoint: &str) -> String {
+    let has_port = endpoint.contains(':') && !endpoint.ends_with(']');
+    if has_port || endpoint.bytes().all(|byte| byte.is_ascii_digit()) {
+        endpoint.to_owned()
+    } else {
+        format!("{endpoint}:7400")
+    }
+}
+
 fn check(endpoint: &str) -> Result<()> {
     let malformed = || Error::Invalid(format!("endpoint {endpoint:?} is not of the form host:port"));
     let (host, port) = endpoint.rsplit_once(':').ok_or_else(malformed)?;
@@ -313,11 +323,18 @@ mod tests {
     #[test]
     fn endpoints_are_host_and_port_with_or_without_a_scheme() {
         assert_eq!(bare("http://a:1/"), "a:1");
-        for good in ["localhost:7400", "10.0.0.1:1", "[::1]:7400", "broker-0.svc:7400"] {
-            assert!(check(good).is_ok(), "{good}");
+        for good in [
+            "localhost",
+            "[::1]",
+            "localhost:7400",
+            "10.0.0.1:1",
+            "[::1]:7400",
+            "broker-0.svc:7400",
+        ] {
+            assert!(check(&with_port(good)).is_ok(), "{good}");
         }
-        for bad in ["localhost", "a:0", "a:99999", ":7400", "https://a:1", "a b:1", ""] {
-            assert!(check(bad).is_err(), "{bad}");
+        for bad in ["7400", "a:0", "a:99999", ":7400", "https://a:1", "a b:1", ""] {
+            assert!(check(&with_port(bad)).is_err(), "{bad}");
         }
     }
 }

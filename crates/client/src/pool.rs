@@ -220,7 +220,9 @@ impl Pool {
         }
         let mut best: Option<(u64, String)> = None;
         let mut decide_at = None;
-        let mut causes = Vec::new();
+        let (mut roles, mut unreachable) = (Vec::new(), BTreeMap::new());
+        // The term and the advertised address of the newest leader that a node has named.
+        let mut named: Option<(u64, String)> = None;
         let (mut refused, mut is_admitted) = (None, false);
         loop {
             let next = match decide_at {
@@ -235,7 +237,7 @@ impl Pool {
                     continue;
                 }
                 Err(Error::Unreachable { cause, .. }) => {
-                    causes.push(format!("{address}: {cause}"));
+                    unreachable.insert(address, cause);
                     continue;
                 }
                 Err(other) => return Err(other.to_string()),
@@ -247,7 +249,10 @@ impl Pool {
                 }
             }
             if status.role != "leader" {
-                causes.push(format!("{address}: {}", status.role));
+                roles.push((address, status.role));
+                // A node that is not ready may still name a leader that has died.
+                let leader = status.leader.filter(|_| status.not_ready.is_none());
+                named = named.max(leader.map(|leader| (status.term, leader.client_address)));
             } else if best.as_ref().is_none_or(|(term, _)| *term < status.term) {
                 best = Some((status.term, address));
                 decide_at.get_or_insert_with(|| Instant::now() + GRACE);
@@ -256,9 +261,13 @@ impl Pool {
         // Treat a node that refuses the login as the leader, so that the call sent there fails with the reason.
         let (refusing, refusal) = refused.filter(|_| !is_admitted).unzip();
         self.lock().refusal = refusal;
-        best.map(|(_, address)| address)
-            .or(refusing)
-            .ok_or_else(|| causes.join("; "))
+        best.map(|(_, address)| address).or(refusing).ok_or_else(|| {
+            why_no_leader(
+                named.as_ref().map(|(_, address)| bare(address)),
+                roles,
+                unreachable,
+            )
+        })
     }
 
     /// Remembers members, and returns their addresses.
@@ -321,6 +330,28 @@ impl Pool {
 
     fn lock(&self) -> std::sync::MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Describes a failed discovery, from the roles of the nodes that answered and the errors of the others, by address.
+fn why_no_leader(
+    named_leader: Option<&str>,
+    roles: Vec<(String, String)>,
+    mut unreachable: BTreeMap<String, String>,
+) -> String {
+    let leader = named_leader.and_then(|address| unreachable.remove_entry(address));
+    let others = roles.into_iter().chain(unreachable);
+    let others: Vec<_> = others
+        .map(|(address, state)| format!("{address}: {state}"))
+        .collect();
+    let others = others.join("; ");
+    match leader {
+        Some((address, cause)) => format!(
+            "the leader's advertised address {address} is not reachable from this client: {cause}. Give the \
+             client an endpoint that reaches the leader, or set advertise-client or client-alias on the nodes \
+             ({others})"
+        ),
+        None => others,
     }
 }
 

@@ -19,6 +19,17 @@ async fn a_redirect_is_followed() {
     assert_eq!(a.seen()[0].sequence, b.seen()[0].sequence);
 }
 
+#[tokio::test]
+async fn an_advertised_address_that_cannot_be_reached_is_named() {
+    let (follower, leader) = (Node::start(&Replicated::default()).await.node, nobody().await);
+    follower.follow(Some(&leader));
+    follower.knows(&[&follower.address, &leader]);
+    let client = builder(&[&follower.address]).timeout(Duration::from_secs(1));
+    let error = client.connect().await.unwrap_err().to_string();
+    assert!(error.contains(&format!("advertised address {leader}")), "{error}");
+    assert!(error.contains("advertise-client"), "{error}");
+}
+
 /// Expects `Unreachable`, or `Unknown` if an attempt was in flight at the deadline.
 fn is_out_of_time(error: &Error) -> bool {
     match error {

@@ -238,6 +238,10 @@ impl Cluster for Node {
             role: if role.leads { "leader" } else { "follower" }.to_owned(),
             term: role.term,
             members: members.collect(),
+            leader: role.leader.map(|client_address| v1::NodeAddress {
+                node_id: 0,
+                client_address,
+            }),
             ..Default::default()
         }))
     }
