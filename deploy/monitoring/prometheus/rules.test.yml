@@ -142,3 +142,80 @@ tests:
           - exp_labels: { severity: warning, queue: jobs, vhost: shop }
             exp_annotations: { summary: Queue jobs in vhost shop dead-lettered 20 messages in 10 minutes. }
       - { alertname: QuorateDeadLettersGrowing, eval_time: 12m }
+
+  # a is near its watermarks, b has turned them off, and the disk of c fills steadily.
+  - name: early warnings of the watermarks
+    interval: 1m
+    input_series:
+      - { series: 'quorate_disk_free_bytes{instance="a"}', values: 150x70 }
+      - { series: 'quorate_disk_free_bytes{instance="b"}', values: 150x70 }
+      - { series: 'quorate_disk_free_bytes{instance="c"}', values: 3000-10x70 }
+      - { series: 'quorate_disk_free_min_bytes{instance="a"}', values: 100x70 }
+      - { series: 'quorate_disk_free_min_bytes{instance="b"}', values: 0x70 }
+      - { series: 'quorate_disk_free_min_bytes{instance="c"}', values: 100x70 }
+      - { series: 'quorate_uptime_seconds{instance="a"}', values: 0+60x70 }
+      - { series: 'quorate_uptime_seconds{instance="b"}', values: 0+60x70 }
+      - { series: 'quorate_uptime_seconds{instance="c"}', values: 0+60x70 }
+      - { series: 'quorate_process_resident_bytes{instance="a"}', values: 90x70 }
+      - { series: 'quorate_process_resident_bytes{instance="b"}', values: 90x70 }
+      - { series: 'quorate_process_resident_bytes{instance="c"}', values: 80x70 }
+      - { series: 'quorate_memory_max_bytes{instance="a"}', values: 100x70 }
+      - { series: 'quorate_memory_max_bytes{instance="b"}', values: 0x70 }
+      - { series: 'quorate_memory_max_bytes{instance="c"}', values: 100x70 }
+    alert_rule_test:
+      - { alertname: QuorateDiskFilling, eval_time: 4m }
+      - alertname: QuorateDiskFilling
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: "a is approaching its disk watermark. Consume or purge messages, or add space." }
+      - alertname: QuorateDiskFilling
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: "a is approaching its disk watermark. Consume or purge messages, or add space." }
+          - exp_labels: { severity: warning, instance: c }
+            exp_annotations: { summary: "c is approaching its disk watermark. Consume or purge messages, or add space." }
+      - { alertname: QuorateMemoryFilling, eval_time: 4m }
+      - alertname: QuorateMemoryFilling
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a }
+            exp_annotations: { summary: "a is approaching its memory watermark. Consume or purge messages, or add memory." }
+
+  # b is cut off, and still has a finding that has ended.
+  - name: findings, as the leader reports them
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x20 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x20 }
+      - { series: 'quorate_queue_finding{instance="b", queue="mail", kind="full"}', values: 1x20 }
+      - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="full"}', values: 1x15 stale }
+      - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="stuck-consumer"}', values: 1x15 stale }
+      - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="paused"}', values: 1x15 stale }
+      - { series: 'quorate_queue_finding{instance="a", queue="jobs", kind="no-consumer"}', values: 1x15 stale }
+    alert_rule_test:
+      - { alertname: QuorateQueueFull, eval_time: 18m }
+      - alertname: QuorateQueueFull
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: { severity: critical, queue: jobs, kind: full }
+            exp_annotations: { summary: "Queue jobs in vhost / is full. Add consumers, or raise its limit." }
+      - { alertname: QuorateConsumerStuck, eval_time: 18m }
+      - alertname: QuorateConsumerStuck
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs, kind: stuck-consumer }
+            exp_annotations: { summary: "Queue jobs in vhost / has a consumer that acks nothing. Run `quorate queue explain`." }
+      - { alertname: QuorateQueuePaused, eval_time: 18m }
+      - alertname: QuorateQueuePaused
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs, kind: paused }
+            exp_annotations: { summary: "Queue jobs in vhost / is paused with a backlog. Run `quorate queue resume`." }
+      - { alertname: QuorateNoConsumer, eval_time: 18m }
+      - alertname: QuorateNoConsumer
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, queue: jobs, kind: no-consumer }
+            exp_annotations: { summary: "Queue jobs in vhost / has ready messages and no consumer. Start one." }

@@ -15,9 +15,12 @@ groups:
             label_replace(quorate_queue_paused and on (instance) quorate:source, "vhost_name", "$1", "vhost", "(.+)"),
             "vhost_name", "/", "vhost", "")
 
-      # These two have no `instance`, so an alert on them continues through a leader change.
+      # These three have no `instance`, so an alert on them continues through a leader change.
       - record: quorate:queue_oldest_ready_age_seconds
         expr: max by (vhost, queue) (quorate_queue_oldest_ready_age_seconds and on (instance) quorate:source)
+
+      - record: quorate:queue_finding
+        expr: max by (vhost, queue, kind) (quorate_queue_finding and on (instance) quorate:source)
 
       # A dead letter either stays in the queue's dead set or leaves for the dead-letter target.
       - record: quorate:queue_dead_letters
@@ -40,14 +43,31 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down or refuses the scrape."
 
-      # Lag in time, which needs no threshold for each load. quorate_follower_behind_entries would miss a follower
-      # that has not answered the current leader.
+      # Lag in time, which needs no threshold for each load.
       - alert: QuorateFollowerBehind
         expr: quorate_applied_index < scalar(max(quorate_committed_index offset 1m))
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is more than a minute behind. Check its disk and network."
+
+      # The log grows and shrinks with each snapshot, so the trend needs a long window, and data for all of it.
+      - alert: QuorateDiskFilling
+        expr: |
+          quorate_disk_free_bytes < 2 * quorate_disk_free_min_bytes
+          or (predict_linear(quorate_disk_free_bytes[1h], 4 * 3600) < quorate_disk_free_min_bytes
+              and quorate_uptime_seconds > 3600)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is approaching its disk watermark. Consume or purge messages, or add space."
+
+      - alert: QuorateMemoryFilling
+        expr: quorate_process_resident_bytes > 0.85 * (quorate_memory_max_bytes > 0)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is approaching its memory watermark. Consume or purge messages, or add memory."
 
       - alert: QuorateDiskOrMemoryLow
         expr: quorate_watermark_alarm == 1
@@ -81,3 +101,41 @@ groups:
           summary: >-
             Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }} dead-lettered {{ $value }} messages
             in 10 minutes.
+
+      # The findings that the dashboard and `quorate cluster status` show. The maximum bridges an election, and the
+      # moments in which a full queue has space.
+      - alert: QuorateQueueFull
+        expr: max_over_time(quorate:queue_finding{kind="full"}[30s])
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: >-
+            Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            is full. Add consumers, or raise its limit.
+
+      - alert: QuorateConsumerStuck
+        expr: max_over_time(quorate:queue_finding{kind="stuck-consumer"}[30s])
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            has a consumer that acks nothing. Run `quorate queue explain`.
+
+      - alert: QuorateQueuePaused
+        expr: max_over_time(quorate:queue_finding{kind="paused"}[30s])
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            is paused with a backlog. Run `quorate queue resume`.
+
+      - alert: QuorateNoConsumer
+        expr: max_over_time(quorate:queue_finding{kind="no-consumer"}[30s])
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
+            has ready messages and no consumer. Start one.

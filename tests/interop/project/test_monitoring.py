@@ -6,9 +6,12 @@ import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
+from string import Template
 from typing import Any
 
+import pika
 import requests
 
 from harness import prometheus
@@ -23,6 +26,8 @@ PORT = 9090
 TIMEOUT_S = 30
 # Each vhost has a queue `jobs` with this many dead messages, to expose a query that mixes vhosts or nodes.
 DEAD_COUNTS = {"/": 2, "shop": 3}
+TROUBLED = ["paused", "stuck", "unread"]
+FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
 
 
 def test_promtool_accepts_the_configuration() -> None:
@@ -41,17 +46,20 @@ def test_every_query_returns_data_before_and_after_a_leader_change(
     cluster: Cluster, logs: Path, tmp_path: Path
 ) -> None:
     fill(cluster)
-    with running_prometheus(cluster, logs, tmp_path):
+    with troubled_queues(cluster), running_prometheus(cluster, logs, tmp_path):
         check_boards(cluster)
+        wait_for_alerts(FINDING_ALERTS)
         check_rules()
-        wait_for_alerts(set())
 
+        killed = cluster.leader()
         cluster.kill_leader(spare=cluster.nodes[0])
         leader = f"{HOST}:{cluster.leader().client_port + 80}"
         wait_for("the new source", lambda: values(f'quorate:queue_source{{instance="{leader}"}}'), TIMEOUT_S)
         check_boards(cluster)
+        wait_for_alerts({"QuorateNodeDown", *FINDING_ALERTS})
         check_rules()
-        wait_for_alerts({"QuorateNodeDown"})
+        assert len(values("quorate_follower_lag_entries")) == 2
+        assert values(f'quorate_follower_lag_entries{{node="{killed.name}"}} > 0')
 
 
 def fill(cluster: Cluster) -> None:
@@ -66,6 +74,18 @@ def fill(cluster: Cluster) -> None:
         tokens = [json.loads(cluster.cli("lease", "jobs", "--json", option))["token"] for _ in range(4)]
         for token in tokens[:dead_count]:
             cluster.cli("dead-letter", token, option)
+
+
+@contextmanager
+def troubled_queues(cluster: Cluster) -> Iterator[None]:
+    """Causes each finding that has an alert."""
+    for queue in TROUBLED:
+        cluster.cli("queue", "declare", queue, "--lease=1s", "--max-ready=2")
+        cluster.cli("publish", queue, "--count=2")
+    cluster.cli("queue", "pause", "paused")
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[0].url)) as connection:
+        connection.channel().basic_consume("stuck", lambda *_: None)
+        yield
 
 
 def work(cluster: Cluster) -> None:
@@ -118,8 +138,8 @@ def check_boards(cluster: Cluster) -> None:
             for board in boards.values()
             for variable in board["templating"]["list"]
         }
-        assert options == {"vhost": list(DEAD_COUNTS), "queue": ["jobs"]}
-    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS)]
+        assert options == {"vhost": list(DEAD_COUNTS), "queue": ["jobs", *(TROUBLED if vhost == "/" else [])]}
+    assert values(queries["cluster", "Queues", "A", "/"]) == [len(DEAD_COUNTS) + len(TROUBLED)]
     wait_for("one leader", lambda: values(queries["cluster", "Leaders", "A", "/"]) == [1], TIMEOUT_S)
 
 
@@ -132,21 +152,23 @@ def check_rules() -> None:
             selectors = re.findall(r"\b(?:quorate[_:][\w:]+|up\b)(?:{.*?})?", rule["query"])
             assert selectors, rule
             for selector in selectors:
-                assert values(selector), f"{selector} of {rule['name']} has no data"
+                wait_for(f"data for {selector} of {rule['name']}", partial(values, selector), TIMEOUT_S)
 
 
 def wait_for_alerts(names: set[str]) -> None:
     """Waits until exactly these alerts are pending or firing."""
 
     def are_active() -> bool:
-        return {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]} == names
+        active = {alert["labels"]["alertname"] for alert in api("alerts")["alerts"]}
+        # That one depends on the machine's disk.
+        return active - {"QuorateDiskFilling"} == names
 
     wait_for(f"the alerts to be {sorted(names)}", are_active, TIMEOUT_S)
 
 
 def expand(query: str, vhost: str) -> str:
     """Replaces the variables, as Grafana does."""
-    return query.replace("$vhost", vhost).replace("$queue", "jobs").replace("$__rate_interval", "3s")
+    return Template(query).substitute(vhost=vhost, queue="jobs", __rate_interval="3s", __range="5m")
 
 
 def label_values(query: str) -> list[str]:

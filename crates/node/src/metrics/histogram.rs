@@ -14,8 +14,9 @@ pub struct Histogram {
 
 /// Bucket bounds for message latencies, in milliseconds: from a fast consumer's up to one that needs an
 /// operator's attention.
-const SPAN_BOUNDS_MS: [u64; 13] = [
-    1, 5, 10, 50, 100, 500, 1_000, 5_000, 10_000, 60_000, 300_000, 3_600_000, 86_400_000,
+const SPAN_BOUNDS_MS: [u64; 19] = [
+    1, 5, 10, 50, 100, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 120_000, 300_000, 600_000,
+    1_800_000, 3_600_000, 14_400_000, 86_400_000,
 ];
 
 /// A histogram of durations in cluster time.
@@ -78,7 +79,10 @@ mod tests {
             spans.record(ms);
         }
         let histogram = spans.to_histogram();
-        assert_eq!(histogram.counts, [2, 2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]);
+        assert_eq!(
+            histogram.counts,
+            [2, 2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 1]
+        );
         assert_eq!(histogram.bounds.len() + 1, histogram.counts.len());
         assert_eq!(histogram.bounds[..2], [0.001, 0.005]);
         assert!((histogram.sum - 172_800.015).abs() < 1e-6);

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_raft::Status;
+use quorate_raft::{Role, Status};
 
 use super::Families;
 use super::histogram::of_powers_of_two;
@@ -20,6 +20,8 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     consensus(&status, families);
     storage(&status, families);
     journal(broker, &status, families);
+    watermarks(broker, families);
+    pubsub(broker, families);
     let now = broker.cluster_time();
     if let Some(at) = status.snapshot_at {
         families.number(metric::SNAPSHOT_AGE, &[], seconds(now.since(at).0));
@@ -27,7 +29,6 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
 }
 
 fn node(broker: &Broker, status: &Status, families: &mut Families) {
-    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let id = status.node_id.0.to_string();
     let labels = [("node_id", id.as_str()), ("version", env!("CARGO_PKG_VERSION"))];
     families.number(metric::INFO, &labels, 1.0);
@@ -70,6 +71,16 @@ fn consensus(status: &Status, families: &mut Families) {
             let behind = status.last_log_index.saturating_sub(matched);
             families.count(metric::FOLLOWER_BEHIND, &labels, behind);
         }
+        if status.role == Role::Leader && member.node_id != status.node_id {
+            let lag = status
+                .last_log_index
+                .saturating_sub(member.matched_index.unwrap_or(0));
+            families.count(
+                metric::FOLLOWER_LAG,
+                &[("node", &member.name), ("node_id", &id)],
+                lag,
+            );
+        }
         if let Some(age) = member.ack_age {
             families.number(metric::FOLLOWER_ACK_AGE, &labels, age.as_secs_f64());
         }
@@ -106,6 +117,32 @@ fn journal(broker: &Broker, status: &Status, families: &mut Families) {
         let reach = status.cluster_time.since(begins);
         families.number(metric::JOURNAL_REACH, &[], seconds(reach.0));
     }
+}
+
+fn watermarks(broker: &Broker, families: &mut Families) {
+    let levels = *broker.reports().levels.lock();
+    families.count(metric::DISK_FREE, &[], levels.disk_free_bytes);
+    families.count(metric::DISK_FREE_MIN, &[], levels.disk_free_min_bytes);
+    families.count(metric::MEMORY_MAX, &[], levels.memory_max_bytes.unwrap_or(0));
+}
+
+fn pubsub(broker: &Broker, families: &mut Families) {
+    let (stats, peers) = (&broker.subscriptions().stats, broker.peers());
+    families.count(metric::PUBSUB_PUBLISHED, &[], peers.published());
+    families.count(metric::PUBSUB_DELIVERED, &[], load(&stats.delivered));
+    families.count(metric::PUBSUB_SUBSCRIBERS, &[], load(&stats.subscribers));
+    families.count(metric::PUBSUB_SUBSCRIPTIONS, &[], load(&stats.subscriptions));
+    families.count(metric::PUBSUB_SLOW, &[], load(&stats.slow_subscribers));
+    families.count(
+        metric::PUBSUB_DROPPED,
+        &[("reason", "backlog")],
+        load(&stats.dropped),
+    );
+    families.count(metric::PUBSUB_DROPPED, &[("reason", "peer")], peers.dropped());
+}
+
+fn load(counter: &AtomicU64) -> u64 {
+    counter.load(Ordering::Relaxed)
 }
 
 /// Converts milliseconds to seconds.

@@ -28,6 +28,10 @@ metrics! {
         "Bytes of message content in the log entries proposed by this node.";
     DISK_BYTES = Gauge "quorate_disk_bytes":
         "Bytes of this node's files.";
+    DISK_FREE = Gauge "quorate_disk_free_bytes":
+        "Free space on this node's disk, less the space that the next snapshot needs.";
+    DISK_FREE_MIN = Gauge "quorate_disk_free_min_bytes":
+        "The disk watermark: this node raises an alarm when less space is free.";
     DIVERGED = Gauge "quorate_diverged":
         "1 while this node's state differs from the cluster's; it serves no clients then.";
     ENTRIES = Counter "quorate_entries_total":
@@ -44,6 +48,8 @@ metrics! {
         "Time since a member last answered its leader.";
     FOLLOWER_BEHIND = Gauge "quorate_follower_behind_entries":
         "Entries missing from a member's log, according to the leader.";
+    FOLLOWER_LAG = Gauge "quorate_follower_lag_entries":
+        "Entries of the leader's log that a follower has not confirmed.";
     INFO = Gauge "quorate_info":
         "Always 1; its labels identify the node and its version.";
     JOURNAL_BYTES = Gauge "quorate_journal_bytes":
@@ -80,6 +86,8 @@ metrics! {
         "Bytes of entries that wait for their flush.";
     MACHINE_VERSION = Gauge "quorate_machine_version":
         "Version of the state machine that is in force on this node.";
+    MEMORY_MAX = Gauge "quorate_memory_max_bytes":
+        "The memory watermark: this node raises an alarm when more memory is resident.";
     MESSAGES = Gauge "quorate_messages":
         "Messages of all queues by state.";
     MESSAGE_BYTES = Gauge "quorate_messages_bytes":
@@ -92,6 +100,18 @@ metrics! {
         "The most resident memory that this process ever had.";
     PROCESS_WRITTEN = Counter "quorate_process_written_bytes_total":
         "Bytes that this process wrote to disks, in whole pages.";
+    PUBSUB_DELIVERED = Counter "quorate_pubsub_delivered_total":
+        "Pub/sub messages that this node sent to subscribers.";
+    PUBSUB_DROPPED = Counter "quorate_pubsub_dropped_total":
+        "Pub/sub messages that this node could not pass on, by reason.";
+    PUBSUB_PUBLISHED = Counter "quorate_pubsub_published_total":
+        "Pub/sub messages that clients published on this node.";
+    PUBSUB_SLOW = Counter "quorate_pubsub_slow_subscribers_dropped_total":
+        "Subscribers that this node disconnected because they read too slowly.";
+    PUBSUB_SUBSCRIBERS = Gauge "quorate_pubsub_subscribers":
+        "Connections on this node that have a subscription.";
+    PUBSUB_SUBSCRIPTIONS = Gauge "quorate_pubsub_subscriptions":
+        "Subscriptions to channels, patterns and prefixes on this node.";
     PURGED_INDEX = Gauge "quorate_purged_index":
         "Index of the last entry purged from this node's log.";
     QUEUE_BYTES = Gauge "quorate_queue_bytes":
@@ -106,6 +126,8 @@ metrics! {
         "Messages that a queue discarded as duplicates, by dedup id.";
     QUEUE_ENTERED = Counter "quorate_queue_entered_total":
         "Messages that entered a queue while this process ran, by reason.";
+    QUEUE_FINDING = Gauge "quorate_queue_finding":
+        "1 while a queue needs attention, by kind of finding.";
     QUEUE_GROUPS = Gauge "quorate_queue_groups":
         "Groups of a queue that have messages.";
     QUEUE_LEFT = Counter "quorate_queue_left_total":
@@ -113,9 +135,9 @@ metrics! {
     QUEUE_MESSAGES = Gauge "quorate_queue_messages":
         "Messages in a queue by state.";
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
-        "Time since the publish of the message that has been leased longest.";
+        "Time since the message that has been leased longest became due.";
     QUEUE_OLDEST_READY = Gauge "quorate_queue_oldest_ready_age_seconds":
-        "Time since the publish of the next message to be leased.";
+        "Time since the next message to be leased became due.";
     QUEUE_PAUSED = Gauge "quorate_queue_paused":
         "1 while a queue is paused.";
     QUEUE_PUBLISHED = Counter "quorate_queue_published_total":
@@ -127,7 +149,7 @@ metrics! {
     QUEUE_TO_ACK = Histogram "quorate_queue_time_to_ack_seconds":
         "Time from the lease of a message to its ack, while this process ran.";
     QUEUE_TO_LEASE = Histogram "quorate_queue_time_to_lease_seconds":
-        "Time from the publish of a message to its first lease, while this process ran.";
+        "Time from when a message became due to its first lease, while this process ran.";
     QUEUE_WAITING = Gauge "quorate_queue_waiting_leases":
         "Lease calls that wait for a message of a queue.";
     QUEUES = Gauge "quorate_queues":

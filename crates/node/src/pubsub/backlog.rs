@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use parking_lot::Mutex;
 use quorate_core::ids::VhostName;
@@ -37,7 +38,10 @@ impl Subscriptions {
         if backlog.bytes < MAILBOX_BYTES_MAX {
             backlog.bytes += message.weight();
             backlog.messages.push_back(message);
-        } else if !std::mem::replace(&mut backlog.has_overflowed, true) {
+            return;
+        }
+        self.stats.dropped.fetch_add(1, Ordering::Relaxed);
+        if !std::mem::replace(&mut backlog.has_overflowed, true) {
             tracing::warn!(
                 vhost = vhost.as_str(),
                 "subscribers miss pub/sub messages, which arrive faster than this node matches them"

@@ -25,6 +25,7 @@ mod subscriptions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -38,7 +39,7 @@ pub(crate) use self::peers::Peers;
 pub(crate) use self::subscriptions::Subscriptions;
 pub use self::subscriptions::{Amount, Delivery, Kind, MAILBOX_BYTES_MAX, Overflowed};
 
-use self::subscriptions::Mailbox;
+use self::subscriptions::{Mailbox, Stats};
 use crate::access::Action;
 use crate::broker::Broker;
 use crate::config::BODY_BYTES_MAX;
@@ -177,7 +178,7 @@ impl PubSub {
             return Ok(());
         }
         let name = Bytes::copy_from_slice(name);
-        let count: usize = self.subscribed.iter().map(BTreeSet::len).sum();
+        let count = self.subscription_count();
         let (subscriptions, vhost) = (self.broker.subscriptions(), &self.client().vhost);
         if count >= SUBSCRIPTIONS_MAX || !subscriptions.add(vhost, kind, &name, &self.mailbox) {
             return Err(Rejection::LimitExceeded(format!(
@@ -186,12 +187,18 @@ impl PubSub {
             .into());
         }
         self.subscribed[kind as usize].insert(name);
+        self.stats().subscriptions.fetch_add(1, Relaxed);
+        self.stats().subscribers.fetch_add(u64::from(count == 0), Relaxed);
         Ok(())
     }
 
     /// Removes a subscription, if it has that one. Deliveries that wait stay.
     pub fn unsubscribe(&mut self, kind: Kind, name: &[u8]) {
         if self.subscribed[kind as usize].remove(name) {
+            self.stats().subscriptions.fetch_sub(1, Relaxed);
+            self.stats()
+                .subscribers
+                .fetch_sub(u64::from(self.subscription_count() == 0), Relaxed);
             self.broker
                 .subscriptions()
                 .remove(&self.client().vhost, kind, name, &self.mailbox);
@@ -206,7 +213,11 @@ impl PubSub {
 
     /// Takes the oldest pending deliveries.
     pub fn take(&self, amount: Amount) -> Result<Vec<Delivery>, Overflowed> {
-        self.mailbox.take(amount)
+        let deliveries = self.mailbox.take(amount)?;
+        if !deliveries.is_empty() {
+            self.stats().delivered.fetch_add(deliveries.len() as u64, Relaxed);
+        }
+        Ok(deliveries)
     }
 
     /// Waits until [`take`](Self::take) fails or, with `for_deliveries`, has any. Cancel-safe.
@@ -242,10 +253,24 @@ impl PubSub {
     pub fn check_may_read(&self) -> Result<(), BrokerError> {
         self.broker.rights()?.check(Action::Read, &self.exchange)
     }
+
+    fn subscription_count(&self) -> usize {
+        self.subscribed.iter().map(BTreeSet::len).sum()
+    }
+
+    fn stats(&self) -> &Stats {
+        &self.broker.subscriptions().stats
+    }
 }
 
 impl Drop for PubSub {
     fn drop(&mut self) {
+        let (stats, count) = (self.stats(), self.subscription_count());
+        stats.subscriptions.fetch_sub(count as u64, Relaxed);
+        stats.subscribers.fetch_sub(u64::from(count > 0), Relaxed);
+        if self.mailbox.take(Amount::Nothing).is_err() {
+            stats.slow_subscribers.fetch_add(1, Relaxed);
+        }
         for (kind, names) in Kind::ALL.into_iter().zip(&self.subscribed) {
             for name in names {
                 self.broker

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,15 +34,28 @@ pub(crate) struct Peers(Mutex<Members>);
 #[derive(Default)]
 struct Members {
     read_at: Option<Instant>,
+    published: u64,
+    dropped: Arc<AtomicU64>,
     /// Each member's send queue and its free bytes.
     queues: BTreeMap<NodeId, (mpsc::UnboundedSender<Outgoing>, Arc<Semaphore>)>,
 }
 
 impl Peers {
+    /// Messages that this node's clients have published.
+    pub(crate) fn published(&self) -> u64 {
+        self.0.lock().published
+    }
+
+    /// Messages that another node may have missed, counted once for each such node.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.0.lock().dropped.load(Ordering::Relaxed)
+    }
+
     /// Queues a message for every other node. A node with a backlog of [`MAILBOX_BYTES_MAX`] misses it.
     pub(super) fn send(&self, consensus: &Consensus, vhost: &VhostName, message: &Arc<Message>) {
         let weight = u32::try_from(message.weight()).unwrap_or(u32::MAX);
         let mut members = self.0.lock();
+        members.published += 1;
         if members.read_at.is_none_or(|at| at.elapsed() > MEMBERS_FOR) {
             members.read(consensus);
         }
@@ -49,6 +63,8 @@ impl Peers {
             if let Ok(bytes) = free.clone().try_acquire_many_owned(weight) {
                 // The task ends only with its sender.
                 let _ = queue.send((vhost.clone(), message.clone(), bytes));
+            } else {
+                members.dropped.fetch_add(1, Ordering::Relaxed);
             }
         }
     }
@@ -61,7 +77,7 @@ impl Members {
             let node = member.node_id;
             let start = || {
                 let (queue, outgoing) = mpsc::unbounded_channel();
-                tokio::spawn(run(consensus.clone(), node, outgoing));
+                tokio::spawn(run(consensus.clone(), node, outgoing, self.dropped.clone()));
                 (queue, Arc::new(Semaphore::new(MAILBOX_BYTES_MAX)))
             };
             if node != consensus.node_id() {
@@ -73,7 +89,12 @@ impl Members {
     }
 }
 
-async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedReceiver<Outgoing>) {
+async fn run(
+    consensus: Consensus,
+    node: NodeId,
+    mut outgoing: mpsc::UnboundedReceiver<Outgoing>,
+    dropped: Arc<AtomicU64>,
+) {
     while let Some(first) = outgoing.recv().await {
         let (mut messages, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         while let Some((vhost, message, _)) = next {
@@ -85,7 +106,9 @@ async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedRe
             });
             next = (bytes < BATCH_BYTES).then(|| outgoing.try_recv().ok()).flatten();
         }
+        let count = messages.len() as u64;
         let Some(mut client) = consensus.peer_channel(node).map(ForwardClient::new) else {
+            dropped.fetch_add(count, Ordering::Relaxed);
             continue;
         };
         let envelope = Some(consensus.envelope(node));
@@ -95,6 +118,7 @@ async fn run(consensus: Consensus, node: NodeId, mut outgoing: mpsc::UnboundedRe
         )
         .await;
         if !matches!(sent, Ok(Ok(_))) {
+            dropped.fetch_add(count, Ordering::Relaxed);
             tracing::debug!(node = node.0, "a node may have missed pub/sub messages");
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         } else if bytes < BATCH_BYTES {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
@@ -72,6 +73,19 @@ pub(crate) struct Subscriptions {
     /// By vhost and [`Kind`].
     vhosts: Arc<RwLock<BTreeMap<VhostName, [Subscribers; Kind::ALL.len()]>>>,
     pub(super) backlogs: Arc<Backlogs>,
+    pub(crate) stats: Arc<Stats>,
+}
+
+/// Counts for the metrics.
+#[derive(Default)]
+pub(crate) struct Stats {
+    pub(crate) subscribers: AtomicU64,
+    pub(crate) subscriptions: AtomicU64,
+    pub(crate) delivered: AtomicU64,
+    /// Messages that found their vhost's backlog full.
+    pub(crate) dropped: AtomicU64,
+    /// Subscribers that ended with an [overflow](Overflowed).
+    pub(crate) slow_subscribers: AtomicU64,
 }
 
 pub(super) struct Mailbox {

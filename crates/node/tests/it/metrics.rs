@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_node::Broker;
 use quorate_node::broker::LeaseOptions;
 use quorate_node::metrics::{Kind, METRICS, Value};
 use quorate_node::session::{Leases, Subscription};
 use quorate_node::types::{
-    ConsumerId, ExchangeKind, ExchangeName, Millis, SessionId, Settlement, Target, Verdict,
+    ConsumerId, ExchangeKind, ExchangeName, Millis, SessionId, Settlement, Target, Verdict, VhostName,
 };
+use quorate_node::{Broker, pubsub};
 
 use crate::nodes::{Nodes, declare, message, publish, queue, wait_for};
 
@@ -90,6 +90,7 @@ async fn every_metric_is_there_and_says_what_happened() {
         priority: 0,
     };
     session.subscribe(idle).await.unwrap();
+    broker.pause_queue(None, queue("jobs"), true).await.unwrap();
     broker.snapshot().await.unwrap();
 
     let jobs = |state| {
@@ -146,6 +147,35 @@ async fn every_metric_is_there_and_says_what_happened() {
             );
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pubsub_counts_messages_and_subscribers() {
+    let nodes = Nodes::start(1).await;
+    let broker = nodes.leader().await;
+    let count = |name: &str| number(&broker, &format!("quorate_pubsub_{name}"), &[]);
+    let mut client = broker.connect_pubsub(VhostName::new("/").unwrap()).await.unwrap();
+    for pattern in ["n*", "n*", "*s", "other"] {
+        client
+            .subscribe(pubsub::Kind::Pattern, pattern.as_bytes())
+            .unwrap();
+    }
+    client.unsubscribe(pubsub::Kind::Pattern, b"other");
+    assert_eq!(["subscribers", "subscriptions"].map(count), [1.0, 2.0]);
+
+    let news = |bytes| pubsub::Message::copied(&[b"news".to_vec(), vec![0; bytes]], false);
+    client.publish(news(1)).await.unwrap();
+    client.take(pubsub::Amount::All).unwrap();
+    assert_eq!(["published_total", "delivered_total"].map(count), [1.0, 2.0]);
+
+    while client.take(pubsub::Amount::Nothing).is_ok() {
+        client.publish(news(1 << 20)).await.unwrap();
+    }
+    drop(client);
+    assert_eq!(
+        ["subscribers", "subscriptions", "slow_subscribers_dropped_total"].map(count),
+        [0.0, 0.0, 1.0]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
