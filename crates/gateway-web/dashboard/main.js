@@ -9,6 +9,7 @@ import { duration } from "./format.js";
 import { path, url, vhost } from "./route.js";
 import { usersView, vhostsView } from "./views/access.js";
 import { connectionsView } from "./views/connections.js";
+import { eventsView } from "./views/events.js";
 import { overviewView } from "./views/overview.js";
 import { policiesView } from "./views/policies.js";
 import { queueView } from "./views/queue.js";
@@ -34,6 +35,7 @@ const VIEWS = [
   ["routing", "Routing", routingView],
   ["policies", "Policies", policiesView],
   ["connections", "Connections", connectionsView],
+  ["events", "Events", eventsView],
   ["users", "Users", usersView],
   ["vhosts", "Vhosts", vhostsView],
 ];
@@ -202,4 +204,5 @@ addEventListener("keydown", (event) => {
   }
 });
 showHeader();
+update(main, [note("Loading…")]);
 Promise.allSettled([loadNodes(), loadSettings()]).then(load);

@@ -3,10 +3,8 @@
 /**
  * @typedef {Record<"ready" | "delayed" | "leased" | "dead" | "bytes" | "consumers" | "published" | "acked"
  *   | "redelivered", number>} Counts
- * @typedef {{ vhost: string, name: string, paused: boolean, counts: Counts, oldest_published_at_ms: number | null }} Summary
- * @typedef {{ count: number, queues: Summary[] }} Flagged
  * @typedef {{ queues: number, counts: Counts }} Totals
- * @typedef {Totals & { vhosts: Record<string, Totals>, without_consumers: Flagged, with_dead_letters: Flagged }} Overview
+ * @typedef {Totals & { vhosts: Record<string, Totals> }} Overview
  *
  * @typedef {"declared" | "policy" | "operator_policy"} Source
  * @typedef {Record<string, string | number | boolean | Record<string, number> | null>} Settings
@@ -24,8 +22,6 @@
  * @property {Record<string, string>} arguments
  * @property {number | null} oldest_ready_published_at_ms
  * @property {number | null} oldest_leased_published_at_ms
- *
- * @typedef {{ name: string, session: string, consumer: number, credit: number, in_flight: number }} Consumer
  *
  * @typedef {object} Message
  * @property {string} message_id

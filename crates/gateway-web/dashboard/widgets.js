@@ -11,7 +11,7 @@ import { url, withParams } from "./route.js";
 
 /**
  * @template T
- * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text"]} Column
+ * @typedef {[title: Child, cell: (row: T) => Child | Child[], kind?: "number" | "text" | "actions"]} Column
  */
 
 /**
@@ -38,7 +38,9 @@ export function table(rows, key, ifEmpty, columns) {
     h(
       "tr",
       { key: key(row) },
-      columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row))),
+      columns.map(([title, cell, kind]) =>
+        h("td", { class: kind, "data-label": typeof title === "string" && title }, cell(row)),
+      ),
     ),
   );
   return h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
@@ -129,6 +131,8 @@ export function button(text, onclick, tone = undefined) {
 export function input({ name, label, value, options, type, required, hint, autocomplete = "off" }) {
   const common = { name, required, placeholder: hint, autocomplete, autocapitalize: "off", spellcheck: "false" };
   const choices = options?.map((option) => h("option", { value: option, selected: option === value }, option || "any"));
+  // Password managers ignore an input of the type `hidden`.
+  if (type === "hidden") return h("input", { ...common, value, hidden: true });
   if (choices) return h("label", {}, label, h("select", { name }, choices));
   if (type === "lines") return h("label", {}, label, h("textarea", { ...common, rows: 3 }, value));
   return h("label", {}, label, h("input", { ...common, type, value }));

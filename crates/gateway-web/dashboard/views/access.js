@@ -1,11 +1,12 @@
 // Users with their permissions, and vhosts.
 
 import { ask } from "../actions.js";
-import { get, request } from "../api.js";
+import { user as currentUser, get, logIn, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, number } from "../format.js";
 import { vhost } from "../route.js";
 import { alert, badge, button, link, section, table } from "../widgets.js";
+import { tokensSection } from "./tokens.js";
 
 /**
  * @typedef {import("../dom.js").Child} Child
@@ -18,12 +19,14 @@ const ROLES = ["user", "monitor", "admin"];
 
 /** @returns {Promise<Child[]>} */
 export async function usersView() {
-  /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }, { topic_permissions: TopicPermission[] }]} */
-  const [{ users }, { permissions }, { enabled }, { topic_permissions }] = await Promise.all([
+  /** @type {[{ users: User[] }, { permissions: Permission[] }, { enabled: boolean }, { topic_permissions: TopicPermission[] },
+   *   { tokens: import("./tokens.js").Token[] }]} */
+  const [{ users }, { permissions }, { enabled }, { topic_permissions }, { tokens }] = await Promise.all([
     get(["users"]),
     get(["permissions"]),
     get(["auth"]),
     get(["topic-permissions"]),
+    get(["tokens"]),
   ]);
   /** @type {(pattern: string) => Child} */
   const pattern = (text) => (text ? h("code", {}, text) : "nothing");
@@ -45,14 +48,14 @@ export async function usersView() {
         ["Password", ({ has_password }) => (has_password ? "set" : "none")],
         [
           "",
-          ({ name }) => [
+          ({ name, role }) => [
             button("Grant", () => grant(name)),
-            " ",
             button("Restrict topics", () => restrictTopics(name)),
-            " ",
+            button("Change password", () => changePassword(name)),
+            button("Change role", () => changeRole(name, role)),
             button("Delete", () => deleteUser(name), "danger"),
           ],
-          "number",
+          "actions",
         ],
       ]),
     ),
@@ -68,9 +71,13 @@ export async function usersView() {
           ["Configure", ({ configure }) => pattern(configure), "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Revoke", () => revoke(it), "danger"), "number"],
+          ["", (it) => button("Revoke", () => revoke(it), "danger"), "actions"],
         ],
       ),
+    ),
+    tokensSection(
+      tokens,
+      users.map(({ name }) => name),
     ),
     section(
       "Topic permissions",
@@ -84,7 +91,7 @@ export async function usersView() {
           ["Exchange", ({ exchange }) => exchange, "text"],
           ["Write", ({ write }) => pattern(write), "text"],
           ["Read", ({ read }) => pattern(read), "text"],
-          ["", (it) => button("Clear", () => clearTopics(it), "danger"), "number"],
+          ["", (it) => button("Clear", () => clearTopics(it), "danger"), "actions"],
         ],
       ),
     ),
@@ -109,7 +116,7 @@ export async function vhostsView() {
         ["Messages", ({ messages }) => number(messages), "number"],
         ["Consumers", ({ counts }) => number(counts.consumers), "number"],
         ["Size", ({ counts }) => bytes(counts.bytes), "number"],
-        ["", (row) => row.name !== "/" && button("Delete", () => deleteVhost(row), "danger"), "number"],
+        ["", (row) => row.name !== "/" && button("Delete", () => deleteVhost(row), "danger"), "actions"],
       ]),
     ),
   ];
@@ -126,6 +133,46 @@ function addUser() {
     submit: "Create",
     run: ({ name, ...user }) =>
       request("POST", ["users", name.trim()], {}, user).then(() => [`Created the user ${name}.`]),
+  });
+}
+
+/** @param {string} name */
+function changePassword(name) {
+  // Read now: a refresh with the old password may log this tab out before the change is answered.
+  const loggedIn = currentUser();
+  const secret = { type: "password", required: true, autocomplete: "new-password" };
+  ask({
+    title: `Change the password of ${name}`,
+    text: "Open connections and API tokens stay valid.",
+    fields: [
+      { name: "user", label: "User", type: "hidden", value: name, autocomplete: "username" },
+      { name: "password", label: "New password", ...secret },
+      { name: "repeated", label: "Repeat it", ...secret },
+    ],
+    submit: "Save",
+    run: async ({ password, repeated }) => {
+      if (password !== repeated) throw new Error("The two passwords differ");
+      await request("PATCH", ["users", name], {}, { password });
+      if (name === loggedIn) logIn(name, password);
+      return [`Changed the password of ${name}.`];
+    },
+  });
+}
+
+/**
+ * @param {string} name
+ * @param {string} current
+ */
+function changeRole(name, current) {
+  ask({
+    title: `Change the role of ${name}`,
+    text:
+      name === currentUser()
+        ? "This is your own role. Without the role admin you cannot change it back."
+        : "A user has only its permissions. A monitor also sees all queues and connections. An admin may do everything.",
+    fields: [{ name: "role", label: "Role", options: ROLES, value: current }],
+    submit: "Save",
+    run: ({ role }) => request("PATCH", ["users", name], {}, { role }).then(() => [`${name} has the role ${role}.`]),
   });
 }
 

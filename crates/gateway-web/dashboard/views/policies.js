@@ -91,7 +91,7 @@ function policyTable(policies, isOperator) {
     [
       "",
       (it) => [button("Edit", () => edit(isOperator, it)), " ", button("Clear", () => clear(it), "danger")],
-      "number",
+      "actions",
     ],
   ]);
 }

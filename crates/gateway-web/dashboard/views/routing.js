@@ -1,16 +1,20 @@
 // Exchanges and bindings, and the queues that a routing key would reach.
 
-import { get } from "../api.js";
+import { ask } from "../actions.js";
+import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { count, duration, number } from "../format.js";
-import { params, withParams } from "../route.js";
-import { alert, filters, link, note, pairs, section, table } from "../widgets.js";
-import { condition, graph } from "./graph.js";
+import { count, duration, number, parseDuration } from "../format.js";
+import { params, url, withParams } from "../route.js";
+import { alert, button, filters, link, note, pairs, section, table } from "../widgets.js";
+import { bindingsTable, DEFAULT_EXCHANGE } from "./bindings.js";
+import { graph } from "./graph.js";
 import { policyPairs, withSource } from "./policies.js";
+import { publishToExchange } from "./publish.js";
 
 /** @typedef {import("../types.js").Exchange} Exchange */
 
 const ROWS_MAX = 200;
+const KINDS = ["direct", "topic", "fanout", "headers", "x-consistent-hash", "x-modulus-hash"];
 
 /** @returns {Promise<import("../dom.js").Child[]>} */
 export async function routingView() {
@@ -18,7 +22,7 @@ export async function routingView() {
   const { exchanges } = await get(["exchanges"]);
   if (!exchanges.length) {
     return [
-      h("h1", {}, "Routing"),
+      h("div", { class: "row" }, h("h1", {}, "Routing"), button("New exchange", declare)),
       h("section", {}, note("This vhost has no exchanges. Messages are published directly to queues.")),
     ];
   }
@@ -43,7 +47,13 @@ export async function routingView() {
     ? [source]
     : exchanges.filter((exchange) => exchange.bindings.length || !exchange.name.startsWith("amq."));
   return [
-    h("div", { class: "row" }, h("h1", {}, "Routing"), isAsked && link("Show all exchanges", ["routing"])),
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, "Routing"),
+      isAsked && link("Show all exchanges", ["routing"]),
+      button("New exchange", declare),
+    ),
     h(
       "section",
       {},
@@ -52,33 +62,69 @@ export async function routingView() {
       graph(exchanges, roots, route),
     ),
     chosen && settingsSection(chosen),
-    h(
-      "div",
-      { class: "columns" },
-      section(
-        heading("Exchanges", exchanges.length),
-        table(exchanges.slice(0, ROWS_MAX), ({ name }) => name, "", [
-          ["Name", ({ name }) => h("a", { href: withParams({ exchange: name }) }, name), "text"],
-          ["Kind", ({ kind }) => kind],
-          ["Policy", ({ policy }) => policy && link(policy, ["policies"]), "text"],
-          ["Received", ({ received }) => number(received), "number"],
-          ["Unroutable", ({ unroutable }) => number(unroutable), "number"],
-        ]),
-      ),
-      section(
-        heading("Bindings", bindings.length),
-        table(bindings.slice(0, ROWS_MAX), (binding) => JSON.stringify(binding), "There are no bindings.", [
-          ["From", (binding) => binding.source, "text"],
-          ["Key or headers", (binding) => h("code", {}, condition(binding)), "text"],
-          [
-            "To",
-            ({ destination, name }) => (destination === "queue" ? link(name, ["queues", name]) : `exchange ${name}`),
-            "text",
-          ],
-        ]),
-      ),
+    section(
+      heading("Exchanges", exchanges.length),
+      table(exchanges.slice(0, ROWS_MAX), ({ name }) => name, "", [
+        ["Name", ({ name }) => h("a", { href: withParams({ exchange: name }) }, name), "text"],
+        ["Kind", ({ kind }) => kind],
+        ["Policy", ({ policy }) => policy && link(policy, ["policies"]), "text"],
+        // Most publishes to the default exchange go straight to their queue, and are not counted.
+        ["Received", ({ name, received }) => (name === DEFAULT_EXCHANGE ? "–" : number(received)), "number"],
+        ["Unroutable", ({ unroutable }) => number(unroutable), "number"],
+        ["", actions, "actions"],
+      ]),
     ),
+    bindingsTable(bindings, exchanges, { source: source.name }),
   ];
+}
+
+/**
+ * @param {Exchange} exchange
+ * @returns {import("../dom.js").Child[]}
+ */
+function actions(exchange) {
+  return [
+    button("Publish", () => publishToExchange(exchange.name, params().get("key"), params().get("header"))),
+    !exchange.name.startsWith("amq.") && button("Delete", () => remove(exchange), "danger"),
+  ];
+}
+
+function declare() {
+  ask({
+    title: "New exchange",
+    fields: [
+      { name: "name", label: "Name", required: true },
+      { name: "kind", label: "Kind", options: KINDS },
+      { name: "alternate", label: "Alternate exchange, for unroutable messages" },
+      { name: "dedup_window", label: "Dedup window", hint: "10m" },
+    ],
+    submit: "Create",
+    run: async ({ name, kind, alternate, dedup_window }) => {
+      const settings = {
+        kind,
+        alternate_exchange: alternate.trim() || null,
+        dedup_window_ms: dedup_window.trim() ? parseDuration(dedup_window) : null,
+      };
+      /** @type {{ created: boolean }} */
+      const { created } = await request("PUT", ["exchanges", name.trim()], {}, settings);
+      return [created ? `Created the exchange ${name}.` : `The exchange ${name} already exists.`];
+    },
+  });
+}
+
+/** @param {Exchange} exchange */
+function remove({ name, bindings }) {
+  ask({
+    title: `Delete the exchange ${name}?`,
+    text: `This removes its ${count(bindings.length, "binding")}, and those that lead to it. Queues keep their messages.`,
+    submit: "Delete",
+    isDestructive: true,
+    run: async () => {
+      await request("DELETE", ["exchanges", name]);
+      if (params().get("exchange") === name) location.replace(url(["routing"]));
+      return [`Deleted the exchange ${name}.`];
+    },
+  });
 }
 
 /**
@@ -87,8 +133,10 @@ export async function routingView() {
  */
 function settingsSection(exchange) {
   const { alternate_exchange, dedup_window_ms, dedup_max_ids } = exchange.settings;
-  return section(
-    `Settings of ${exchange.name}`,
+  return h(
+    "section",
+    {},
+    h("div", { class: "row" }, h("h2", {}, `Exchange ${exchange.name}`), actions(exchange)),
     pairs([
       ...policyPairs(exchange),
       ["Alternate exchange", withSource(exchange, "alternate_exchange", alternate_exchange || "none")],

@@ -68,7 +68,7 @@ export function settingsSection(queue) {
       "div",
       { class: "row" },
       h("h2", {}, "Settings"),
-      button("Edit settings", () => edit(queue)),
+      button("Edit settings", () => editSettings(queue)),
     ),
     h("div", { class: "columns" }, pairs(entries.slice(0, half)), pairs(entries.slice(half))),
   );
@@ -78,7 +78,7 @@ export function settingsSection(queue) {
  * The form has the declared values, so that saving it cannot copy those of a policy into the queue.
  * @param {Queue} queue
  */
-function edit(queue) {
+export function editSettings(queue) {
   const settings = queue.declared_settings;
   /** @type {(name: string, show: Kind["show"]) => string} */
   const inForce = (name, show) => {

@@ -35,11 +35,11 @@ def _suite(
 
 
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 9, {"chromedriver": "chromium-driver"})
+DASHBOARD = _suite("dashboard", 9, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
-OPENAPI = _suite("openapi", 1)
-PAGES = _suite("pages", 4, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
+OPENAPI = _suite("openapi", 2)
+PAGES = _suite("pages", 5, {"curl": "curl", "nc.openbsd": "netcat-openbsd", "redis-cli": "redis-tools"})
 MOVING_IN = _suite("moving-in", 4, download=rabbitmq.install)
 POLICIES = _suite("policies", 162, download=rabbitmq.install)
 TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))

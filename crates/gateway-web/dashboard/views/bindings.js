@@ -1,0 +1,122 @@
+// The table of bindings, and the dialogs that add and remove one.
+
+import { ask } from "../actions.js";
+import { get, request } from "../api.js";
+import { h } from "../dom.js";
+import { number, parsePairs } from "../format.js";
+import { button, link, note, table } from "../widgets.js";
+import { condition } from "./graph.js";
+
+/**
+ * @typedef {import("../types.js").Binding} Binding
+ * @typedef {import("../types.js").Exchange} Exchange
+ */
+
+/** It routes by queue name, and cannot be bound. */
+export const DEFAULT_EXCHANGE = "amq.default";
+const ROWS_MAX = 200;
+
+/**
+ * @param {string} queue
+ * @returns {Promise<HTMLElement>} The bindings that lead to the queue.
+ */
+export async function bindingsSection(queue) {
+  /** @type {{ exchanges: Exchange[] }} */
+  const { exchanges } = await get(["exchanges"]);
+  const all = exchanges.flatMap(({ bindings }) => bindings);
+  return bindingsTable(
+    all.filter((it) => it.destination === "queue" && it.name === queue),
+    exchanges,
+    { queue },
+  );
+}
+
+/**
+ * @param {Binding[]} bindings
+ * @param {Exchange[]} exchanges The possible sources of a new one.
+ * @param {{ source?: string, queue?: string }} preset
+ * @returns {HTMLElement}
+ */
+export function bindingsTable(bindings, exchanges, preset) {
+  const sources = exchanges.map(({ name }) => name).filter((name) => name !== DEFAULT_EXCHANGE);
+  /** @type {(name: string) => HTMLElement} */
+  const exchangeLink = (name) => link(name, ["routing"], { exchange: name });
+  return h(
+    "section",
+    { id: "bindings" },
+    h(
+      "div",
+      { class: "row" },
+      h("h2", {}, "Bindings"),
+      sources.length > 0 && button("New binding", () => bind(sources, preset)),
+    ),
+    table(bindings.slice(0, ROWS_MAX), (binding) => JSON.stringify(binding), "There are no bindings.", [
+      ["From", ({ source }) => exchangeLink(source), "text"],
+      ["Key or headers", (binding) => h("code", {}, condition(binding)), "text"],
+      [
+        "To",
+        ({ destination, name }) =>
+          destination === "queue" ? link(name, ["queues", name]) : ["exchange ", exchangeLink(name)],
+        "text",
+      ],
+      ["", (binding) => button("Unbind", () => unbind(binding), "danger"), "actions"],
+    ]),
+    bindings.length > ROWS_MAX && note(`Only ${ROWS_MAX} of ${number(bindings.length)} bindings are shown.`),
+  );
+}
+
+/**
+ * @param {string[]} sources
+ * @param {{ source?: string, queue?: string }} preset
+ */
+function bind(sources, preset) {
+  ask({
+    title: "New binding",
+    text: "A direct or topic exchange compares the routing key, and a headers exchange the headers.",
+    fields: [
+      { name: "source", label: "From exchange", options: sources, value: preset.source },
+      { name: "routing_key", label: "Routing key", hint: "order.*.eu" },
+      { name: "destination", label: "To", options: ["queue", "exchange"] },
+      { name: "name", label: "Name", value: preset.queue, required: true },
+      { name: "headers", label: "Headers, one on each line: name=value, or a name for any value", type: "lines" },
+      { name: "match", label: "Headers that must match", options: ["all", "any"] },
+    ],
+    submit: "Bind",
+    run: async ({ source, routing_key, destination, name, headers, match }) => {
+      const target = name === preset.queue ? name : name.trim();
+      const binding = { [destination]: target, routing_key, headers: headerMatch(headers, match === "any") };
+      /** @type {{ created: boolean }} */
+      const { created } = await request("POST", ["exchanges", source, "bind"], {}, binding);
+      return [created ? `Bound ${target} to ${source}.` : "This binding already exists."];
+    },
+  });
+}
+
+/**
+ * @param {string} text
+ * @param {boolean} any
+ * @returns {import("../types.js").HeaderMatch | null}
+ */
+function headerMatch(text, any) {
+  const lines = text
+    .split("\n")
+    .map((line) => line.trim())
+    .filter(Boolean);
+  const headers = parsePairs(lines.filter((line) => line.includes("=")).join("\n"));
+  return lines.length ? { any, headers, present: lines.filter((line) => !line.includes("=")) } : null;
+}
+
+/** @param {Binding} binding */
+function unbind(binding) {
+  const { source, destination, name, routing_key, headers } = binding;
+  ask({
+    title: `Unbind ${name} from ${source}?`,
+    text: `This removes the binding ${condition(binding) || "without a key"}. Messages that it has routed stay.`,
+    submit: "Unbind",
+    isDestructive: true,
+    run: async () => {
+      await request("POST", ["exchanges", source, "unbind"], {}, { [destination]: name, routing_key, headers });
+      return ["The binding is removed."];
+    },
+  });
+}

@@ -1,0 +1,87 @@
+// The dialog that publishes a message to a queue or an exchange.
+
+import { ask } from "../actions.js";
+import { request } from "../api.js";
+import { parseCount, parseDuration, parsePairs } from "../format.js";
+import { link } from "../widgets.js";
+
+/** @typedef {{ message_id: string, unroutable: number[], duplicates: { state: string }[] }} Published */
+
+/** The AMQP properties that have a field. */
+const PROPERTIES = [
+  { name: "content_type", label: "Content type", hint: "application/json" },
+  { name: "message_id", label: "AMQP message id" },
+  { name: "correlation_id", label: "Correlation id" },
+  { name: "reply_to", label: "Reply to" },
+  { name: "type", label: "Type" },
+];
+
+/** @param {string} queue */
+export function publishToQueue(queue) {
+  publish(`Publish to ${queue}`, { queue }, [], null);
+}
+
+/**
+ * @param {string} exchange
+ * @param {string | null} key The initial routing key.
+ * @param {string | null} headers The initial headers.
+ */
+export function publishToExchange(exchange, key, headers) {
+  const routing = [{ name: "routing_key", label: "Routing key", value: key }];
+  publish(`Publish to the exchange ${exchange}`, { exchange }, routing, headers);
+}
+
+/**
+ * @param {string} title
+ * @param {{ queue: string } | { exchange: string }} target
+ * @param {import("../widgets.js").Field[]} routing
+ * @param {string | null} headers
+ */
+function publish(title, target, routing, headers) {
+  ask({
+    title,
+    fields: [
+      ...routing,
+      { name: "body", label: "Body", type: "lines" },
+      { name: "headers", label: "Headers, one name=value on each line", type: "lines", value: headers },
+      { name: "delay", label: "Delay", hint: "30s" },
+      { name: "ttl", label: "Time to live", hint: "1h" },
+      { name: "priority", label: "Priority", hint: "0 to 9" },
+      { name: "group", label: "Group" },
+      { name: "dedup_id", label: "Dedup id" },
+      ...PROPERTIES,
+    ],
+    submit: "Publish",
+    run: async (values) => report(await request("POST", ["publish"], {}, { ...target, ...message(values) })),
+  });
+}
+
+/**
+ * @param {Record<string, string>} values
+ * @returns {object}
+ */
+function message({ routing_key, body, headers, delay, ttl, priority, group, dedup_id, ...properties }) {
+  const given = Object.entries(properties).filter(([, value]) => value);
+  return {
+    routing_key,
+    body,
+    headers: parsePairs(headers),
+    delay_ms: parseDuration(delay),
+    ttl_ms: ttl.trim() ? parseDuration(ttl) : undefined,
+    priority: parseCount(priority),
+    group,
+    dedup_id,
+    properties: given.length ? Object.fromEntries(given) : undefined,
+  };
+}
+
+/**
+ * @param {Published} published
+ * @returns {import("../dom.js").Child[]} Throws for a dropped message, so that the dialog keeps it for another attempt.
+ */
+function report({ message_id: id, unroutable, duplicates: [duplicate] }) {
+  const trace = link(id, ["trace"], { id });
+  if (duplicate) return ["Not published: it is a duplicate of ", trace, `, which is ${duplicate.state}.`];
+  if (unroutable.length) throw new Error("The message was dropped as unroutable: no binding leads it to a queue");
+  return ["Published ", trace, "."];
+}

@@ -1,0 +1,70 @@
+// API tokens.
+
+import { ask } from "../actions.js";
+import { now, request } from "../api.js";
+import { h } from "../dom.js";
+import { parseDuration, time } from "../format.js";
+import { badge, button, table } from "../widgets.js";
+
+/** @typedef {{ user: string, name: string, expires_at_ms: number | null }} Token */
+
+/**
+ * @param {Token[]} tokens
+ * @param {string[]} users
+ * @returns {HTMLElement}
+ */
+export function tokensSection(tokens, users) {
+  return h(
+    "section",
+    { id: "tokens" },
+    h("div", { class: "row" }, h("h2", {}, "API tokens"), users.length > 0 && button("New token", () => create(users))),
+    table(tokens, ({ user, name }) => JSON.stringify([user, name]), "There are no tokens.", [
+      ["User", ({ user }) => user, "text"],
+      ["Name", ({ name }) => name, "text"],
+      ["Expires", expiry, "text"],
+      ["", (token) => button("Revoke", () => revoke(token), "danger"), "actions"],
+    ]),
+  );
+}
+
+/**
+ * @param {Token} token
+ * @returns {import("../dom.js").Child}
+ */
+function expiry({ expires_at_ms: at }) {
+  // The API accepts lifetimes that end beyond the range of `Date`.
+  if (!at || Number.isNaN(new Date(at).getTime())) return "never";
+  return at <= now() ? badge("expired", "warning") : time(at).split(".")[0];
+}
+
+/** @param {string[]} users */
+function create(users) {
+  ask({
+    title: "New API token",
+    text: "A token has the role and the permissions of its user.",
+    fields: [
+      { name: "user", label: "User", options: users },
+      { name: "name", label: "Name", required: true },
+      { name: "ttl", label: "Expires after (empty: never)", hint: "90d" },
+    ],
+    submit: "Create",
+    run: async ({ user, name, ttl }) => {
+      const ttl_ms = ttl.trim() ? parseDuration(ttl) : null;
+      if (ttl_ms === 0) throw new Error("Give a duration above zero, or none for a token that never expires");
+      /** @type {{ token: string }} */
+      const { token } = await request("POST", ["users", user, "tokens", name.trim()], {}, { ttl_ms });
+      return ["Copy the token now. It is not shown again.", h("code", { class: "secret" }, token)];
+    },
+  });
+}
+
+/** @param {Token} token */
+function revoke({ user, name }) {
+  ask({
+    title: `Revoke the token ${name} of ${user}?`,
+    text: "The connections that use it are closed.",
+    submit: "Revoke",
+    isDestructive: true,
+    run: () => request("DELETE", ["users", user, "tokens", name]).then(() => [`Revoked the token ${name}.`]),
+  });
+}

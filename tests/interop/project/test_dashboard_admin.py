@@ -1,0 +1,93 @@
+"""Exchanges, bindings, users and tokens in the dashboard."""
+
+import pika
+import requests
+from selenium.webdriver import Keys
+
+from harness.cluster import Cluster
+from harness.dashboard import Dashboard, counts
+from harness.process import wait_for
+
+
+def test_an_exchange_is_created_bound_published_to_and_deleted(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("queue", "declare", "jobs")
+    page.open("/routing")
+    page.click("New exchange")
+    page.select("kind", "topic")
+    page.type("name", "orders/eu", Keys.ENTER)
+    page.click("New binding")
+    page.type("routing_key", "order.#")
+    page.type("name", "jobs", Keys.ENTER)
+    page.wait_for("order.#", "#bindings")
+
+    for result in ("Published", "it is a duplicate"):
+        page.click("Publish")
+        page.type("body", "hello")
+        page.type("correlation_id", "request-7")
+        page.type("routing_key", "refund", Keys.ENTER)
+        page.wait_for("dropped as unroutable", "dialog")
+        page.type("dedup_id", "order-7")
+        page.type("routing_key", "order.placed", Keys.ENTER)
+        page.wait_for(result, "#notice")
+    assert counts(cluster, "jobs")["ready"] == 1
+    with pika.BlockingConnection(pika.URLParameters(cluster.nodes[0].url)) as connection:
+        _, properties, body = connection.channel().basic_get("jobs")
+    assert properties and (properties.correlation_id, body) == ("request-7", b"hello")
+
+    page.click("orders/eu")
+    page.wait_for("Exchange orders/eu")
+    page.click("Delete")
+    page.confirm("its 1 binding,", "Delete", "Deleted the exchange")
+    assert "orders/eu" not in cluster.cli("exchange", "list")
+
+
+def test_a_queue_shows_its_bindings_and_removes_only_one(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("vhost", "add", "shop")
+    cluster.cli("exchange", "declare", "orders", "--kind=headers", "--vhost=shop")
+    for queue in ("jobs", "other"):
+        cluster.cli("queue", "declare", queue, "--vhost=shop")
+        cluster.cli("bind", "orders", queue, f"--header=for={queue}", "--vhost=shop")
+    page.open("/queues/jobs?vhost=shop")
+    page.click("New binding")
+    page.type("headers", "region=eu\nurgent")
+    page.select("match", "any")
+    page.click("Bind")
+    page.click("Dismiss")
+    page.click("Unbind", "//tr[contains(., 'urgent')]")
+    page.confirm("region=eu or urgent", "Unbind", "The binding is removed.")
+    wait_for("the row to go", lambda: "urgent" not in page.text("#bindings"))
+    assert "for=jobs" in page.text("#bindings")
+    assert "other" not in page.text("#bindings")
+
+
+def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboard) -> None:
+    def status(user: str, secret: str) -> int:
+        return requests.get(f"{cluster.nodes[0].web_url}/api/v1/users", auth=(user, secret), timeout=30).status_code
+
+    cluster.cli("user", "add", "root", "--role=admin", "--password=old")
+    cluster.cli("user", "add", "robot", "--no-password")
+    cluster.cli("auth", "enable")
+    page.open("/users")
+    page.type("name", "root")
+    page.type("password", "old", Keys.ENTER)
+    page.click("Change password", "//tr[td='root']")
+    page.type("password", "new")
+    page.type("repeated", "mew", Keys.ENTER)
+    page.wait_for("differ", "dialog")
+    page.type("repeated", "new", Keys.ENTER)
+    page.wait_for("Changed the password", "#notice")
+    assert (status("root", "old"), status("root", "new")) == (401, 200)
+
+    page.click("New token")
+    page.select("user", "robot")
+    page.type("name", "deploy")
+    page.type("ttl", "90d", Keys.ENTER)
+    token = wait_for("the secret", lambda: page.text(".secret"))
+    assert status("robot", token) == 403
+    page.click("Change role", "//tr[td='robot']")
+    page.select("role", "admin")
+    page.confirm("role of robot", "Save", "robot has the role admin.")
+    assert status("robot", token) == 200
+    page.click("Revoke", "//tr[td='deploy']")
+    page.confirm("deploy of robot?", "Revoke", "Revoked the token")
+    assert status("robot", token) == 401
