@@ -367,7 +367,7 @@ bindings
 
     #[test]
     fn an_exchange_in_json() {
-        let value = json::exchange(&orders());
+        let value = json!(json::exchange(&orders()));
         assert_eq!(value["kind"], "topic");
         assert_eq!(value["settings"]["dedup_window_ms"], 300_000);
         assert_eq!(

@@ -2,7 +2,8 @@
 
 use std::io::{self, IsTerminal as _, Write as _};
 
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::body::{escaped, escaped_line};
 use crate::exit::Failure;
@@ -45,9 +46,9 @@ impl Output {
     }
 
     /// Prints one result as JSON or as text. The text includes its own newlines.
-    pub(crate) fn show(
+    pub(crate) fn show<J: Serialize>(
         self,
-        json: impl FnOnce() -> Value,
+        json: impl FnOnce() -> J,
         text: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         if self.json {
@@ -58,15 +59,15 @@ impl Output {
     }
 
     /// One JSON object on a line of its own.
-    pub(crate) fn line(self, value: &Value) -> Result<(), Failure> {
-        self.bytes((json::text(value) + "\n").as_bytes())
+    pub(crate) fn line(self, value: &impl Serialize) -> Result<(), Failure> {
+        self.bytes((json::text(&json!(value)) + "\n").as_bytes())
     }
 
     /// A JSON object on each line, or a table.
-    pub(crate) fn list<T, const N: usize>(
+    pub(crate) fn list<T, J: Serialize, const N: usize>(
         self,
         items: &[T],
-        json: impl Fn(&T) -> Value,
+        json: impl Fn(&T) -> J,
         columns: [(&str, Align); N],
         row: impl Fn(&T) -> [String; N],
     ) -> Result<(), Failure> {

@@ -196,7 +196,11 @@ async fn list_topics(context: &Context) -> Result<(), Failure> {
             .to_owned()
     };
     context.output.list(
-        &users.iter().flat_map(json::topic_permissions).collect::<Vec<_>>(),
+        &users
+            .iter()
+            .flat_map(json::topic_permissions)
+            .map(|it| json!(it))
+            .collect::<Vec<_>>(),
         Value::clone,
         ["USER", "VHOST", "EXCHANGE", "WRITE", "READ"].map(|name| (name, Align::Left)),
         |row| ["user", "vhost", "exchange", "write", "read"].map(|field| cell(&row[field])),

@@ -2,7 +2,6 @@
 
 use clap::{ArgGroup, Args};
 use quorate_client::{Message, Refusal, TransactionPart};
-use serde_json::json;
 
 use crate::exit::Failure;
 use crate::json;
@@ -44,21 +43,21 @@ pub(crate) async fn run(args: TransactArgs, context: &Context) -> Result<(), Fai
             return Err(error.into());
         }
     };
-    let ids: Vec<_> = done
-        .published
-        .iter()
-        .flat_map(|published| &published.message_ids)
-        .collect();
-    let acked = done.settled.len();
+    let done = json::messages::Transacted {
+        acked: done.settled.len(),
+        position: (&done.commit).into(),
+        published: done.published.iter().map(json::published).collect(),
+    };
+    let (acked, ids) = (done.acked, &done.published.message_ids);
     context.output.show(
-        || json::with_commit(json!({ "acked": acked, "message_ids": ids }), &done.commit),
+        || &done,
         || {
             let mut text = format!(
                 "{} acked and {} published in one transaction\n",
                 messages(acked as u64),
                 messages(ids.len() as u64)
             );
-            for id in &ids {
+            for id in ids {
                 text.push_str(&format!("{id}\n"));
             }
             text

@@ -29,12 +29,17 @@ pub use connections::{Client, RequestMemory, authorization, serve_router, upgrad
 #[inline(never)]
 #[must_use]
 pub fn serve(listener: Listener, broker: Broker, shutdown: Task) -> Task {
-    let service = router(Arc::new(broker.clone())).merge(
+    let service = health(broker.clone()).merge(
         Router::new()
             .route("/metrics", get(metrics))
             .with_state(broker.clone()),
     );
     serve_router(listener, broker, service, shutdown)
+}
+
+/// `/healthz` and `/readyz`.
+pub fn health(broker: Broker) -> Router {
+    router(Arc::new(broker))
 }
 
 /// What the pages need to know about a node.

@@ -38,13 +38,21 @@ struct Connection {
     /// By the id that was shown and the number of the delivery: messages of different queues may have the same id.
     held: BTreeMap<(String, u64), Token>,
     deliveries: u64,
+    /// The client has asked for `OK id DUPLICATE`. Others compare the whole line with `OK id`.
+    is_verbose: bool,
 }
 
 enum Answer {
     /// What follows `OK`, or the error.
-    Known(Result<String, BrokerError>),
+    Known(Result<Done, BrokerError>),
     /// With the id to show. None is that of the message that is published.
     Pending(Pending, Option<String>),
+}
+
+#[derive(Default)]
+struct Done {
+    id: String,
+    is_duplicate: bool,
 }
 
 enum End {
@@ -66,6 +74,7 @@ pub(crate) async fn serve(socket: Socket) {
         subscriptions: 0,
         held: BTreeMap::new(),
         deliveries: 0,
+        is_verbose: false,
     });
     if connection.broker.certificate_name().is_some() || connection.broker.require_role(Role::User).is_ok() {
         // A failure is repeated, and told, at the first request.
@@ -147,9 +156,13 @@ impl Connection {
                 return Err(invalid("AUTH comes before SUBSCRIBE"));
             }
             Request::Auth { user, password } => self.login(Some((&user, &password))).await?,
+            Request::Verbose => {
+                self.wait_for_answers().await;
+                self.is_verbose = true;
+            }
             Request::Ping | Request::Quit => {}
         }
-        Ok(Answer::Known(Ok(String::new())))
+        Ok(Answer::Known(Ok(Done::default())))
     }
 
     async fn login(&mut self, password: Option<(&[u8], &[u8])>) -> Result<(), BrokerError> {
@@ -297,8 +310,15 @@ impl Connection {
         while let Some(result) = self.answers.front_mut().and_then(Answer::take) {
             self.answers.pop_front();
             match result {
-                Ok(id) if id.is_empty() => self.socket.output.extend_from_slice(b"OK\n"),
-                Ok(id) => drop(writeln!(self.socket.output, "OK {}", encode(&id))),
+                Ok(done) if done.id.is_empty() => self.socket.output.extend_from_slice(b"OK\n"),
+                Ok(done) => {
+                    let mark = if done.is_duplicate && self.is_verbose {
+                        " DUPLICATE"
+                    } else {
+                        ""
+                    };
+                    let _ = writeln!(self.socket.output, "OK {}{mark}", encode(&done.id));
+                }
                 Err(error) => self.write_error(error.reason(), &error.to_string()),
             }
         }
@@ -358,27 +378,29 @@ impl Answer {
         }
     }
 
-    fn take(&mut self) -> Option<Result<String, BrokerError>> {
+    fn take(&mut self) -> Option<Result<Done, BrokerError>> {
         match self {
-            Self::Known(result) => Some(std::mem::replace(result, Ok(String::new()))),
+            Self::Known(result) => Some(std::mem::replace(result, Ok(Done::default()))),
             Self::Pending(pending, id) => Some(shown(pending.try_take()?, id.take())),
         }
     }
 }
 
-fn shown(reply: Result<Reply, BrokerError>, id: Option<String>) -> Result<String, BrokerError> {
-    match (reply?, id) {
-        (Reply::Published(published), None) => Ok(Published::from(published)
+fn shown(reply: Result<Reply, BrokerError>, id: Option<String>) -> Result<Done, BrokerError> {
+    let is_duplicate = matches!(&reply, Ok(Reply::Published(published)) if !published.duplicates.is_empty());
+    let id = match (reply?, id) {
+        (Reply::Published(published), None) => Published::from(published)
             .ids
             .iter()
             .map(ToString::to_string)
-            .collect()),
+            .collect(),
         (Reply::Settled(results), id) => {
             results.into_iter().next().transpose()?;
-            Ok(id.unwrap_or_default())
+            id.unwrap_or_default()
         }
-        (_, id) => Ok(id.unwrap_or_default()),
-    }
+        (_, id) => id.unwrap_or_default(),
+    };
+    Ok(Done { id, is_duplicate })
 }
 
 impl From<BrokerError> for End {

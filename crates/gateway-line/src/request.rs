@@ -16,7 +16,7 @@ use quorate_node::types::CREDIT_MAX;
 const LINE_BYTES_MAX: usize = 4096;
 
 const USAGE: &str = "the commands are PUBLISH queue id length, SUBSCRIBE queue worker [prefetch], ACK id, NACK id, \
-    AUTH user password, PING and QUIT";
+    AUTH user password, VERBOSE, PING and QUIT";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Request {
@@ -37,6 +37,7 @@ pub(crate) enum Request {
         user: Bytes,
         password: Bytes,
     },
+    Verbose,
     Ping,
     Quit,
 }
@@ -124,6 +125,7 @@ impl Parser {
                 // The rest of the line: a password may have spaces.
                 password: line.slice(password.as_ptr().addr() - line.as_ptr().addr()..),
             },
+            (b"VERBOSE", []) => Request::Verbose,
             (b"PING", _) => Request::Ping,
             (b"QUIT", _) => Request::Quit,
             _ => return Err(mistake(USAGE)),
@@ -174,6 +176,8 @@ fn starts_with_command(input: &[u8]) -> bool {
         "ACK ",
         "NACK ",
         "AUTH ",
+        "VERBOSE\n",
+        "VERBOSE\r\n",
         "PING\n",
         "PING\r\n",
         "QUIT\n",

@@ -6,6 +6,25 @@ const READ_TIMEOUT_MS = 8_000;
 const WRITE_TIMEOUT_MS = 120_000;
 /** The `Date` header has whole seconds, so a smaller difference between the clocks is not corrected. */
 const CLOCK_SKEW_MIN_MS = 3_000;
+/** Calls below these paths concern all vhosts, unless the caller names one. */
+const CLUSTER_WIDE = new Set([
+  "auth",
+  "cluster",
+  "connections",
+  "definitions",
+  "events",
+  "findings",
+  "history",
+  "overview",
+  "permissions",
+  "quotas",
+  "tokens",
+  "topic-permissions",
+  "users",
+  "vhosts",
+]);
+/** These reads search a journal or a whole queue, and get the timeout of a write. */
+const SLOW_READS = /^api\/v1\/(trace|queues\/[^/]+\/dead-letters)$/;
 
 /** Base URLs. The first is in use. */
 const nodes = [new URL(".", location.href).href];
@@ -84,19 +103,24 @@ export async function request(method, segments, values = {}, body = undefined) {
   }
   const [node, isRead] = [nodes[0], method === "GET"];
   const authorization = sessionStorage.getItem("authorization");
-  const target = `api/v1/${segments.map(encodeURIComponent).join("/")}${query({ vhost: vhost(), ...values })}`;
+  const path = `api/v1/${segments.map(encodeURIComponent).join("/")}`;
+  const target = path + query(CLUSTER_WIDE.has(segments[0]) ? values : { vhost: vhost(), ...values });
   let response;
   let answer;
   try {
     response = await fetch(node + target, {
       method,
       // With `X-Requested-With`, a 401 does not open the browser's own password dialog.
-      headers: { "X-Requested-With": "dashboard", ...(authorization && { authorization }) },
+      // With `X-Quorate-Path`, the node refuses a path that a proxy has changed.
+      headers: { "X-Requested-With": "dashboard", "X-Quorate-Path": `/${path}`, ...(authorization && { authorization }) },
       body: body && JSON.stringify(body),
-      signal: AbortSignal.timeout(isRead ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
+      signal: AbortSignal.timeout(isRead && !SLOW_READS.test(path) ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
     answer = await response.json();
   } catch {
+    if (response && response.status >= 400 && response.status < 500) {
+      throw new ApiError(`A proxy refused the request: ${response.status} ${response.statusText}`, response.status);
+    }
     failOver(node);
     const cause = isRead ? "The node is down, or it has no leader." : "The outcome is unknown: check before you retry.";
     throw new ApiError(`${new URL(node).host} did not answer. ${cause}`, 0);

@@ -3,6 +3,9 @@
 //! A browser names the page in `Origin`, except on a plain `GET`, whose answer the page cannot read. A page can also point
 //! its own domain name at this node (DNS rebinding) and so be of the same origin. It gets no credentials that way, so
 //! `Host` is checked for as long as callers need none.
+//!
+//! A reverse proxy may change `Host`, so that the node cannot compare it with `Origin`. The request must then show that
+//! the browser took it for same-origin, and the name in `Origin` is checked like a `Host`.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -12,6 +15,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use percent_encoding::percent_decode_str;
 use quorate_node::Reason;
 use quorate_node::types::Role;
 
@@ -80,6 +84,19 @@ impl Sites {
         })
     }
 
+    /// Whether a page has called its own origin, which is a proxy in front of this node.
+    fn is_proxied_page(&self, headers: &HeaderMap, needs_login: bool) -> bool {
+        let Some((_, host)) = text(headers, "origin").split_once("://") else {
+            return false;
+        };
+        match text(headers, "sec-fetch-site") {
+            "same-origin" => needs_login || self.has_host(host),
+            // Browsers omit it over plain HTTP. A page of another origin needs a preflight to set a header, and that is refused.
+            "" => text(headers, "x-requested-with") == "dashboard" && self.has_host(host),
+            _ => false,
+        }
+    }
+
     /// For a `GET` that takes messages: a browser has to show which page asks.
     pub(crate) fn check_known_page(&self, headers: &HeaderMap) -> Result<()> {
         let is_known = !text(headers, "user-agent").starts_with("Mozilla/")
@@ -87,7 +104,7 @@ impl Sites {
             || ["origin", "referer"]
                 .iter()
                 .any(|name| self.has_page(text(headers, name), text(headers, "host")));
-        is_known.then_some(()).ok_or_else(foreign_page)
+        is_known.then_some(()).ok_or_else(|| foreign_page(headers))
     }
 }
 
@@ -102,11 +119,9 @@ pub(crate) async fn guard(State(web): State<Arc<Web>>, mut request: Request, nex
         request.headers_mut().insert(header::HOST, host);
     }
     let headers = request.headers();
-    let (host, origin) = (text(headers, "host"), headers.get(header::ORIGIN).cloned());
-    if headers.contains_key(header::HOST)
-        && !web.sites.has_host(host)
-        && web.broker.require_role(Role::User).is_ok()
-    {
+    let (host, mut origin) = (text(headers, "host"), headers.get(header::ORIGIN).cloned());
+    let needs_login = || web.broker.require_role(Role::User).is_err();
+    if headers.contains_key(header::HOST) && !web.sites.has_host(host) && !needs_login() {
         return Err(Problem::new(
             Reason::AccessRefused,
             format!(
@@ -115,8 +130,17 @@ pub(crate) async fn guard(State(web): State<Arc<Web>>, mut request: Request, nex
         ));
     }
     if origin.is_some() && !web.sites.has_page(text(headers, "origin"), host) {
-        return Err(foreign_page());
+        // A browser sends `Origin` for a module. The scripts are public, and show the error if a call is refused.
+        let file = request.uri().path().strip_prefix("/dashboard/");
+        let is_module =
+            request.method() == Method::GET && file.and_then(|name| name.rsplit('.').next()) == Some("js");
+        if !is_module && !web.sites.is_proxied_page(headers, needs_login()) {
+            return Err(foreign_page(headers));
+        }
+        // Neither needs CORS.
+        origin = None;
     }
+    check_path(&request)?;
     let is_script = headers.contains_key("x-requested-with");
     let mut response = if request.method() == Method::OPTIONS && origin.is_some() {
         let mut allowed = HeaderMap::new();
@@ -159,10 +183,30 @@ fn parse_origins<'a>(urls: impl Iterator<Item = &'a String>) -> Result<Vec<Strin
         .collect()
 }
 
-fn foreign_page() -> Problem {
+/// A proxy that decodes `%2F` turns the queue `/jobs` into `jobs`, so the dashboard repeats its path in a header.
+fn check_path(request: &Request) -> Result<()> {
+    fn segments(path: &str) -> impl Iterator<Item = Vec<u8>> {
+        path.split('/').map(|part| percent_decode_str(part).collect())
+    }
+    let (sent, received) = (text(request.headers(), "x-quorate-path"), request.uri().path());
+    if sent.is_empty() || segments(sent).eq(segments(received)) {
+        return Ok(());
+    }
+    Err(Problem::invalid(format_args!(
+        "a proxy has changed the path {sent} to {received}; make it pass the path on undecoded \
+         (\"Behind a reverse proxy\" in docs/http.md)"
+    )))
+}
+
+fn foreign_page(headers: &HeaderMap) -> Problem {
+    let origin = origin_of(text(headers, "origin")).unwrap_or_else(|| "ORIGIN".to_owned());
+    let host = text(headers, "host");
     Problem::new(
         Reason::AccessRefused,
-        "the request comes from a page of another origin; allow that with --web-origin",
+        format!(
+            "the request comes from a page of another origin than {host:?}; allow that with --web-origin {origin}, \
+             or make a proxy pass the Host header on unchanged"
+        ),
     )
 }
 

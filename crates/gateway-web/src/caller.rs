@@ -15,10 +15,10 @@ use quorate_node::connection::Connection;
 use quorate_node::relay::RelayedClient;
 use quorate_node::types::{ExchangeName, QueueName, VhostName};
 use quorate_node::{Broker, BrokerError, Reason};
-use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::Web;
+use crate::input::vhost_of;
 use crate::problem::{Problem, Result};
 
 /// How long a call waits for a leader.
@@ -61,11 +61,6 @@ struct Key {
     vhost: String,
 }
 
-#[derive(Deserialize)]
-struct InVhost {
-    vhost: Option<String>,
-}
-
 impl FromRequestParts<Arc<Web>> for Visitor {
     type Rejection = Problem;
 
@@ -73,13 +68,11 @@ impl FromRequestParts<Arc<Web>> for Visitor {
         let Some(peer) = parts.extensions.get::<Arc<Peer>>().cloned() else {
             return Err(Problem::new(Reason::Internal, "the request has no connection"));
         };
-        let InVhost { vhost } =
-            serde_html_form::from_str(parts.uri.query().unwrap_or_default()).map_err(Problem::invalid)?;
         Ok(Self {
             web: web.clone(),
             authorization: authorization(&parts.headers).map(<[u8]>::to_vec),
             peer,
-            vhost: vhost.unwrap_or_else(|| "/".to_owned()),
+            vhost: vhost_of(&parts.uri)?.unwrap_or_else(|| "/".to_owned()),
         })
     }
 }

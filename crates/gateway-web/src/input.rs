@@ -1,18 +1,24 @@
 //! Queries and bodies. A parameter or a field that is not known is refused, so that a misspelt one is not ignored.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::Uri;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use percent_encoding::percent_decode_str;
 use quorate_gateway_http::{Client as Peer, RequestMemory};
 use quorate_node::config::BODY_BYTES_MAX;
 use quorate_node::memory::Use;
 use quorate_node::{BrokerError, Reason};
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use utoipa::IntoParams;
 
+use crate::contract::Contract;
 use crate::problem::{Problem, Result};
 
 /// The largest JSON request: the largest message in base64, with its headers.
@@ -22,6 +28,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The query, apart from `vhost`. A parameter may be repeated for a list.
 pub(crate) struct Query<T>(pub(crate) T);
+
+/// The `vhost` of a list that has all vhosts by default.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct VhostFilter {
+    /// Only those of this vhost.
+    vhost: Option<String>,
+}
 
 /// A JSON body, whatever its content type says: `curl -d` calls it a form. No body is `{}`.
 pub(crate) struct Input<T>(pub(crate) T);
@@ -34,11 +48,14 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
         let pairs = parts.uri.query().unwrap_or_default().split('&');
-        let pairs: Vec<&str> = pairs.filter(|pair| !pair.starts_with("vhost=")).collect();
-        let parsed = serde_html_form::from_str(&pairs.join("&"));
-        parsed
-            .map(Self)
-            .map_err(|error| Problem::invalid(format_args!("the query: {error}")))
+        let is_vhost = |pair: &str| percent_decode_str(pair.split('=').next().unwrap_or(pair)).eq(*b"vhost");
+        let query = pairs.filter(|pair| !is_vhost(pair)).collect::<Vec<_>>().join("&");
+        parse(
+            serde_html_form::Deserializer::from_bytes(query.as_bytes()),
+            "the query",
+            None,
+        )
+        .map(Self)
     }
 }
 
@@ -46,11 +63,15 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Input<T> {
     type Rejection = Problem;
 
     async fn from_request(request: Request, _: &S) -> Result<Self> {
+        let contract = request.extensions().get::<Arc<Contract>>().cloned();
         let body = read(request, JSON_BYTES_MAX, count_fields).await?;
-        let parsed = serde_json::from_slice(if body.is_empty() { b"{}" } else { &body });
-        parsed
-            .map(Self)
-            .map_err(|error| Problem::invalid(format_args!("the JSON body: {error}")))
+        let json: &[u8] = if body.is_empty() { b"{}" } else { &body };
+        serde_json::from_slice(json).map(Self).map_err(|error| {
+            // Tracking the path allocates for each field, so it is done only after an error.
+            let mut again = serde_json::Deserializer::from_slice(json);
+            let named = parse::<T>(&mut again, "the JSON body", contract.as_deref()).err();
+            named.unwrap_or_else(|| Problem::invalid(format_args!("the JSON body: {error}")))
+        })
     }
 }
 
@@ -62,8 +83,61 @@ impl<S: Sync> FromRequest<S> for Raw {
     }
 }
 
+impl<S: Sync> FromRequestParts<S> for VhostFilter {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
+        vhost_of(&parts.uri).map(|vhost| Self { vhost })
+    }
+}
+
+impl VhostFilter {
+    pub(crate) fn matches(&self, vhost: &str) -> bool {
+        self.vhost.as_ref().is_none_or(|only| only == vhost)
+    }
+}
+
+/// The vhost that the query names.
+pub(crate) fn vhost_of(uri: &Uri) -> Result<Option<String>> {
+    let mut pairs = query_pairs(uri)?.into_iter();
+    Ok(pairs.find_map(|(name, value)| (name == "vhost").then_some(value)))
+}
+
+/// The decoded names and values of the query.
+pub(crate) fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>> {
+    serde_html_form::from_str(uri.query().unwrap_or_default()).map_err(Problem::invalid)
+}
+
+/// Parses with errors that name the field. `source` says where the field is.
+pub(crate) fn parse<'de, T: Deserialize<'de>>(
+    from: impl serde::Deserializer<'de>,
+    source: &str,
+    contract: Option<&Contract>,
+) -> Result<T> {
+    serde_path_to_error::deserialize(from).map_err(|error| {
+        let (field, mut detail) = (error.path().to_string(), format!("{source}: {error}"));
+        // The deserializers have no typed error for an unknown field.
+        let cause = error.inner().to_string();
+        match cause
+            .strip_prefix("unknown field `")
+            .and_then(|rest| rest.split_once('`'))
+        {
+            Some((name, _)) => {
+                detail.extend(contract.map(|contract| contract.hint(name)));
+                Problem::of_field(if field == "." { name } else { &field }, detail)
+            }
+            None if matches!(&*field, "." | "?") => Problem::invalid(format_args!("{source}: {cause}")),
+            None => Problem::of_field(&field, detail),
+        }
+    })
+}
+
 /// Reads a body within the memory budget. It counts twice until the response: once parsed, and once encoded for the log.
-async fn read(request: Request, bytes_max: usize, count_fields: fn(&[u8]) -> usize) -> Result<Bytes> {
+pub(crate) async fn read(
+    request: Request,
+    bytes_max: usize,
+    count_fields: fn(&[u8]) -> usize,
+) -> Result<Bytes> {
     let (peer, memory) =
         memory_of(&request).ok_or_else(|| Problem::new(Reason::Internal, "the request has no connection"))?;
     let account = peer.socket.account();
@@ -143,7 +217,22 @@ pub(crate) trait With: Sized {
 
 impl<B> With for B {}
 
-/// Headers as a query has them: `name=value`.
+/// Headers of a query, each as `name=value`.
+pub(crate) fn header_pairs(pairs: &[String]) -> Result<BTreeMap<String, String>> {
+    let mut headers = BTreeMap::new();
+    for pair in pairs {
+        let (name, value) = header_pair(pair)?;
+        if *headers.entry(name.clone()).or_insert_with(|| value.clone()) != value {
+            return Err(Problem::of_field(
+                "header",
+                format_args!("header: `{name}` has two values"),
+            ));
+        }
+    }
+    Ok(headers)
+}
+
+/// A header as a query has it: `name=value`.
 pub(crate) fn header_pair(pair: &str) -> Result<(String, String)> {
     let (name, value) = pair
         .split_once('=')

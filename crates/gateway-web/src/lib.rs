@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `browsers` | which web pages may call: `Origin`, `Host`, CORS |
 //! | `caller` | the login and the vhost of a request, and the handle or client that acts for them |
+//! | `contract` | the layer that refuses input which the OpenAPI document does not declare |
 //! | `input` | queries and JSON bodies |
 //! | `problem` | errors as `application/problem+json`, and the table of status codes |
 //! | `api` | the operations, and their OpenAPI document |
@@ -22,6 +23,7 @@
 mod api;
 mod browsers;
 mod caller;
+mod contract;
 mod dashboard;
 mod frames;
 mod input;
@@ -62,6 +64,7 @@ pub fn serve(listener: Listener, sites: Sites, broker: Broker, shutdown: Task) -
     let router = api::router()
         .merge(management::router())
         .merge(dashboard::router())
+        .merge(quorate_gateway_http::health(web.broker.clone()).with_state(()))
         .layer(middleware::map_response(problem::describe))
         .layer(middleware::from_fn_with_state(web.clone(), browsers::guard))
         .with_state(web.clone());

@@ -12,6 +12,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 pub(crate) const CONTENT_TYPE: &str = "application/problem+json";
+/// The key in the context for the number of steps that have taken effect.
+const DONE: &str = "done";
 
 pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 
@@ -20,6 +22,7 @@ pub(crate) type Result<T, E = Problem> = std::result::Result<T, E>;
 pub(crate) struct Problem {
     /// The name of the status.
     title: &'static str,
+    /// The HTTP status code.
     pub(crate) status: u16,
     /// For programs, such as `QUEUE_FULL`.
     reason: &'static str,
@@ -57,6 +60,34 @@ impl Problem {
 
     pub(crate) fn invalid(detail: impl Display) -> Self {
         Self::new(Reason::InvalidArgument, detail.to_string())
+    }
+
+    /// An invalid query parameter or body field, whose name is in the context.
+    pub(crate) fn of_field(field: &str, detail: impl Display) -> Self {
+        Self {
+            context: BTreeMap::from([("field".to_owned(), field.to_owned())]),
+            ..Self::invalid(detail)
+        }
+    }
+
+    /// Names the item of a list that is at fault.
+    pub(crate) fn within(mut self, list: &str, place: usize) -> Self {
+        self.detail = format!("{list}[{place}]: {}", self.detail);
+        self
+    }
+
+    /// Adds the steps that had taken effect before an operation stopped, if there are any.
+    pub(crate) fn after(mut self, what: &str, done: &[String]) -> Self {
+        if !done.is_empty() {
+            self.detail = format!("{}; {what} before this error: {}", self.detail, done.join(", "));
+            self.context.insert(DONE.to_owned(), done.len().to_string());
+        }
+        self
+    }
+
+    /// Whether [some steps](Self::after) have taken effect.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.context.contains_key(DONE)
     }
 
     pub(crate) fn with_status(status: StatusCode, reason: Reason, detail: String) -> Self {

@@ -18,11 +18,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::api::consume::{Action, Delivered, Settle, Subscription};
-use crate::api::publish::Publish;
+use crate::api::consume::{Action, Settle, Subscription, delivery};
+use crate::api::new_message::Publish;
 use crate::caller::{Messenger, Visitor};
 use crate::frames::{End, Frames, Upgrade};
-use crate::input::count_fields;
+use crate::input::{self, count_fields};
 use crate::problem::{Problem, Result};
 
 const SUBSCRIPTIONS_MAX: usize = 100;
@@ -50,9 +50,15 @@ struct Login {
     token: Option<String>,
 }
 
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Unsubscribe {
+    queue: String,
+}
+
 #[derive(Serialize)]
 struct Pushed {
-    delivery: Delivered,
+    delivery: quorate_json::messages::Delivery,
 }
 
 /// Open a WebSocket to publish, subscribe and settle.
@@ -127,7 +133,7 @@ impl Connection {
         };
         match handle.next_event() {
             Some(Event::Deliver { leased, content, .. }) => frames.send(&Pushed {
-                delivery: Delivered::new(&login.broker, leased, content),
+                delivery: delivery(&login.broker, leased, content),
             }),
             Some(Event::Cancelled { consumer, queue }) => {
                 let problem = Problem::from(BrokerError::ConsumerCancelled(queue));
@@ -196,7 +202,12 @@ impl Connection {
             vhost: handle.client().vhost.clone(),
         };
         let action = match op.as_str() {
-            "publish" => return parse::<Publish>(fields)?.send(&messenger).await,
+            "publish" => {
+                return parse::<Publish>(fields)?
+                    .send(&messenger, None)
+                    .await
+                    .map(|confirm| json!(confirm));
+            }
             "subscribe" => {
                 let queue = text(&mut fields, "queue")?;
                 if self.queues.values().any(|known| *known == queue) || self.queues.len() == SUBSCRIPTIONS_MAX
@@ -215,7 +226,7 @@ impl Connection {
                 return Ok(json!({ "queue": queue }));
             }
             "unsubscribe" => {
-                let queue = text(&mut fields, "queue")?;
+                let Unsubscribe { queue } = parse(fields)?;
                 if let Some((&consumer, _)) = self.queues.iter().find(|(_, known)| **known == queue) {
                     self.queues.remove(&consumer);
                     handle.unsubscribe(consumer).await?;
@@ -233,7 +244,10 @@ impl Connection {
                 ));
             }
         };
-        parse::<Settle>(fields)?.send(action, &messenger.broker).await
+        parse::<Settle>(fields)?
+            .send(action, &messenger.broker)
+            .await
+            .map(|results| json!(results))
     }
 
     async fn log_in(&mut self, login: Login) -> Result<()> {
@@ -277,5 +291,5 @@ fn text(fields: &mut Map<String, Value>, name: &str) -> Result<String> {
 }
 
 fn parse<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T> {
-    serde_json::from_value(fields.into()).map_err(Problem::invalid)
+    input::parse(Value::from(fields), "the request", None)
 }

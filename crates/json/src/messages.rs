@@ -1,148 +1,244 @@
 //! Deliveries, and the results of publishes and settlements.
 //!
-//! The command line fills these types from the client's, and the HTTP API from the node's. Fields are in alphabetical
-//! order, as in all other JSON.
-#![allow(missing_docs)] // the fields are named as in the JSON
+//! The command line fills these types from the client's, and the HTTP API from the node's.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use quorate_client::{DeadLetterInfo, Error, Settled};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
+
+use crate::{Outcome, Position, Properties};
 
 /// A leased message, with the token that settles it.
-#[derive(Serialize)]
-pub struct Delivery<'a> {
+#[derive(Serialize, ToSchema)]
+pub struct Delivery {
+    /// 1 at first, and one more after each failed attempt.
     pub attempt: u32,
+    /// The message's body.
     #[serde(flatten)]
-    pub body: Body<'a>,
-    pub dead_letter: Option<DeadLetter<'a>>,
-    pub dedup_id: Option<&'a str>,
-    pub exchange: Option<&'a str>,
+    pub body: Body,
+    /// Its origin, if it came here as a dead letter.
+    pub dead_letter: Option<DeadLetter>,
+    /// As it was published.
+    pub dedup_id: Option<String>,
+    /// The exchange that it was published to.
+    pub exchange: Option<String>,
+    /// Higher for each later lease, so that another system can refuse a worker whose lease has ended.
     pub fence: u64,
-    pub group: Option<&'a str>,
-    pub headers: &'a BTreeMap<String, String>,
-    pub last_error: Option<&'a str>,
+    /// The messages of a group are leased one at a time, in order.
+    pub group: Option<String>,
+    /// With their values as text.
+    pub headers: BTreeMap<String, String>,
+    /// The reason of the last failed attempt.
+    pub last_error: Option<String>,
+    /// When the lease expires unless it is extended.
     pub leased_until_ms: u64,
-    pub message_id: &'a str,
+    /// The broker's id, for a trace. It is not the AMQP property.
+    pub message_id: String,
+    /// Higher ones are leased first.
     pub priority: u32,
+    /// Its AMQP properties, with `x-death` among the headers of a dead letter.
+    pub properties: Option<Properties>,
+    /// When it was published.
     pub published_at_ms: u64,
-    pub queue: &'a str,
+    /// The queue that it is leased from.
+    pub queue: String,
+    /// It has been leased before.
     pub redelivered: bool,
-    pub routing_key: Option<&'a str>,
-    pub token: &'a str,
+    /// As it was published.
+    pub routing_key: Option<String>,
+    /// Settles or extends this lease, on any node.
+    pub token: String,
 }
 
-/// A body as text if it is UTF-8, and in base64 if not.
-#[derive(Serialize)]
-pub enum Body<'a> {
-    #[serde(rename = "body")]
-    Text(&'a str),
-    #[serde(rename = "body_base64")]
-    Base64(String),
+/// A body, to be flattened into its message.
+pub struct Body(Bytes);
+
+/// Either `body` or `body_base64`.
+#[derive(Serialize, ToSchema)]
+struct BodyFields<'a> {
+    /// The body, if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body: Option<&'a str>,
+    /// The body in base64, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    body_base64: Option<String>,
 }
 
 /// Where a dead letter came from, and why.
-#[derive(Serialize)]
-pub struct DeadLetter<'a> {
+#[derive(Serialize, ToSchema)]
+pub struct DeadLetter {
+    /// When it became a dead letter.
     pub at_ms: u64,
+    /// Its attempts in the origin queue.
     pub attempts: u32,
-    pub first_error: Option<&'a str>,
-    pub last_error: Option<&'a str>,
-    pub origin_queue: &'a str,
-    pub reason: &'a str,
+    /// The reason of the first failed attempt.
+    pub first_error: Option<String>,
+    /// The reason of the last failed attempt.
+    pub last_error: Option<String>,
+    /// The queue in which it became a dead letter.
+    pub origin_queue: String,
+    /// `rejected`, `max-deliveries`, `expired` or `dropped-by-limit`.
+    pub reason: String,
 }
 
-/// The result of a publish, with the messages that were not taken as such.
-#[derive(Serialize)]
-pub struct Published<'a> {
-    pub message_ids: &'a [String],
-    pub unroutable: &'a [usize],
+/// What became of published messages. A place is an index into `message_ids`.
+#[derive(Default, Serialize, ToSchema)]
+pub struct Published {
+    /// The messages that were dropped because their dedup id was known.
     pub duplicates: Vec<Duplicate>,
+    /// In the order of the request. A duplicate has the id of its original.
+    pub message_ids: Vec<String>,
+    /// The places of the messages that were dropped because no binding matched.
+    pub unroutable: Vec<usize>,
 }
 
-/// A message that was deduplicated, and the state of its original.
-#[derive(Serialize)]
+/// A message that was deduplicated.
+#[derive(Serialize, ToSchema)]
 pub struct Duplicate {
+    /// Its index in the request, from 0.
     pub place: usize,
+    /// The state of the original, such as `ready` or `acked`.
     pub state: &'static str,
 }
 
-impl<'a> From<&'a [u8]> for Body<'a> {
-    fn from(body: &'a [u8]) -> Self {
-        str::from_utf8(body).map_or_else(|_| Self::Base64(STANDARD.encode(body)), Self::Text)
+/// The result of a transaction.
+#[derive(Serialize, ToSchema)]
+pub struct Transacted {
+    /// The number of leases that were acked.
+    pub acked: usize,
+    /// Its log entry.
+    #[serde(flatten)]
+    pub position: Position,
+    /// Its messages.
+    #[serde(flatten)]
+    pub published: Published,
+}
+
+/// The result of settling one lease.
+#[derive(Serialize, ToSchema)]
+pub struct Settlement {
+    /// The new end of an extended lease.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub leased_until_ms: Option<Value>,
+    /// Whether it was settled.
+    #[serde(flatten)]
+    pub outcome: Outcome,
+    /// As it was given.
+    pub token: String,
+}
+
+impl From<Bytes> for Body {
+    fn from(body: Bytes) -> Self {
+        Self(body)
     }
 }
 
-impl<'a> From<&'a DeadLetterInfo> for DeadLetter<'a> {
-    fn from(info: &'a DeadLetterInfo) -> Self {
+impl From<&[u8]> for Body {
+    fn from(body: &[u8]) -> Self {
+        Self(Bytes::copy_from_slice(body))
+    }
+}
+
+impl Serialize for Body {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let body = str::from_utf8(&self.0).ok();
+        let body_base64 = body.is_none().then(|| STANDARD.encode(&self.0));
+        BodyFields { body, body_base64 }.serialize(serializer)
+    }
+}
+
+impl ToSchema for Body {}
+
+impl PartialSchema for Body {
+    fn schema() -> RefOr<Schema> {
+        BodyFields::schema()
+    }
+}
+
+impl From<&DeadLetterInfo> for DeadLetter {
+    fn from(info: &DeadLetterInfo) -> Self {
         Self {
-            origin_queue: &info.origin_queue,
-            reason: &info.reason,
-            attempts: info.attempts,
-            first_error: info.first_error.as_deref(),
-            last_error: info.last_error.as_deref(),
             at_ms: info.at_ms,
+            attempts: info.attempts,
+            first_error: info.first_error.clone(),
+            last_error: info.last_error.clone(),
+            origin_queue: info.origin_queue.clone(),
+            reason: info.reason.clone(),
         }
+    }
+}
+
+/// Joins the publishes of a transaction, and numbers their messages consecutively.
+impl FromIterator<Self> for Published {
+    fn from_iter<I: IntoIterator<Item = Self>>(parts: I) -> Self {
+        let mut all = Self::default();
+        for part in parts {
+            let first = all.message_ids.len();
+            all.duplicates
+                .extend(part.duplicates.into_iter().map(|it| Duplicate {
+                    place: first + it.place,
+                    ..it
+                }));
+            all.unroutable
+                .extend(part.unroutable.iter().map(|place| first + place));
+            all.message_ids.extend(part.message_ids);
+        }
+        all
     }
 }
 
 /// The JSON of a [`Delivery`].
 pub fn delivery(delivery: &quorate_client::Delivery) -> Value {
-    let dead_letter = delivery.dead_letter_info();
     let delivery = Delivery {
-        message_id: delivery.message_id(),
-        queue: delivery.queue(),
-        token: delivery.token(),
+        message_id: delivery.message_id().to_owned(),
+        queue: delivery.queue().to_owned(),
+        token: delivery.token().to_owned(),
         fence: delivery.fence(),
         attempt: delivery.attempt(),
         redelivered: delivery.redelivered(),
         leased_until_ms: delivery.leased_until_ms(),
         published_at_ms: delivery.published_at_ms(),
-        headers: delivery.headers(),
-        exchange: delivery.exchange(),
-        routing_key: delivery.routing_key(),
         priority: delivery.priority(),
-        group: delivery.group(),
-        dedup_id: delivery.dedup_id(),
-        last_error: delivery.last_error(),
-
-        dead_letter: dead_letter.as_ref().map(DeadLetter::from),
-        body: delivery.body()[..].into(),
+        exchange: delivery.exchange().map(str::to_owned),
+        routing_key: delivery.routing_key().map(str::to_owned),
+        group: delivery.group().map(str::to_owned),
+        dedup_id: delivery.dedup_id().map(str::to_owned),
+        last_error: delivery.last_error().map(str::to_owned),
+        headers: delivery.headers().clone(),
+        properties: delivery.properties_json().and_then(Properties::parse),
+        dead_letter: delivery.dead_letter_info().as_ref().map(DeadLetter::from),
+        body: delivery.body().clone().into(),
     };
     json!(delivery)
 }
 
-/// The JSON of a [`Published`].
-pub fn published(published: &quorate_client::Published) -> Value {
+/// Converts the result of a publish.
+pub fn published(published: &quorate_client::Published) -> Published {
     let duplicate = |duplicate: &quorate_client::Duplicate| Duplicate {
         place: duplicate.place,
         state: duplicate.state.as_str(),
     };
-    let published = Published {
-        message_ids: &published.message_ids,
-        unroutable: &published.unroutable,
+    Published {
         duplicates: published.duplicates.iter().map(duplicate).collect(),
-    };
-    json!(published)
-}
-
-/// What came of settling one lease. `done` is the word for success, such as `acked`.
-pub fn settlement(token: &str, done: &str, result: &Result<Settled, Error>) -> Value {
-    match result {
-        Ok(result) => settled(token, done, result.leased_until_ms),
-        Err(error) => crate::with_error(json!({ "token": token }), error),
+        message_ids: published.message_ids.clone(),
+        unroutable: published.unroutable.clone(),
     }
 }
 
-/// A [`settlement`] that succeeded.
-pub fn settled(token: &str, done: &str, leased_until_ms: Option<u64>) -> Value {
-    json!({ "token": token, "result": done, "leased_until_ms": leased_until_ms })
-}
-
-/// A [`settlement`] that was refused.
-pub fn refused(token: &str, reason: &str, message: &str) -> Value {
-    json!({ "token": token, "result": "refused", "reason": reason, "message": format!("refused: {message} ({reason})") })
+/// The JSON of a [`Settlement`]. `done` is the word for success, such as `acked`.
+pub fn settlement(token: &str, done: &str, result: &Result<Settled, Error>) -> Value {
+    let settlement = Settlement {
+        leased_until_ms: result.as_ref().ok().map(|it| it.leased_until_ms.into()),
+        outcome: Outcome::of(result, done),
+        token: token.to_owned(),
+    };
+    json!(settlement)
 }

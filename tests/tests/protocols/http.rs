@@ -138,6 +138,31 @@ async fn a_page_of_another_origin_gets_nothing() -> Result<()> {
             "{request}"
         );
     }
+    // A proxy has replaced `Host`.
+    for (method, origin, header, status) in [
+        ("GET", "mq:8080", "Sec-Fetch-Site: same-origin", 200),
+        ("GET", "mq:8080", "X-Requested-With: dashboard", 200),
+        ("GET", "mq:8080", "X-Forwarded-Host: mq:8080", 403),
+        (
+            "GET",
+            "mq:8080",
+            "X-Requested-With: dashboard\nSec-Fetch-Site: same-site",
+            403,
+        ),
+        (
+            "OPTIONS",
+            "mq:8080",
+            "Access-Control-Request-Headers: x-requested-with",
+            403,
+        ),
+        ("GET", "other.example", "Sec-Fetch-Site: same-origin", 403),
+        ("GET", "other.example", "X-Requested-With: dashboard", 403),
+    ] {
+        let request = format!("{method} /api/v1/queues\nOrigin: http://{origin}\n{header}");
+        let response = nodes.http(0, &request, "").await?;
+        assert_eq!(response.status, status, "{request}");
+        assert!(!response.head.contains("allow-origin"), "{request}");
+    }
     for port in ["line", "redis"] {
         let mut socket = nodes.connect(0, port).await?;
         socket

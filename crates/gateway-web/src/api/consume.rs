@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Method};
 use axum::response::IntoResponse;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_json::messages as json;
+use quorate_json::{Outcome, Properties, messages as json};
 use quorate_node::broker::LeaseOptions;
 use quorate_node::config::MESSAGES_PER_REQUEST_MAX;
 use quorate_node::connection::{Availability, Connection};
@@ -19,14 +19,13 @@ use quorate_node::memory::Use;
 use quorate_node::session::{self, Event, Leases};
 use quorate_node::types::{ConsumerId, Leased, Millis, REASON_BYTES_MAX, Settlement, Verdict};
 use quorate_node::{Broker, BrokerError};
-use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Value, json};
+use quorate_rabbitmq::message::json_of_delivery;
+use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
-use super::{Answer, Routes};
+use super::{Answer, Routes, routes};
 use crate::SEND_WITHIN;
 use crate::caller::{Messenger, Visitor};
 use crate::input::{Input, Query};
@@ -62,7 +61,7 @@ pub(crate) struct Settle {
     lease_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Action {
     Ack,
     Nack,
@@ -85,16 +84,18 @@ pub(crate) struct Subscription {
     priority: Option<i32>,
 }
 
-/// A lease with its message, as the JSON of a delivery.
-pub(crate) struct Delivered {
-    token: String,
-    leased: Leased,
-    content: Content,
+/// Leased messages.
+#[derive(Serialize, ToSchema)]
+struct Deliveries {
+    /// Empty if no message became ready in time.
+    deliveries: Vec<json::Delivery>,
 }
 
-#[derive(Serialize)]
-struct Deliveries {
-    deliveries: Vec<Delivered>,
+/// The results of settling leases.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Settlements {
+    /// In the order of the tokens.
+    results: Vec<json::Settlement>,
 }
 
 /// The settlements differ only in their verdict.
@@ -102,7 +103,7 @@ macro_rules! settlements {
     ($(#[doc = $summary:literal] $name:ident $path:literal $action:ident,)*) => {$(
         #[doc = $summary]
         #[utoipa::path(post, path = $path, request_body = Settle)]
-        async fn $name(messenger: Messenger, Input(settle): Input<Settle>) -> Answer {
+        async fn $name(messenger: Messenger, Input(settle): Input<Settle>) -> Answer<Settlements> {
             settle.send(Action::$action, &messenger.broker).await.map(Json)
         }
     )*};
@@ -124,7 +125,7 @@ settlements! {
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(lease))
-        .routes(routes!(events))
+        .routes(utoipa_axum::routes!(events))
         .routes(routes!(ack))
         .routes(routes!(nack))
         .routes(routes!(release))
@@ -138,7 +139,7 @@ async fn lease(
     messenger: Messenger,
     Path(queue): Path<String>,
     Input(input): Input<LeaseInput>,
-) -> Result<Json<Deliveries>> {
+) -> Answer<Deliveries> {
     let options = LeaseOptions {
         queue: messenger.queue(&queue)?,
         count_max: input.max.unwrap_or(1),
@@ -148,7 +149,7 @@ async fn lease(
     let (broker, mut deliveries) = (&messenger.broker, Vec::new());
     for leased in broker.lease(None, options).await?.1.leased {
         let content = broker.content(&leased).await;
-        deliveries.extend(content.map(|content| Delivered::new(broker, leased, content)));
+        deliveries.extend(content.map(|content| delivery(broker, leased, content)));
     }
     Ok(Json(Deliveries { deliveries }))
 }
@@ -217,7 +218,7 @@ async fn forward(broker: Broker, mut connection: Connection, events: mpsc::Sende
         }
         match next {
             Some(Event::Deliver { leased, content, .. }) => {
-                let event = encode("", &Delivered::new(&broker, leased, content));
+                let event = encode("", &delivery(&broker, leased, content));
                 let event = broker
                     .account()
                     .charge(Use::Output, event.len())
@@ -246,55 +247,34 @@ fn lease_of(lease_ms: Option<u64>) -> Option<Millis> {
     lease_ms.filter(|ms| *ms > 0).map(Millis)
 }
 
-impl Delivered {
-    pub(crate) fn new(broker: &Broker, leased: Leased, content: Content) -> Self {
-        Self {
-            token: broker.token_text(leased.token),
-            leased,
-            content,
-        }
-    }
-}
-
-impl Serialize for Delivered {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        fn given(text: &str) -> Option<&str> {
-            Some(text).filter(|text| !text.is_empty())
-        }
-        let Self {
-            token,
-            leased,
-            content,
-        } = self;
-        let dead_letter = leased.dead_letter.as_ref().map(|dead| json::DeadLetter {
-            origin_queue: dead.origin.as_str(),
-            reason: dead.reason.name(),
+pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> json::Delivery {
+    let given = |text: String| (!text.is_empty()).then_some(text);
+    json::Delivery {
+        properties: Properties::parse(&json_of_delivery(broker, &leased, &content)),
+        message_id: leased.message.to_string(),
+        queue: leased.queue.as_str().to_owned(),
+        token: broker.token_text(leased.token),
+        fence: leased.token.grant,
+        attempt: leased.token.attempt,
+        redelivered: leased.redelivered,
+        leased_until_ms: leased.leased_until.0,
+        published_at_ms: leased.published_at.0,
+        headers: content.headers,
+        exchange: given(content.exchange),
+        routing_key: given(content.routing_key),
+        priority: content.priority.into(),
+        group: given(content.group),
+        dedup_id: given(content.dedup_id),
+        last_error: given(leased.last_error),
+        dead_letter: leased.dead_letter.map(|dead| json::DeadLetter {
+            origin_queue: dead.origin.as_str().to_owned(),
+            reason: dead.reason.name().to_owned(),
             attempts: dead.attempts,
-            first_error: given(&dead.first_error),
-            last_error: given(&dead.last_error),
+            first_error: given(dead.first_error),
+            last_error: given(dead.last_error),
             at_ms: dead.at.0,
-        });
-        let message_id = leased.message.to_string();
-        let delivery = json::Delivery {
-            message_id: &message_id,
-            queue: leased.queue.as_str(),
-            token,
-            fence: leased.token.grant,
-            attempt: leased.token.attempt,
-            redelivered: leased.redelivered,
-            leased_until_ms: leased.leased_until.0,
-            published_at_ms: leased.published_at.0,
-            headers: &content.headers,
-            exchange: given(&content.exchange),
-            routing_key: given(&content.routing_key),
-            priority: content.priority.into(),
-            group: given(&content.group),
-            dedup_id: given(&content.dedup_id),
-            last_error: given(&leased.last_error),
-            dead_letter,
-            body: content.body[..].into(),
-        };
-        delivery.serialize(serializer)
+        }),
+        body: content.body.into(),
     }
 }
 
@@ -325,7 +305,8 @@ impl Subscription {
 
 impl Settle {
     /// Each lease has a result of its own. If none was settled, the first error is the answer.
-    pub(crate) async fn send(self, action: Action, broker: &Broker) -> Result<Value> {
+    pub(crate) async fn send(self, action: Action, broker: &Broker) -> Result<Settlements> {
+        self.check(action)?;
         let (reason, delay, lease) = (self.reason, self.delay_ms.map(Millis), lease_of(self.lease_ms));
         let reason_bytes = reason.len();
         let (verdict, done) = match action {
@@ -357,14 +338,39 @@ impl Settle {
         if let Some(Err(rejection)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
             return Err(BrokerError::from(rejection.clone()).into());
         }
-        let results =
-            tokens
-                .iter()
-                .zip(results)
-                .map(|(token, result)| match result.map_err(BrokerError::from) {
-                    Ok(settled) => json::settled(token, done, settled.leased_until.map(|at| at.0)),
-                    Err(error) => json::refused(token, error.reason().name(), &error.to_string()),
-                });
-        Ok(json!({ "results": results.collect::<Vec<_>>() }))
+        let results = tokens.into_iter().zip(results).map(|(token, result)| {
+            let (leased_until_ms, outcome) = match result.map_err(BrokerError::from) {
+                Ok(settled) => (
+                    Some(settled.leased_until.map(|at| at.0).into()),
+                    Outcome::done(done),
+                ),
+                Err(error) => (None, Outcome::refused(error.reason().name(), &error.to_string())),
+            };
+            json::Settlement {
+                leased_until_ms,
+                outcome,
+                token,
+            }
+        });
+        Ok(Settlements {
+            results: results.collect(),
+        })
+    }
+
+    /// Refuses a field that would have no effect.
+    fn check(&self, action: Action) -> Result<()> {
+        let (field, operations) = if self.delay_ms.unwrap_or(0) > 0 && action != Action::Nack {
+            ("delay_ms", "nack")
+        } else if self.lease_ms.unwrap_or(0) > 0 && action != Action::Extend {
+            ("lease_ms", "extend")
+        } else if !self.reason.is_empty() && !matches!(action, Action::Nack | Action::DeadLetter) {
+            ("reason", "nack and dead-letter")
+        } else {
+            return Ok(());
+        };
+        Err(Problem::of_field(
+            field,
+            format_args!("`{field}` is only for {operations}"),
+        ))
     }
 }

@@ -6,14 +6,13 @@ use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
 use quorate_client::{Binding, DeleteExchange, Destination, ExchangeSettings, HeaderMatch};
-use serde::Deserialize;
-use serde_json::json;
+use quorate_json::{self as json, Position};
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
-use super::{Answer, Routes, changed, listed};
+use super::{Answer, Routes, routes};
 use crate::caller::Caller;
-use crate::input::{Input, Query, With as _, duration, header_pair};
+use crate::input::{Input, Query, With as _, duration, header_pairs};
 use crate::problem::{Problem, Result};
 
 #[derive(Deserialize, ToSchema)]
@@ -67,6 +66,53 @@ struct HeaderMatchInput {
     present: Vec<String>,
 }
 
+/// The exchanges of a vhost.
+#[derive(Serialize, ToSchema)]
+struct ExchangeList {
+    /// In the order of their names.
+    exchanges: Vec<json::ExchangeDetails>,
+}
+
+/// The result of a declare.
+#[derive(Serialize, ToSchema)]
+struct ExchangeDeclared {
+    #[serde(flatten)]
+    position: Position,
+    /// False if it existed with this kind and these settings.
+    created: bool,
+    /// The exchange's name.
+    exchange: String,
+}
+
+/// The result of an update or a delete.
+#[derive(Serialize, ToSchema)]
+struct ExchangeChanged {
+    #[serde(flatten)]
+    position: Position,
+    /// The exchange's name.
+    exchange: String,
+}
+
+/// The result of a bind.
+#[derive(Serialize, ToSchema)]
+struct BindingAdded {
+    #[serde(flatten)]
+    position: Position,
+    /// As it was given.
+    binding: json::Binding,
+    /// False if it existed.
+    created: bool,
+}
+
+/// The result of an unbind.
+#[derive(Serialize, ToSchema)]
+struct BindingRemoved {
+    #[serde(flatten)]
+    position: Position,
+    /// As it was given.
+    binding: json::Binding,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_exchanges))
@@ -83,15 +129,20 @@ pub(super) fn routes() -> Routes {
 
 /// List all exchanges with their bindings.
 #[utoipa::path(get, path = "/api/v1/exchanges")]
-async fn list_exchanges(Caller(client): Caller) -> Answer {
+async fn list_exchanges(Caller(client): Caller) -> Answer<ExchangeList> {
     let exchanges: Vec<_> = client.list_exchange_details().try_collect().await?;
-    listed("exchanges", exchanges.iter().map(quorate_json::exchange_details))
+    Ok(Json(ExchangeList {
+        exchanges: exchanges.iter().map(json::exchange_details).collect(),
+    }))
 }
 
 /// Show an exchange with its bindings.
 #[utoipa::path(get, path = "/api/v1/exchanges/{exchange}")]
-async fn show_exchange(Caller(client): Caller, Path(exchange): Path<String>) -> Answer {
-    Ok(Json(quorate_json::exchange_details(
+async fn show_exchange(
+    Caller(client): Caller,
+    Path(exchange): Path<String>,
+) -> Answer<json::ExchangeDetails> {
+    Ok(Json(json::exchange_details(
         &client.exchange_details(&exchange).await?,
     )))
 }
@@ -102,17 +153,18 @@ async fn declare_exchange(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Input(input): Input<ExchangeInput>,
-) -> Answer {
+) -> Answer<ExchangeDeclared> {
     let kind = input.kind.as_deref().unwrap_or_default().parse()?;
     let declared = client
         .declare_exchange(&exchange, kind)
         .settings(input.into())
         .send()
         .await?;
-    changed(
-        json!({ "exchange": exchange, "created": declared.created }),
-        &declared.commit,
-    )
+    Ok(Json(ExchangeDeclared {
+        position: (&declared.commit).into(),
+        created: declared.created,
+        exchange,
+    }))
 }
 
 /// Change settings of an exchange.
@@ -121,7 +173,7 @@ async fn update_exchange(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Input(input): Input<ExchangeInput>,
-) -> Answer {
+) -> Answer<ExchangeChanged> {
     if input.kind.is_some() {
         return Err(Problem::invalid("the kind of an exchange cannot be changed"));
     }
@@ -130,7 +182,10 @@ async fn update_exchange(
         .settings(input.into())
         .send()
         .await?;
-    changed(json!({ "exchange": exchange }), &commit)
+    Ok(Json(ExchangeChanged {
+        position: (&commit).into(),
+        exchange,
+    }))
 }
 
 /// Delete an exchange with its bindings.
@@ -139,11 +194,15 @@ async fn delete_exchange(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Query(conditions): Query<Conditions>,
-) -> Answer {
+) -> Answer<ExchangeChanged> {
     let call = client
         .delete_exchange(&exchange)
         .with_flag(conditions.if_unused == Some(true), DeleteExchange::if_unused);
-    changed(json!({ "exchange": exchange }), &call.send().await?)
+    let commit = call.send().await?;
+    Ok(Json(ExchangeChanged {
+        position: (&commit).into(),
+        exchange,
+    }))
 }
 
 /// List the queues that a message would reach, without publishing it.
@@ -152,13 +211,9 @@ async fn preview_route(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Query(input): Query<RouteInput>,
-) -> Answer {
-    let headers = input
-        .header
-        .iter()
-        .map(|pair| header_pair(pair))
-        .collect::<Result<_>>()?;
-    Ok(Json(quorate_json::route(
+) -> Answer<json::Route> {
+    let headers = header_pairs(&input.header)?;
+    Ok(Json(json::route(
         &client
             .preview_route(&exchange, &input.routing_key, headers)
             .await?,
@@ -171,13 +226,14 @@ async fn bind(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Input(input): Input<BindingInput>,
-) -> Answer {
+) -> Answer<BindingAdded> {
     let binding = input.of(exchange)?;
     let bound = client.bind(binding.clone()).await?;
-    changed(
-        json!({ "binding": quorate_json::binding(&binding), "created": bound.created }),
-        &bound.commit,
-    )
+    Ok(Json(BindingAdded {
+        position: (&bound.commit).into(),
+        binding: json::binding(&binding),
+        created: bound.created,
+    }))
 }
 
 /// Remove a binding.
@@ -186,12 +242,13 @@ async fn unbind(
     Caller(client): Caller,
     Path(exchange): Path<String>,
     Input(input): Input<BindingInput>,
-) -> Answer {
+) -> Answer<BindingRemoved> {
     let binding = input.of(exchange)?;
-    changed(
-        json!({ "binding": quorate_json::binding(&binding) }),
-        &client.unbind(binding).await?,
-    )
+    let commit = client.unbind(binding.clone()).await?;
+    Ok(Json(BindingRemoved {
+        position: (&commit).into(),
+        binding: json::binding(&binding),
+    }))
 }
 
 impl BindingInput {

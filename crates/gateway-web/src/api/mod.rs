@@ -6,124 +6,117 @@
 //! | `queue_settings` | the body of a queue's declare and update, and its schema |
 //! | `policies` | policies and operator policies |
 //! | `summaries` | totals and queue lists for the dashboard |
-//! | `publish` | `/topics`, publishes and transactions |
+//! | `publish`, `new_message` | `/topics`, publishes and transactions, and their messages |
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
-//! | `access` | users, permissions, tokens and quotas |
+//! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
+//! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |
 
 mod access;
 mod cluster;
 pub(crate) mod consume;
+mod document;
 mod exchanges;
 mod messages;
+pub(crate) mod new_message;
+mod permissions;
 mod policies;
-pub(crate) mod publish;
+mod publish;
 mod queue_settings;
 mod queues;
+mod quotas;
 mod summaries;
+mod typed;
 
 use std::sync::Arc;
 
-use axum::routing::{get, post};
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::from_fn_with_state;
+use axum::routing::get;
 use axum::{Json, Router};
-use quorate_client::Commit;
+use bytes::Bytes;
 use quorate_node::broker::Position;
-use serde_json::{Value, json};
-use utoipa::OpenApi;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
+use utoipa_axum::router::UtoipaMethodRouter;
 
-use crate::problem::{self, Problem, Result};
+use self::typed::routes;
+use crate::contract::{self, Contracts};
+use crate::problem::Result;
 use crate::{Web, socket};
 
-type Routes = OpenApiRouter<Arc<Web>>;
-type Answer = Result<Json<Value>>;
+type Answer<T> = Result<Json<T>>;
+/// The operations of one path: their schemas, their part of the document, and their handlers.
+type Route = UtoipaMethodRouter<Arc<Web>>;
+/// A tag of the document, its description, and its operations.
+type Group = (&'static str, &'static str, Routes);
 
-#[derive(OpenApi)]
-#[openapi(
-    info(
-        title = "Quorate",
-        description = "An answer has the JSON that the same command of `quorate` prints with `--json`."
-    ),
-    components(schemas(Problem))
-)]
-struct Document;
+struct Routes(Vec<Route>);
 
 pub(crate) fn router() -> Router<Arc<Web>> {
-    let parts = [
-        queues::routes,
-        summaries::routes,
-        exchanges::routes,
-        policies::routes,
-        publish::routes,
-        consume::routes,
-        messages::routes,
-        cluster::routes,
-        access::routes,
+    let groups = [
+        ("publish", "Publishes and transactions.", publish::routes()),
+        (
+            "consume",
+            "Leases, settlements and streams.",
+            consume::routes().routes(utoipa_axum::routes!(socket::open)),
+        ),
+        ("queues", "Queues and their settings.", queues::routes()),
+        ("exchanges", "Exchanges and bindings.", exchanges::routes()),
+        (
+            "messages",
+            "Browse, change, redrive and trace.",
+            messages::routes(),
+        ),
+        ("policies", "Policies and operator policies.", policies::routes()),
+        ("monitoring", "Totals, findings and history.", summaries::routes()),
+        (
+            "cluster",
+            "Nodes, vhosts, connections and definitions.",
+            cluster::routes(),
+        ),
+        ("users", "Users and API tokens.", access::routes()),
+        ("permissions", "What users may do.", permissions::routes()),
+        ("quotas", "Limits of users and vhosts.", quotas::routes()),
     ];
-    let all = parts
-        .into_iter()
-        .fold(Routes::with_openapi(Document::openapi()), |all, part| {
-            all.merge(part())
-        });
-    let (router, document) = all.routes(routes!(socket::open)).split_for_parts();
-    let document = complete(json!(document));
-    router
-        .route("/openapi.json", get(async move || Json(document)))
-        // A name may have slashes that are not percent-encoded.
-        .route("/topics/{name}/{*rest}", post(publish::to_topic))
-}
-
-/// Adds what all operations have in common.
-fn complete(mut document: Value) -> Value {
-    let problem = json!({ "$ref": "#/components/schemas/Problem" });
-    for (path, methods) in document["paths"].as_object_mut().into_iter().flatten() {
-        for operation in methods
-            .as_object_mut()
-            .into_iter()
-            .flat_map(|methods| methods.values_mut())
-        {
-            let names = path
-                .split('/')
-                .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
-            let name = json!({ "type": "string", "minLength": 1 });
-            let mut parameters: Vec<Value> = names
-                .map(|part| json!({ "name": part, "in": "path", "required": true, "schema": name }))
-                .collect();
-            parameters.extend(operation["parameters"].as_array().into_iter().flatten().cloned());
-            parameters.push(
-                json!({ "name": "vhost", "in": "query", "description": "`/` if not given.", "schema": name }),
-            );
-            operation["parameters"] = parameters.into();
-            if operation["responses"]
-                .as_object()
-                .is_none_or(serde_json::Map::is_empty)
-            {
-                operation["responses"] = json!({ "200": { "description": "Done.", "content": { "application/json": { "schema": { "type": "object" } } } } });
+    let (document, mut router) = (document::of(&groups), Router::new());
+    for (_, paths, handlers) in groups.into_iter().flat_map(|(_, _, routes)| routes.0) {
+        for path in paths.paths.keys() {
+            let contracts = Arc::new(Contracts::of(&document, path));
+            let handlers = handlers
+                .clone()
+                .route_layer(from_fn_with_state(contracts, contract::enforce));
+            if path == "/topics/{name}" {
+                // A name may have slashes that are not percent-encoded.
+                router = router.route("/topics/{name}/{*rest}", handlers.clone());
             }
-            operation["responses"]["default"] = json!({ "description": "Refused, or the outcome is unknown.", "content": { problem::CONTENT_TYPE: { "schema": problem } } });
+            router = router.route(path, handlers);
         }
     }
-    document["components"]["securitySchemes"] = json!({
-        "password": { "type": "http", "scheme": "basic" },
-        "token": { "type": "http", "scheme": "bearer" },
-    });
-    document["security"] = json!([{}, { "password": [] }, { "token": [] }]);
-    document
+    let text = Bytes::from(document.to_string());
+    router.route("/openapi.json", get(([(CONTENT_TYPE, "application/json")], text)))
 }
 
-/// The answer to a change: what it was about, and where it stands in the log.
-fn changed(about: Value, commit: &Commit) -> Answer {
-    Ok(Json(quorate_json::with_commit(about, commit)))
+impl Routes {
+    fn new() -> Self {
+        Self(Vec::new())
+    }
+
+    fn merge(mut self, other: Self) -> Self {
+        self.0.extend(other.0);
+        self
+    }
+
+    fn routes(mut self, route: Route) -> Self {
+        self.0.push(route);
+        self
+    }
 }
 
-/// [`changed`] for a change that the node's handle has made.
-fn at(about: Value, position: Position) -> Value {
-    quorate_json::at_position(about, position.index, position.term, position.at.0)
-}
-
-/// The answer with a list, for which the command line prints a line each.
-fn listed(name: &str, items: impl IntoIterator<Item = Value>) -> Answer {
-    Ok(Json(json!({ name: items.into_iter().collect::<Vec<_>>() })))
+/// Where a change by the node's handle stands in the log.
+fn position(position: Position) -> quorate_json::Position {
+    quorate_json::Position {
+        cluster_time_ms: position.at.0,
+        log_index: position.index,
+        term: position.term,
+    }
 }

@@ -1,13 +1,14 @@
 //! Policies and operator policies.
 
+use axum::Json;
 use axum::extract::Path;
 use quorate_client::{Policy, PolicyKind};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use quorate_json::{self as json, Position};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
-use super::{Answer, Routes, changed, listed};
+use super::{Answer, Routes, routes};
 use crate::caller::Caller;
 use crate::input::{Input, Query, With as _};
 
@@ -35,6 +36,39 @@ struct Kind {
     operator: bool,
 }
 
+/// The policies of a vhost.
+#[derive(Serialize, ToSchema)]
+struct PolicyList {
+    /// Policies and operator policies.
+    policies: Vec<json::Policy>,
+}
+
+/// The result of setting a policy.
+#[derive(Serialize, ToSchema)]
+struct PolicySet {
+    #[serde(flatten)]
+    position: Position,
+    /// False if it replaced one.
+    created: bool,
+    /// It is an operator policy.
+    operator: bool,
+    /// The policy's name.
+    policy: String,
+}
+
+/// The result of removing a policy.
+#[derive(Serialize, ToSchema)]
+struct PolicyCleared {
+    #[serde(flatten)]
+    position: Position,
+    /// False if there was none.
+    existed: bool,
+    /// It is an operator policy.
+    operator: bool,
+    /// The policy's name.
+    policy: String,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_policies))
@@ -43,11 +77,9 @@ pub(super) fn routes() -> Routes {
 
 /// List the policies and operator policies of the vhost.
 #[utoipa::path(get, path = "/api/v1/policies")]
-async fn list_policies(Caller(client): Caller) -> Answer {
-    listed(
-        "policies",
-        client.list_policies().await?.iter().map(quorate_json::policy),
-    )
+async fn list_policies(Caller(client): Caller) -> Answer<PolicyList> {
+    let policies = client.list_policies().await?.iter().map(json::policy).collect();
+    Ok(Json(PolicyList { policies }))
 }
 
 /// Create or replace a policy.
@@ -57,16 +89,18 @@ async fn set_policy(
     Path(name): Path<String>,
     Query(Kind { operator }): Query<Kind>,
     Input(input): Input<PolicyInput>,
-) -> Answer {
+) -> Answer<PolicySet> {
     let policy = Policy::new(&name, input.pattern, Value::from(input.definition).to_string())
         .kind(PolicyKind::operator_if(operator))
         .with(input.apply_to, Policy::apply_to)
         .priority(input.priority);
     let set = client.set_policy(policy).await?;
-    changed(
-        json!({ "policy": name, "operator": operator, "created": set.created }),
-        &set.commit,
-    )
+    Ok(Json(PolicySet {
+        position: (&set.commit).into(),
+        created: set.created,
+        operator,
+        policy: name,
+    }))
 }
 
 /// Remove a policy, if it exists.
@@ -75,12 +109,14 @@ async fn clear_policy(
     Caller(client): Caller,
     Path(name): Path<String>,
     Query(Kind { operator }): Query<Kind>,
-) -> Answer {
+) -> Answer<PolicyCleared> {
     let cleared = client
         .clear_policy(&name, PolicyKind::operator_if(operator))
         .await?;
-    changed(
-        json!({ "policy": name, "operator": operator, "existed": cleared.existed }),
-        &cleared.commit,
-    )
+    Ok(Json(PolicyCleared {
+        position: (&cleared.commit).into(),
+        existed: cleared.existed,
+        operator,
+        policy: name,
+    }))
 }

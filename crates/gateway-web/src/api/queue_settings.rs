@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use quorate_client::{Overflow, QUEUE_SETTINGS, Setting, SettingKind, SettingValue, SettingValues};
+use quorate_client::{Overflow, QUEUE_SETTINGS, SettingKind, SettingValue, SettingValues};
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use utoipa::openapi::schema::{AdditionalProperties, SchemaType};
-use utoipa::openapi::{KnownFormat, ObjectBuilder, OneOfBuilder, Ref, RefOr, Schema, SchemaFormat, Type};
+use utoipa::openapi::schema::AdditionalProperties;
+use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
 /// Queue settings. `null` removes a limit for which zero is a valid value, and leaves any other setting unset.
 pub(super) struct QueueSettingsInput(pub(super) SettingValues);
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
 enum OverflowInput {
     Reject,
@@ -78,48 +78,15 @@ fn next_value<'de, A: MapAccess<'de>>(
     })
 }
 
-impl ToSchema for QueueSettingsInput {
-    fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
-        schemas.push((OverflowInput::name().into(), OverflowInput::schema()));
-    }
-}
+impl ToSchema for QueueSettingsInput {}
 
 impl PartialSchema for QueueSettingsInput {
     fn schema() -> RefOr<Schema> {
-        let object = ObjectBuilder::new()
+        quorate_json::settings_schema()
             .description(Some(
                 "Queue settings. One that is not given has its default in a declare, and stays unchanged in an update.",
             ))
-            .additional_properties(Some(AdditionalProperties::FreeForm(false)));
-        let add =
-            |object: ObjectBuilder, setting: &Setting| object.property(setting.name, schema(setting.kind));
-        QUEUE_SETTINGS.iter().fold(object, add).into()
-    }
-}
-
-fn schema(kind: SettingKind) -> RefOr<Schema> {
-    let nullable = |of| ObjectBuilder::new().schema_type(SchemaType::from_iter([of, Type::Null]));
-    let integer = |format| {
-        nullable(Type::Integer)
-            .format(Some(SchemaFormat::KnownFormat(format)))
-            .minimum(Some(0))
-    };
-    match kind {
-        SettingKind::Count(_, max) if max <= u32::MAX.into() => integer(KnownFormat::Int32).into(),
-        SettingKind::Priority => integer(KnownFormat::Int32).maximum(Some(255)).into(),
-        SettingKind::CountLimit | SettingKind::SizeLimit => integer(KnownFormat::Int64)
-            .description(Some("`null` is unlimited, and 0 is a limit."))
-            .into(),
-        SettingKind::Text(_) => nullable(Type::String).into(),
-        SettingKind::Overflow => OneOfBuilder::new()
-            .item(Ref::from_schema_name(OverflowInput::name()))
-            .item(ObjectBuilder::new().schema_type(Type::Null))
-            .into(),
-        SettingKind::Weights => nullable(Type::Object)
-            .additional_properties(Some(u32::schema()))
-            .property_names(Some(ObjectBuilder::new().schema_type(Type::String)))
-            .into(),
-        SettingKind::Flag => nullable(Type::Boolean).into(),
-        _ => integer(KnownFormat::Int64).into(),
+            .additional_properties(Some(AdditionalProperties::FreeForm(false)))
+            .into()
     }
 }

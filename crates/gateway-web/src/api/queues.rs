@@ -1,18 +1,20 @@
 //! Queues.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
 use quorate_client::{DeleteQueue, MessageState};
-use serde::Deserialize;
-use serde_json::json;
+use quorate_json::{self as json, Position};
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
 use super::queue_settings::QueueSettingsInput;
-use super::{Answer, Routes, changed, listed};
+use super::{Answer, Routes, routes};
 use crate::caller::Caller;
 use crate::input::{Input, Query, With as _};
+use crate::problem::Problem;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -31,6 +33,66 @@ struct Purge {
     states: Option<Vec<String>>,
 }
 
+/// The queues of a vhost.
+#[derive(Serialize, ToSchema)]
+struct QueueList {
+    /// In the order of their names.
+    queues: Vec<json::QueueWithPolicies>,
+}
+
+/// The result of a declare.
+#[derive(Serialize, ToSchema)]
+struct QueueDeclared {
+    #[serde(flatten)]
+    position: Position,
+    /// False if it existed with these settings.
+    created: bool,
+    /// The queue's name.
+    queue: String,
+}
+
+/// The result of an update.
+#[derive(Serialize, ToSchema)]
+struct QueueUpdated {
+    #[serde(flatten)]
+    position: Position,
+    /// The given settings for which a policy puts another value in force, each with its source.
+    overridden: BTreeMap<&'static str, &'static str>,
+    /// The queue's name.
+    queue: String,
+}
+
+/// The result of a delete.
+#[derive(Serialize, ToSchema)]
+struct QueueDeleted {
+    #[serde(flatten)]
+    position: Position,
+    /// The number of messages that it held.
+    deleted: u64,
+    /// The queue's name.
+    queue: String,
+}
+
+/// The result of a pause or a resume.
+#[derive(Serialize, ToSchema)]
+struct QueueChanged {
+    #[serde(flatten)]
+    position: Position,
+    /// The queue's name.
+    queue: String,
+}
+
+/// The result of a purge.
+#[derive(Serialize, ToSchema)]
+struct QueuePurged {
+    #[serde(flatten)]
+    position: Position,
+    /// The number of messages that were removed.
+    purged: u64,
+    /// The queue's name.
+    queue: String,
+}
+
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(list_queues))
@@ -44,22 +106,21 @@ pub(super) fn routes() -> Routes {
 
 /// List all queues with their settings and counts.
 #[utoipa::path(get, path = "/api/v1/queues")]
-async fn list_queues(Caller(client): Caller) -> Answer {
-    let queues: Vec<_> = client.list_queues_with_settings().try_collect().await?;
-    listed(
-        "queues",
-        queues.iter().map(|(queue, settings, policies)| {
-            quorate_json::with_policies(quorate_json::queue_with_settings(queue, settings), policies)
-        }),
-    )
+async fn list_queues(Caller(client): Caller) -> Answer<QueueList> {
+    let queues = client
+        .list_queues_with_settings()
+        .map_ok(|(queue, settings, policies)| {
+            json::with_policies(json::queue_with_settings(&queue, &settings), &policies)
+        });
+    Ok(Json(QueueList {
+        queues: queues.try_collect().await?,
+    }))
 }
 
 /// Show the settings and counts of a queue.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}")]
-async fn show_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
-    Ok(Json(quorate_json::queue_details(
-        &client.queue_details(&queue).await?,
-    )))
+async fn show_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::QueueDetails> {
+    Ok(Json(json::queue_details(&client.queue_details(&queue).await?)))
 }
 
 /// Create a queue, or check that it has these settings.
@@ -68,16 +129,17 @@ async fn declare_queue(
     Caller(client): Caller,
     Path(queue): Path<String>,
     Input(settings): Input<QueueSettingsInput>,
-) -> Answer {
+) -> Answer<QueueDeclared> {
     let declared = client
         .declare_queue(&queue)
         .setting_values(settings.0)
         .send()
         .await?;
-    changed(
-        json!({ "queue": queue, "created": declared.created }),
-        &declared.commit,
-    )
+    Ok(Json(QueueDeclared {
+        position: (&declared.commit).into(),
+        created: declared.created,
+        queue,
+    }))
 }
 
 /// Change settings of a queue. `overridden` has those for which a policy puts another value in force.
@@ -86,7 +148,7 @@ async fn update_queue(
     Caller(client): Caller,
     Path(queue): Path<String>,
     Input(settings): Input<QueueSettingsInput>,
-) -> Answer {
+) -> Answer<QueueUpdated> {
     let commit = client
         .update_queue(&queue)
         .setting_values(settings.0.clone())
@@ -94,8 +156,12 @@ async fn update_queue(
         .await?;
     // The update is done, so a failure of this read must not fail the request.
     let details = client.queue_details(&queue).await.unwrap_or_default();
-    let overridden = quorate_json::overridden(&details.overridden(&settings.0));
-    changed(json!({ "queue": queue, "overridden": overridden }), &commit)
+    let overridden = json::overridden(&details.overridden(&settings.0));
+    Ok(Json(QueueUpdated {
+        position: (&commit).into(),
+        overridden,
+        queue,
+    }))
 }
 
 /// Delete a queue with all its messages.
@@ -104,22 +170,23 @@ async fn delete_queue(
     Caller(client): Caller,
     Path(queue): Path<String>,
     Query(conditions): Query<Conditions>,
-) -> Answer {
+) -> Answer<QueueDeleted> {
     let call = client
         .delete_queue(&queue)
         .with_flag(conditions.if_empty == Some(true), DeleteQueue::if_empty)
         .with_flag(conditions.if_unused == Some(true), DeleteQueue::if_unused);
     let deleted = call.send().await?;
-    changed(
-        json!({ "queue": queue, "deleted": deleted.count }),
-        &deleted.commit,
-    )
+    Ok(Json(QueueDeleted {
+        position: (&deleted.commit).into(),
+        deleted: deleted.count,
+        queue,
+    }))
 }
 
 /// List the consumers of a queue, of every protocol.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/consumers")]
-async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
-    Ok(Json(quorate_json::consumers(
+async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::ConsumerList> {
+    Ok(Json(json::consumers(
         &queue,
         &client.list_consumers(&queue).await?,
     )))
@@ -127,22 +194,28 @@ async fn list_consumers(Caller(client): Caller, Path(queue): Path<String>) -> An
 
 /// Explain why a queue delivers nothing.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/explain")]
-async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
-    Ok(Json(quorate_json::explanation(
-        &client.explain_queue(&queue).await?,
-    )))
+async fn explain_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<json::Explanation> {
+    Ok(Json(json::explanation(&client.explain_queue(&queue).await?)))
 }
 
 /// Stop delivering the messages of a queue.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/pause")]
-async fn pause_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
-    changed(json!({ "queue": queue }), &client.pause_queue(&queue).await?)
+async fn pause_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<QueueChanged> {
+    let commit = client.pause_queue(&queue).await?;
+    Ok(Json(QueueChanged {
+        position: (&commit).into(),
+        queue,
+    }))
 }
 
 /// Deliver the messages of a queue again.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/resume")]
-async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer {
-    changed(json!({ "queue": queue }), &client.resume_queue(&queue).await?)
+async fn resume_queue(Caller(client): Caller, Path(queue): Path<String>) -> Answer<QueueChanged> {
+    let commit = client.resume_queue(&queue).await?;
+    Ok(Json(QueueChanged {
+        position: (&commit).into(),
+        queue,
+    }))
 }
 
 /// Remove the messages of a queue, except leased ones.
@@ -151,8 +224,13 @@ async fn purge_queue(
     Caller(client): Caller,
     Path(queue): Path<String>,
     Input(Purge { states }): Input<Purge>,
-) -> Answer {
+) -> Answer<QueuePurged> {
     let states: Vec<MessageState> = match states {
+        Some(states) if states.is_empty() => {
+            return Err(Problem::invalid(
+                "states: give at least one of ready, delayed and dead",
+            ));
+        }
         Some(states) => states
             .iter()
             .map(|state| state.parse())
@@ -160,5 +238,9 @@ async fn purge_queue(
         None => vec![MessageState::Ready, MessageState::Delayed],
     };
     let purged = client.purge_queue(&queue).states(states).send().await?;
-    changed(json!({ "queue": queue, "purged": purged.count }), &purged.commit)
+    Ok(Json(QueuePurged {
+        position: (&purged.commit).into(),
+        purged: purged.count,
+        queue,
+    }))
 }

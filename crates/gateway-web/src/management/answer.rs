@@ -80,7 +80,8 @@ pub(super) fn error(mut problem: Problem, method: &Method, has_problem_format: b
     let mut body = json!(problem);
     if !has_problem_format {
         problem.status = status;
-        body = json!({ "reason": if error == NO_OBJECT { "Not Found" } else { &problem.detail } });
+        let is_plain = error == NO_OBJECT && !problem.is_partial();
+        body = json!({ "reason": if is_plain { "Not Found" } else { &problem.detail } });
     }
     body["error"] = error.into();
     let mut response = problem.into_response().map(|_| body.to_string().into());

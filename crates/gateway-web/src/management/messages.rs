@@ -69,6 +69,9 @@ pub(super) async fn publish(call: &Call) -> Answer {
     };
     let offered = timeout(CALL_WITHIN, async { connection.offer(publish).await?.await });
     match offered.await.map_err(|_| no_answer())? {
+        Ok(Reply::Published(published)) if !published.duplicates.is_empty() => {
+            call.show(json!({ "routed": published.unroutable.is_empty(), "duplicate": true }))
+        }
         Ok(Reply::Published(published)) => call.show(json!({ "routed": published.unroutable.is_empty() })),
         Ok(_) | Err(BrokerError::Rejected(Rejection::QueueFull { .. })) => {
             Err(Problem::invalid("Unable to publish message. Check queue limits."))

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::answer::{Answer, done, not_found, not_found_as_invalid, stored};
 use super::{Call, users};
-use crate::problem::Result;
+use crate::problem::{Problem, Result};
 
 pub(super) async fn get(call: &Call) -> Answer {
     let found = selected(call).await?;
@@ -73,10 +73,13 @@ pub(super) async fn put_topic(call: &Call) -> Answer {
 pub(super) async fn delete_topics(call: &Call) -> Answer {
     let found = selected_topics(call).await?;
     found.first().ok_or_else(not_found)?;
+    let mut cleared = Vec::new();
     for (user, exchange, _) in found {
         call.broker
-            .set_topic_permissions(None, user, exchange, None)
-            .await?;
+            .set_topic_permissions(None, user, exchange.clone(), None)
+            .await
+            .map_err(|error| Problem::from(error).after("cleared", &cleared))?;
+        cleared.push(exchange.as_str().to_owned());
     }
     done()
 }

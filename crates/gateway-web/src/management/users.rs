@@ -70,10 +70,12 @@ pub(super) async fn bulk_delete(call: &Call) -> Answer {
     if names.len() > BULK_MAX {
         return Err(Problem::invalid(format_args!("users: at most {BULK_MAX}")));
     }
+    let mut deleted = Vec::new();
     for name in names.iter().filter_map(|name| UserName::new(name).ok()) {
-        match call.broker.delete_user(None, name).await {
-            Err(error) if error.reason() != Reason::UserNotFound => return Err(error.into()),
-            _ => {}
+        match call.broker.delete_user(None, name.clone()).await {
+            Ok(_) => deleted.push(name.to_string()),
+            Err(error) if error.reason() == Reason::UserNotFound => {}
+            Err(error) => return Err(Problem::from(error).after("deleted", &deleted)),
         }
     }
     done()

@@ -50,6 +50,7 @@ pub(super) async fn put(call: &Call) -> Answer {
         is_protected: known.is_protected,
     };
     let (_, is_new) = call.broker.declare_vhost(None, vhost.clone()).await?;
+    let mut created = Vec::from_iter(is_new.then(|| format!("the vhost {vhost}")));
     // RabbitMQ gives the creator all permissions, and tools expect to find them.
     if let Some(user) = call.broker.user().filter(|_| is_new) {
         let [configure, write, read] = [".*"; 3].map(str::to_owned);
@@ -60,10 +61,15 @@ pub(super) async fn put(call: &Call) -> Answer {
         });
         call.broker
             .set_permissions(None, user.clone(), vhost.clone(), all)
-            .await?;
+            .await
+            .map_err(|error| Problem::from(error).after("created", &created))?;
+        created.push(format!("the permissions of {user}"));
     }
     if info != known {
-        call.broker.set_vhost_info(None, vhost, info).await?;
+        call.broker
+            .set_vhost_info(None, vhost, info)
+            .await
+            .map_err(|error| Problem::from(error).after("created", &created))?;
     }
     stored(is_new)
 }

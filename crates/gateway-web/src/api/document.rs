@@ -1,0 +1,78 @@
+//! The OpenAPI document: the operations, and what they have in common.
+
+use serde_json::{Value, json};
+use utoipa::OpenApi;
+
+use super::Group;
+use crate::problem::{self, Problem};
+
+/// Below these paths, `?vhost=` would seem to narrow an operation, and would not.
+const WITHOUT_VHOST: [&str; 5] = [
+    "/api/v1/cluster/backup",
+    "/api/v1/connections/",
+    "/api/v1/definitions",
+    "/api/v1/users/",
+    "/api/v1/vhosts/",
+];
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Quorate",
+        description = "An answer has the JSON that the same command of `quorate` prints with `--json`. Durations are \
+                       milliseconds, and times are milliseconds since 1970. Later releases may add fields to an answer."
+    ),
+    components(schemas(Problem))
+)]
+struct Document;
+
+pub(super) fn of(groups: &[Group]) -> Value {
+    let mut document = json!(Document::openapi());
+    for (tag, _, routes) in groups {
+        for (schemas, paths, _) in &routes.0 {
+            for (name, schema) in schemas {
+                let (known, schema) = (&mut document["components"]["schemas"][name], json!(schema));
+                debug_assert!(known.is_null() || *known == schema, "two types are called {name}");
+                *known = schema;
+            }
+            for (path, item) in &paths.paths {
+                for (method, operation) in json!(item).as_object_mut().into_iter().flatten() {
+                    document["paths"][path][method] = complete(operation.take(), path, tag);
+                }
+            }
+        }
+    }
+    document["tags"] = groups
+        .iter()
+        .map(|(tag, about, _)| json!({ "name": tag, "description": about }))
+        .collect();
+    document["components"]["securitySchemes"] = json!({
+        "password": { "type": "http", "scheme": "basic" },
+        "token": { "type": "http", "scheme": "bearer" },
+    });
+    document["security"] = json!([{}, { "password": [] }, { "token": [] }]);
+    document
+}
+
+fn complete(mut operation: Value, path: &str, tag: &str) -> Value {
+    let name = json!({ "type": "string", "minLength": 1 });
+    let mut parameters: Vec<Value> = path
+        .split('/')
+        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'))
+        .map(|part| json!({ "name": part, "in": "path", "required": true, "schema": name }))
+        .collect();
+    parameters.extend(operation["parameters"].as_array().into_iter().flatten().cloned());
+    let is_without_vhost =
+        WITHOUT_VHOST.iter().any(|start| path.starts_with(start)) || operation["operationId"] == "set_auth";
+    if !is_without_vhost && parameters.iter().all(|it| it["name"] != "vhost") {
+        let about = "`/` if not given. An answer about the whole cluster is the same in every vhost.";
+        parameters.push(json!({ "name": "vhost", "in": "query", "description": about, "schema": name }));
+    }
+    operation["parameters"] = parameters.into();
+    operation["tags"] = json!([tag]);
+    operation["responses"]["default"] = json!({
+        "description": "Refused, or the outcome is unknown.",
+        "content": { problem::CONTENT_TYPE: { "schema": { "$ref": "#/components/schemas/Problem" } } },
+    });
+    operation
+}

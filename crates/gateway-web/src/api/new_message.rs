@@ -1,0 +1,175 @@
+//! The messages of a publish or a transaction, as a request has them.
+
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use quorate_json::Properties;
+use quorate_node::Broker;
+use quorate_node::broker::{self, Publication};
+use quorate_node::content::Content;
+use quorate_node::types::{Millis, Target, Timestamp};
+use quorate_rabbitmq::message::set_properties;
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use crate::caller::Messenger;
+use crate::problem::{Problem, Result};
+
+/// Both types have the fields of a message. With `#[serde(flatten)]`, errors would not name the field.
+macro_rules! message_types {
+    ($($(#[$attribute:meta])* $field:ident: $outer:ident<$($inner:ident),+>,)*) => {
+        /// A message of a batch, with a `body` or a `body_base64`.
+        #[derive(Default, Deserialize, ToSchema)]
+        #[serde(deny_unknown_fields)]
+        pub(super) struct NewMessage {
+            $($(#[$attribute])* pub(super) $field: $outer<$($inner),+>,)*
+        }
+
+        /// For a `queue` or an `exchange`: one message with a `body` or a `body_base64`, or a batch of `messages`.
+        #[derive(Deserialize, ToSchema)]
+        #[serde(deny_unknown_fields)]
+        pub(crate) struct Publish {
+            /// The queue, which must exist.
+            pub(super) queue: Option<String>,
+            /// The exchange that routes the messages.
+            pub(super) exchange: Option<String>,
+            /// Refuse the publish if the exchange routes a message to no queue.
+            #[serde(default)]
+            mandatory: bool,
+            /// Up to 4,096 messages of 16 MiB in all. All are published, in this order, or none.
+            messages: Option<Vec<NewMessage>>,
+            $($(#[$attribute])* $field: $outer<$($inner),+>,)*
+        }
+
+        impl Publish {
+            fn into_messages(self) -> Result<Vec<NewMessage>> {
+                let Some(batch) = self.messages else {
+                    return Ok(vec![NewMessage { $($field: self.$field,)* }]);
+                };
+                $(if self.$field.into_iter().next().is_some() {
+                    let field = stringify!($field);
+                    return Err(Problem::of_field(field, format_args!("put `{field}` into each of `messages`")));
+                })*
+                Ok(batch)
+            }
+        }
+    };
+}
+
+message_types! {
+    /// The key that an exchange compares with its bindings.
+    routing_key: Option<String>,
+    /// The body as text. JSON has to be encoded as a string.
+    body: Option<String>,
+    /// The body in base64.
+    body_base64: Option<String>,
+    /// Headers with text values. Those of other types go into `properties.headers`.
+    #[serde(default)]
+    headers: BTreeMap<String, String>,
+    /// AMQP properties, such as `content_type` and `correlation_id`.
+    properties: Option<Properties>,
+    /// It becomes ready after this long.
+    delay_ms: Option<u64>,
+    /// It becomes ready at this time.
+    deliver_at_ms: Option<u64>,
+    /// It expires after this long; the queue's TTL if not given.
+    ttl_ms: Option<u64>,
+    /// 0 to 9. Higher ones are leased first.
+    priority: Option<u32>,
+    /// The messages of a group are leased one at a time, in order.
+    group: Option<String>,
+    /// A later message with this id is dropped as a duplicate, within the dedup window.
+    dedup_id: Option<String>,
+}
+
+impl Publish {
+    /// `key` is the dedup id of a message that has none. In a batch, the message's place is appended.
+    pub(super) fn resolve(self, messenger: &Messenger, key: Option<&str>) -> Result<broker::Publish> {
+        let target = match (&self.queue, &self.exchange) {
+            (Some(queue), None) => Target::Queue(messenger.queue(queue)?),
+            (None, Some(exchange)) => Target::Exchange {
+                name: messenger.exchange(exchange)?,
+                mandatory: self.mandatory,
+            },
+            _ => return Err(Problem::invalid("give either a queue or an exchange")),
+        };
+        let is_batch = self.messages.is_some();
+        let convert = |(place, mut message): (usize, NewMessage)| {
+            let key = key.map(|key| {
+                if is_batch {
+                    format!("{key}#{place}")
+                } else {
+                    key.to_owned()
+                }
+            });
+            message.dedup_id = message.dedup_id.or(key);
+            message
+                .take_body()
+                .and_then(|body| message.into_publication(&messenger.broker, body))
+                .map_err(|problem| {
+                    if is_batch {
+                        problem.within("messages", place)
+                    } else {
+                        problem
+                    }
+                })
+        };
+        let messages = self
+            .into_messages()?
+            .into_iter()
+            .enumerate()
+            .map(convert)
+            .collect::<Result<_>>()?;
+        Ok(broker::Publish {
+            id: None,
+            target,
+            messages,
+        })
+    }
+}
+
+impl NewMessage {
+    fn take_body(&mut self) -> Result<Bytes> {
+        match (self.body.take(), self.body_base64.take()) {
+            (Some(text), None) => Ok(text.into()),
+            (None, Some(encoded)) => STANDARD
+                .decode(encoded)
+                .map(Bytes::from)
+                .map_err(|error| Problem::invalid(format_args!("body_base64: {error}"))),
+            _ => Err(Problem::invalid("give either a body or a body_base64")),
+        }
+    }
+
+    pub(super) fn into_publication(self, broker: &Broker, body: Bytes) -> Result<Publication> {
+        let content = Content {
+            headers: self.headers,
+            body,
+            routing_key: self.routing_key.unwrap_or_default(),
+            priority: Publication::priority(self.priority.unwrap_or(0))?,
+            group: self.group.unwrap_or_default(),
+            dedup_id: self.dedup_id.unwrap_or_default(),
+            ..Content::default()
+        };
+        let mut message = Publication {
+            content,
+            delay: Millis(self.delay_ms.unwrap_or(0)),
+            deliver_at: Timestamp(self.deliver_at_ms.unwrap_or(0)),
+            // Zero would mean the queue's TTL.
+            ttl: Millis(self.ttl_ms.map_or(0, |ttl| ttl.max(1))),
+            ..Publication::default()
+        };
+
+        if let Some(properties) = self.properties {
+            let extra_keys =
+                set_properties(broker, &mut message, properties.into_map()).map_err(Problem::invalid)?;
+            if !extra_keys.is_empty() {
+                return Err(Problem::invalid(
+                    "properties.headers: CC and BCC are only for AMQP; publish a message for each routing key",
+                ));
+            }
+        }
+        Ok(message)
+    }
+}

@@ -1,0 +1,198 @@
+//! Refuses a request with a query parameter or a body that the OpenAPI document does not declare for its operation.
+//!
+//! Every operation is behind this layer, so a handler cannot ignore an option by omission. A declared JSON body is read
+//! only after the login, by [`Input`](crate::input::Input), whose types refuse unknown fields at every depth.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{Request, State};
+use axum::http::{Method, Uri};
+use axum::middleware::Next;
+use axum::response::Response;
+use percent_encoding::percent_decode_str;
+use quorate_node::Reason;
+use serde_json::{Map, Value};
+
+use crate::input::{self, query_pairs};
+use crate::problem::{Problem, Result};
+
+/// An undeclared body is read before the login, and only to name its first field.
+const UNDECLARED_BYTES_MAX: usize = 4096;
+
+/// The operations of one path, by their method in lower case.
+pub(crate) struct Contracts(BTreeMap<String, Arc<Contract>>);
+
+/// The input of one operation.
+pub(crate) struct Contract {
+    /// The query parameters with their schemas.
+    query: BTreeMap<String, Value>,
+    /// Paths such as `filter.reason`. None if it takes no body.
+    fields: Option<Vec<String>>,
+}
+
+/// The layer.
+pub(crate) async fn enforce(
+    State(contracts): State<Arc<Contracts>>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response> {
+    let method = match request.method() {
+        &Method::HEAD => "get",
+        method => method.as_str(),
+    };
+    let found = contracts
+        .0
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(method));
+    let (_, contract) = found
+        .ok_or_else(|| Problem::new(Reason::Internal, "the operation is not in the OpenAPI document"))?;
+    contract.check_query(request.uri())?;
+    if contract.fields.is_none() && !request.body().is_end_stream() {
+        let (parts, body) = request.into_parts();
+        contract
+            .check_no_body(Request::from_parts(parts.clone(), body))
+            .await?;
+        request = Request::from_parts(parts, Body::empty());
+    }
+    request.extensions_mut().insert(contract.clone());
+    Ok(next.run(request).await)
+}
+
+impl Contracts {
+    pub(crate) fn of(document: &Value, path: &str) -> Self {
+        let operations = document["paths"][path].as_object().into_iter().flatten();
+        Self(
+            operations
+                .map(|(method, operation)| (method.clone(), Arc::new(Contract::of(document, operation))))
+                .collect(),
+        )
+    }
+}
+
+impl Contract {
+    fn of(document: &Value, operation: &Value) -> Self {
+        let parameters = operation["parameters"].as_array().into_iter().flatten();
+        Self {
+            query: parameters
+                .filter(|it| it["in"] == "query")
+                .filter_map(|it| Some((it["name"].as_str()?.to_owned(), it["schema"].clone())))
+                .collect(),
+            fields: operation
+                .get("requestBody")
+                .map(|body| fields(document, &body["content"]["application/json"]["schema"])),
+        }
+    }
+
+    /// Where an option of this name belongs, in the singular or the plural, as the end of a sentence. It may be empty.
+    pub(crate) fn hint(&self, name: &str) -> String {
+        fn stem(path: &str) -> Option<&str> {
+            path.trim_end_matches('s').rsplit('.').next()
+        }
+        let is_meant = |known: &&String| stem(known) == stem(name);
+        let field = self
+            .fields
+            .iter()
+            .flatten()
+            .filter(is_meant)
+            .min_by_key(|path| path.len());
+        match (field, self.query.keys().find(is_meant)) {
+            (Some(field), _) => format!("; put `{field}` into the JSON body"),
+            (None, Some(parameter)) => format!("; put `{parameter}` into the query"),
+            (None, None) => String::new(),
+        }
+    }
+
+    fn check_query(&self, uri: &Uri) -> Result<()> {
+        let mut seen = BTreeSet::new();
+        for (name, value) in query_pairs(uri)? {
+            let problem = match self.query.get(&name) {
+                None if name == "vhost" && is_redundant_vhost(&value, uri) => continue,
+                None if name == "vhost" => "`vhost` does not narrow this operation; leave it out".to_owned(),
+                None => {
+                    let known: Vec<_> = self.query.keys().map(|name| format!("`{name}`")).collect();
+                    let known = if known.is_empty() {
+                        "none".to_owned()
+                    } else {
+                        known.join(", ")
+                    };
+                    format!(
+                        "unknown parameter `{name}` (this operation takes {known}){}",
+                        self.hint(&name)
+                    )
+                }
+                Some(schema) if !seen.insert(name.clone()) && !has_type(schema, "array") => {
+                    format!("`{name}` is given more than once")
+                }
+                // It would be parsed as not given.
+                Some(schema) if value.is_empty() && has_type(schema, "boolean") => {
+                    format!("write {name}=true or {name}=false")
+                }
+                Some(_) => continue,
+            };
+            return Err(Problem::of_field(&name, format_args!("the query: {problem}")));
+        }
+        Ok(())
+    }
+
+    /// Many clients send `{}` or `null` for no body.
+    async fn check_no_body(&self, request: Request) -> Result<()> {
+        let refused = || Problem::invalid("this operation takes no body");
+        let body = input::read(request, UNDECLARED_BYTES_MAX, |_| 0).await;
+        let body = body.map_err(|problem| if problem.status == 413 { refused() } else { problem })?;
+        if matches!(body.trim_ascii(), b"" | b"null" | b"[]" | b"\"\"") {
+            return Ok(());
+        }
+        let fields: Map<String, Value> = serde_json::from_slice(&body).map_err(|_| refused())?;
+        match fields.keys().next() {
+            Some(name) => Err(Problem::of_field(
+                name,
+                format_args!(
+                    "unknown field `{name}`: this operation takes no body{}",
+                    self.hint(name)
+                ),
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A client may send the default vhost with every call, or repeat the one in the path.
+fn is_redundant_vhost(vhost: &str, uri: &Uri) -> bool {
+    let in_path = uri
+        .path()
+        .strip_prefix("/api/v1/vhosts/")
+        .and_then(|rest| rest.split('/').next());
+    vhost == "/" || in_path.is_some_and(|name| percent_decode_str(name).eq(vhost.bytes()))
+}
+
+fn has_type(schema: &Value, name: &str) -> bool {
+    match &schema["type"] {
+        Value::Array(types) => types.iter().any(|it| it == name),
+        one => one == name,
+    }
+}
+
+/// The paths of all fields. No request type contains itself.
+fn fields(document: &Value, schema: &Value) -> Vec<String> {
+    let referred = schema["$ref"]
+        .as_str()
+        .and_then(|to| document.pointer(to.strip_prefix('#')?));
+    let inner = schema["oneOf"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .chain(referred)
+        .chain(schema.get("items"));
+    let mut paths: Vec<_> = inner.flat_map(|schema| fields(document, schema)).collect();
+    for (name, schema) in schema["properties"].as_object().into_iter().flatten() {
+        paths.push(name.clone());
+        paths.extend(
+            fields(document, schema)
+                .iter()
+                .map(|path| format!("{name}.{path}")),
+        );
+    }
+    paths
+}

@@ -1,0 +1,138 @@
+//! Exchanges, bindings and routes.
+
+use std::collections::BTreeMap;
+
+use quorate_client::{self as client, Destination, ExchangeInfo, ExchangeKind};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::{AppliedPolicies, millis};
+
+/// An exchange with its bindings.
+#[derive(Serialize, ToSchema)]
+pub struct Exchange {
+    /// The bindings whose source it is.
+    pub bindings: Vec<Binding>,
+    /// Messages discarded as duplicates by their dedup id.
+    pub duplicates: u64,
+    /// `direct`, `fanout`, `topic`, `headers`, `x-consistent-hash` or `x-modulus-hash`.
+    pub kind: Option<&'static str>,
+    /// The name within its vhost.
+    pub name: String,
+    /// Messages published to it or routed through it.
+    pub received: u64,
+    /// The settings in force.
+    pub settings: ExchangeSettings,
+    /// Messages that it could not route.
+    pub unroutable: u64,
+}
+
+/// The settings of an exchange.
+#[derive(Serialize, ToSchema)]
+pub struct ExchangeSettings {
+    /// It gets the messages that no binding matches.
+    pub alternate_exchange: Option<String>,
+    /// Most dedup ids that are remembered.
+    pub dedup_max_ids: Option<u32>,
+    /// How long dedup ids are remembered. Zero disables deduplication.
+    pub dedup_window_ms: Option<u64>,
+}
+
+/// An exchange and its policy.
+#[derive(Serialize, ToSchema)]
+pub struct ExchangeDetails {
+    /// The exchange.
+    #[serde(flatten)]
+    pub exchange: Exchange,
+    /// Its policy.
+    #[serde(flatten)]
+    pub policies: AppliedPolicies,
+}
+
+/// A binding of an exchange to a queue or to another exchange.
+#[derive(Serialize, ToSchema)]
+pub struct Binding {
+    /// `queue` or `exchange`.
+    pub destination: &'static str,
+    /// The conditions, if the source is a headers exchange.
+    pub headers: Option<HeaderMatch>,
+    /// The name of the destination.
+    pub name: String,
+    /// The key, or the pattern for a topic exchange.
+    pub routing_key: String,
+    /// The exchange that routes by it.
+    pub source: String,
+}
+
+/// What a headers exchange compares.
+#[derive(Serialize, ToSchema)]
+pub struct HeaderMatch {
+    /// One condition is enough.
+    pub any: bool,
+    /// Headers that must have these values.
+    pub headers: BTreeMap<String, String>,
+    /// Headers that must exist.
+    pub present: Vec<String>,
+}
+
+/// Where an exchange would route a message.
+#[derive(Serialize, ToSchema)]
+pub struct Route {
+    /// The exchanges that it would pass.
+    pub exchanges: Vec<String>,
+    /// The queues that would get it.
+    pub queues: Vec<String>,
+}
+
+/// Converts an exchange.
+pub fn exchange(exchange: &ExchangeInfo) -> Exchange {
+    let settings = &exchange.settings;
+    Exchange {
+        bindings: exchange.bindings.iter().map(binding).collect(),
+        duplicates: exchange.duplicates,
+        kind: exchange.kind.map(ExchangeKind::as_str),
+        name: exchange.name.clone(),
+        received: exchange.received,
+        settings: ExchangeSettings {
+            alternate_exchange: settings.alternate_exchange.clone(),
+            dedup_max_ids: settings.dedup_max_ids,
+            dedup_window_ms: settings.dedup_window.map(millis),
+        },
+        unroutable: exchange.unroutable,
+    }
+}
+
+/// Converts an exchange and its policy.
+pub fn exchange_details(details: &client::ExchangeDetails) -> ExchangeDetails {
+    ExchangeDetails {
+        exchange: exchange(&details.info),
+        policies: (&details.policies).into(),
+    }
+}
+
+/// Converts a binding.
+pub fn binding(binding: &client::Binding) -> Binding {
+    let (destination, name) = match binding.destination.clone() {
+        Destination::Queue(name) => ("queue", name),
+        Destination::Exchange(name) => ("exchange", name),
+    };
+    Binding {
+        destination,
+        headers: binding.headers.clone().map(|it| HeaderMatch {
+            any: it.any,
+            headers: it.headers,
+            present: it.present,
+        }),
+        name,
+        routing_key: binding.routing_key.clone(),
+        source: binding.source.clone(),
+    }
+}
+
+/// Converts a route.
+pub fn route(route: &client::Route) -> Route {
+    Route {
+        exchanges: route.exchanges.clone(),
+        queues: route.queues.clone(),
+    }
+}

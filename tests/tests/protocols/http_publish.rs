@@ -1,0 +1,113 @@
+//! Batches, dropped messages and AMQP properties in the HTTP API.
+
+use anyhow::{Result, ensure};
+use serde_json::{Value, json};
+
+use super::Nodes;
+
+async fn call(nodes: &Nodes, request: &str, body: Value) -> Result<Value> {
+    let response = nodes.http(0, request, body.to_string()).await?;
+    ensure!(response.status < 300, "{request}: {}", response.json);
+    Ok(response.json)
+}
+
+async fn lease(nodes: &Nodes, queue: &str) -> Result<Value> {
+    Ok(call(nodes, &format!("POST /api/v1/queues/{queue}/lease"), json!({})).await?["deliveries"][0].clone())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_is_atomic_ordered_and_safe_to_repeat() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/queues/a", json!({ "max_length": 3 })).await?;
+    let batch = json!({ "queue": "a", "messages": [{ "body": "one" }, { "body_base64": "/w==" }] });
+    let request = "POST /api/v1/publish\nIdempotency-Key: k";
+    let first = call(&nodes, request, batch.clone()).await?;
+    let again = call(&nodes, request, batch.clone()).await?;
+    assert_eq!(first["message_ids"], again["message_ids"]);
+    assert_eq!(again["duplicates"][1]["place"], 1);
+    assert_eq!(
+        nodes
+            .http(0, "POST /api/v1/publish", batch.to_string())
+            .await?
+            .status,
+        429
+    );
+    assert_eq!(lease(&nodes, "a").await?["body"], "one");
+    assert_eq!(lease(&nodes, "a").await?["body_base64"], "/w==");
+    assert_eq!(lease(&nodes, "a").await?, Value::Null);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_publish_reports_a_dropped_message() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/exchanges/x", json!({ "kind": "direct" })).await?;
+    let mut line = nodes.connect(0, "line").await?;
+    line.send("PUBLISH a k 1\nx\nPUBLISH a k 1\nx\nVERBOSE\nPUBLISH a k 1\nx\nPUBLISH a new 1\nx\n")
+        .await?;
+    line.expect("OK k\nOK k\nOK\nOK k DUPLICATE\nOK new\n").await?;
+
+    let at = |place: usize| json!([{ "place": place, "state": "ready" }]);
+    let topic = call(&nodes, "POST /topics/a\nIdempotency-Key: k", json!({})).await?;
+    assert_eq!(topic["duplicates"], at(0));
+    let frame = json!({ "op": "publish", "exchange": "x", "body": "" });
+    assert_eq!(
+        nodes.websocket(0).await?.ask(frame).await?["result"]["unroutable"],
+        json!([0])
+    );
+    let parts = json!({ "publish": [
+        { "queue": "a", "messages": [{ "body": "" }, { "body": "" }] },
+        { "exchange": "x", "body": "" },
+        { "queue": "a", "body": "", "dedup_id": "k" },
+    ] });
+    let done = call(&nodes, "POST /api/v1/transact", parts).await?;
+    assert_eq!((&done["unroutable"], &done["duplicates"]), (&json!([2]), &at(3)));
+    let managed = json!({
+        "routing_key": "a", "payload": "", "payload_encoding": "string",
+        "properties": { "headers": { "x-dedup-id": "k" } },
+    });
+    assert_eq!(
+        call(&nodes, "POST /api/exchanges/%2F/amq.default/publish", managed).await?["duplicate"],
+        true
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn properties_are_set_and_delivered_with_the_deaths() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    call(&nodes, "PUT /api/v1/queues/failed", json!({})).await?;
+    call(
+        &nodes,
+        "PUT /api/v1/queues/a",
+        json!({ "dead_letter_queue": "failed" }),
+    )
+    .await?;
+    let message = json!({ "queue": "a", "body": "", "properties": { "reply_to": "answers" } });
+    call(&nodes, "POST /api/v1/publish", message).await?;
+    let delivery = lease(&nodes, "a").await?;
+    assert_eq!(delivery["properties"]["reply_to"], "answers");
+    call(
+        &nodes,
+        "POST /api/v1/dead-letter",
+        json!({ "token": delivery["token"] }),
+    )
+    .await?;
+    assert_eq!(
+        lease(&nodes, "failed").await?["properties"]["headers"]["x-death"][0]["queue"],
+        "a"
+    );
+
+    for (given, kept) in [
+        ("text/csv", Some("text/csv")),
+        ("application/x-www-form-urlencoded", None),
+    ] {
+        // These headers have a meaning in AMQP, and none here.
+        let request = format!("POST /topics/a?header=CC=bob&header=x-delay=60000\nContent-Type: {given}");
+        call(&nodes, &request, json!(1)).await?;
+        let delivery = lease(&nodes, "a").await?;
+        assert_eq!(delivery["headers"]["CC"], "bob");
+        assert_eq!(delivery["properties"]["content_type"].as_str(), kept);
+    }
+    Ok(())
+}
