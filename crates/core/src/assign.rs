@@ -350,13 +350,14 @@ impl Broker {
         let queue = self.held_mut(id);
         let record = queue.records.get(position).expect("it was changed just now");
         let leased = queue.leased(position, record, lease);
+        let due_at = queue.due_at(position, record);
         queue.head.totals.redelivered += u64::from(leased.redelivered);
         let began = Change::Leased {
             grant: lease.grant,
             attempt: leased.token.attempt,
             holder,
             until,
-            waited: (!leased.redelivered).then(|| self.now.since(leased.published_at)),
+            waited: (!leased.redelivered).then(|| self.now.since(due_at)),
         };
         self.tell(id, leased.message, began);
         leased

@@ -502,6 +502,7 @@ impl Broker {
             State::Delayed { .. } if !record.is_expired(self.now) => {
                 let message = record.id;
                 self.change(queue, position, |record| record.state = State::Ready);
+                self.restart_age(queue, position);
                 self.tell(queue, message, Change::Due);
             }
             State::Delayed { .. } | State::Ready => self.expire(queue, position),

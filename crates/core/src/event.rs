@@ -66,7 +66,7 @@ pub enum Change {
         holder: LeasedBy,
         /// It ends here.
         until: Timestamp,
-        /// Since it was published; set for its first lease in this queue.
+        /// Since it became due; set for its first lease in this queue.
         waited: Option<Millis>,
     },
     /// The lease ends later, or earlier, than it would have.

@@ -166,6 +166,11 @@ impl Checker<'_> {
         self.ensure(isolated.all(|record| record.is_some_and(is_live)), || {
             format!("queue {name}: an isolated message is dead or gone")
         });
+        let mut due_times = queue.due_times.iter();
+        self.ensure(
+            due_times.all(|(position, _)| queue.records.get(position).is_some()),
+            || format!("queue {name}: a message with a due time is gone"),
+        );
         if let Some(at) = queue.suspects_wait.and_then(Period::end) {
             self.deadlines.push((at, Due::Suspects { queue: id }));
         }

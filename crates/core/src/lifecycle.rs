@@ -149,7 +149,11 @@ impl Broker {
         let queue = self.held_mut(id);
         record.group = queue.join_group(group);
         record.clear_suspicion();
+        let has_arrived = record.arrived().is_some();
         let position = queue.append(record);
+        if has_arrived {
+            self.restart_age(id, position);
+        }
         self.index_record(id, position);
         position
     }
@@ -172,6 +176,7 @@ impl Broker {
         let queue = self.held_mut(id);
         let record = queue.records.remove(position).expect("the caller saw it");
         queue.lookup.remove(position, &record);
+        queue.forget_due_time(position);
         queue.isolated.remove(&position);
         queue.groups.leave(record.group);
         self.count_bytes(id, -Tally::of(&record).bytes.cast_signed());

@@ -90,6 +90,7 @@ impl Broker {
             self.deadlines.remove(at, Due::Message { queue: id, position });
         }
         queue.lookup.remove(position, record);
+        queue.forget_due_time(position);
         queue.dedup.left(id, record, RemovalReason::Deleted);
         self.exchanges.message_left(id, record, RemovalReason::Deleted);
         queue.backlog.remove(&position);

@@ -24,7 +24,7 @@ use crate::broker::Broker;
 use crate::command::Binding;
 use crate::dedup::{DedupEntry, Window};
 use crate::exchange::Head as ExchangeHead;
-use crate::ids::{ClientId, ConsumerId, MessageId, SessionId};
+use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
 use crate::poison::Period;
@@ -67,6 +67,7 @@ struct SavedQueue {
     head: Head,
     groups: Pages<GroupHead>,
     records: Pages<Record>,
+    due_times: Pages<Timestamp>,
     dedup: Pages<DedupEntry>,
     isolated: BTreeSet<u64>,
     suspects_wait: Option<Period>,
@@ -127,6 +128,7 @@ impl Broker {
                     head: queue.head.clone(),
                     groups: queue.groups.heads.clone(),
                     records: queue.records.clone(),
+                    due_times: queue.due_times.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     isolated: queue.isolated.clone(),
                     suspects_wait: queue.suspects_wait,

@@ -9,9 +9,10 @@ use crate::browse::ExchangeView;
 use crate::command::{ExchangeKind, ExchangeSettings, Settings};
 use crate::exchange::Exchange;
 use crate::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, NodeId, QueueId, QueueName, SessionId, Timestamp,
-    VhostName,
+    ClientId, ConsumerId, ExchangeName, Incarnation, Millis, NodeId, QueueId, QueueName, SessionId,
+    Timestamp, VhostName,
 };
+use crate::limits::SESSION_LEASE;
 use crate::policy::{Policies, PolicyTable};
 use crate::queue::{Queue, Recipient};
 use crate::session::Consumer;
@@ -39,6 +40,10 @@ pub struct QueueView {
     pub oldest_ready: Option<Timestamp>,
     /// When the message was published that has been leased for longest.
     pub oldest_leased: Option<Timestamp>,
+    /// When the message of `oldest_ready` became due, which is where its age starts.
+    pub oldest_ready_due: Option<Timestamp>,
+    /// The same for the message of `oldest_leased`.
+    pub oldest_leased_due: Option<Timestamp>,
 }
 
 /// What a queue holds, and what went through it since it was declared:
@@ -155,6 +160,8 @@ pub struct ConsumerView {
     pub credit: u32,
     /// Unsettled deliveries. Above the credit if that was lowered.
     pub in_flight: u32,
+    /// How long its leases last. None: until its session ends.
+    pub lease: Option<Millis>,
     /// For people.
     pub name: String,
 }
@@ -255,11 +262,14 @@ impl Broker {
     }
 
     fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> ConsumerView {
+        let queue = &self.queues[&consumer.queue].head;
+        let lease = consumer.lease.unwrap_or(queue.settings.lease);
         ConsumerView {
             id,
-            queue: self.queues[&consumer.queue].head.name.clone(),
+            queue: queue.name.clone(),
             credit: consumer.credit,
             in_flight: consumer.in_flight,
+            lease: (lease < SESSION_LEASE).then_some(lease),
             name: consumer.name.clone(),
         }
     }
@@ -288,6 +298,7 @@ impl Broker {
 
     fn queue_view(&self, id: QueueId) -> QueueView {
         let queue = self.held(id);
+        let (ready, leased) = (queue.oldest_ready(), queue.oldest_leased());
         QueueView {
             name: queue.head.name.clone(),
             id,
@@ -298,8 +309,10 @@ impl Broker {
             counts: queue.counts(),
             paused: queue.head.paused,
             active_consumer: queue.head.active.map(|active| self.consumer_name(active)),
-            oldest_ready: queue.oldest_ready(),
-            oldest_leased: queue.oldest_leased(),
+            oldest_ready: ready.map(|(_, record)| record.published_at),
+            oldest_leased: leased.map(|(_, record)| record.published_at),
+            oldest_ready_due: ready.map(|(position, record)| queue.due_at(position, record)),
+            oldest_leased_due: leased.map(|(position, record)| queue.due_at(position, record)),
         }
     }
 

@@ -21,6 +21,7 @@
 //! | `attach` SESSION [node= life=], `close`, `detach` SESSION [epoch=] | epoch: the last one unless given |
 //! | `consume` SESSION QUEUE [consumer= credit= lease= name= priority=], `cancel` SESSION, `credit` SESSION N | |
 //! | `node-up`, `node-silent`, `node-down` NODE life= | |
+//! | `upgrade` | from machine version 1 to the newest |
 //! | `tick` [SPAN] | advances time and applies an entry |
 //! | `wait` SPAN | advances time |
 //! | `begin`, `commit` | the commands in between form one entry |
@@ -29,7 +30,7 @@
 //! | `browse` QUEUE [from= max= scan= state= group= reason= id=LABEL dedup= before= since= dead_letters=yes] | several states: `ready,dead` |
 //! | `trace` LABEL | all events of a message |
 //! | `find` QUEUE LABEL, `find` QUEUE dedup= | |
-//! | `counts` QUEUE, `show` QUEUE, `explain` QUEUE, `settings` QUEUE, `queues`, `session` SESSION, `exchange` NAME, `exchanges`, `deadline`, `snapshot` | |
+//! | `counts` QUEUE, `show` QUEUE, `due` QUEUE, `explain` QUEUE, `settings` QUEUE, `queues`, `session` SESSION, `exchange` NAME, `exchanges`, `deadline`, `snapshot` | |
 //!
 //! Any command takes `id=CLIENT/SEQUENCE/OLDEST`.
 
@@ -54,7 +55,7 @@ use quorate_core::ids::{
     RequestId, SessionId, Timestamp, Token,
 };
 use quorate_core::outcome::{Duplicate, MessageState, Outcome, Published, RemovalReason, Reply, Settled};
-use quorate_core::{Broker, Meta, Repeated, invariants};
+use quorate_core::{Broker, MachineVersion, Meta, Repeated, invariants};
 
 /// A test for each topic, and one that no topic is left out.
 macro_rules! topics {
@@ -523,6 +524,7 @@ impl Script {
                 .collect(),
             redrive: args.take_key("redrive").map(str::parse).transpose()?,
             dead_letters_only: args.take_key("dead_letters").is_some(),
+            ..Filter::default()
         })
     }
 
@@ -614,6 +616,12 @@ impl Script {
                 if let Some(active) = view.active_consumer {
                     write!(out, " active={active}")?;
                 }
+            }
+            "due" => {
+                let view = self.broker.queue(&queue(&mut args)?).ok_or("no such queue")?;
+                let [ready, leased] = [view.oldest_ready_due, view.oldest_leased_due]
+                    .map(|at| at.map_or_else(|| "none".to_owned(), time));
+                write!(out, "ready={ready} leased={leased}")?;
             }
             "explain" => {
                 let obstacles = self.broker.explain(&queue(&mut args)?).ok_or("no such queue")?;
@@ -756,6 +764,9 @@ impl Script {
             "purge" => Command::PurgeQueue {
                 name: queue(&mut args)?,
                 states: purge_states(&mut args)?,
+            },
+            "upgrade" => Command::Upgrade {
+                to: MachineVersion::NEWEST,
             },
             "pause" | "resume" => Command::PauseQueue {
                 name: queue(&mut args)?,

@@ -34,12 +34,14 @@ use crate::outcome::RemovalReason;
 use crate::poison::Period;
 use crate::quantum::Burst;
 
-/// A queue. `head`, `records`, `dedup`, `isolated`, `suspects_wait` and the heads of groups are its state; the rest are
-/// indexes that are rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `due_times`, `dedup`, `isolated`, `suspects_wait` and the heads of groups are its state;
+/// the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
     pub(crate) records: Pages<Record>,
+    /// Of the messages whose [age](crate::due_times) does not start at their publish.
+    pub(crate) due_times: Pages<Timestamp>,
     pub(crate) order: Order,
     pub(crate) groups: Groups,
     /// The deduplication window.
@@ -139,6 +141,7 @@ impl Queue {
         Self {
             head,
             records: Pages::default(),
+            due_times: Pages::default(),
             order: Order::default(),
             groups: Groups::default(),
             dedup: Window::default(),

@@ -204,15 +204,15 @@ impl Queue {
         recounted == self.order
     }
 
-    /// The publish time of the next message to deliver or, if none can be delivered, of the first to evict.
-    pub(crate) fn oldest_ready(&self) -> Option<Timestamp> {
+    /// The next message to deliver or, if none can be delivered, the first to evict.
+    pub(crate) fn oldest_ready(&self) -> Option<(u64, &Record)> {
         let position = self.first_droppable()?;
-        Some(self.records.get(position)?.published_at)
+        Some((position, self.records.get(position)?))
     }
 
-    /// When the message was published that has been leased for longest.
-    pub(crate) fn oldest_leased(&self) -> Option<Timestamp> {
+    /// The message that has been leased for longest.
+    pub(crate) fn oldest_leased(&self) -> Option<(u64, &Record)> {
         let (_, position) = self.order.leased.first_key_value()?;
-        Some(self.records.get(*position)?.published_at)
+        Some((*position, self.records.get(*position)?))
     }
 }

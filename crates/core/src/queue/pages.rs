@@ -85,6 +85,10 @@ impl<T: Clone> Pages<T> {
         item
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.directories.is_empty()
+    }
+
     pub(crate) fn first_position(&self) -> Option<u64> {
         self.iter().next().map(|(position, _)| position)
     }

@@ -110,6 +110,8 @@ pub(super) enum Frame<'a> {
     Parameter(Cow<'a, str>, Cow<'a, str>),
     Policy(Box<Cow<'a, Policy>>),
     Sweep(VhostName, Cow<'a, Sweep>),
+    /// The number and the items of a page of the due times of the queue before it.
+    DueTimes(u64, Cow<'a, Page<Timestamp>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

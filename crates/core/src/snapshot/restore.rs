@@ -256,6 +256,9 @@ impl Restoring {
                     client.remember(sequence, executed.into_owned())
                 })
             }
+            Frame::DueTimes(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.due_times.restore(number, page.into_owned())),
             Frame::Isolated(position) => self.queue().is_some_and(|queue| queue.isolated.insert(position)),
             Frame::Suspect(position, suspect) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));

@@ -35,6 +35,7 @@ impl Snapshot {
             head,
             groups,
             records,
+            due_times,
             dedup,
             isolated,
             suspects_wait,
@@ -64,6 +65,9 @@ impl Snapshot {
                         writer.frame(&Frame::Suspect(position, suspect))?;
                     }
                 }
+            }
+            for (number, page) in due_times.pages() {
+                writer.frame(&Frame::DueTimes(number, Cow::Borrowed(page)))?;
             }
             for position in isolated {
                 writer.frame(&Frame::Isolated(*position))?;

@@ -1,0 +1,123 @@
+//! Cheap reads for monitoring, which walks all queues every few seconds.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use crate::broker::Broker;
+use crate::command::{Destination, Settings};
+use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp};
+use crate::queue::{Holder, Queue, Tally};
+use crate::view::QueueCounts;
+
+/// A borrowed queue. Unlike a [`QueueView`](crate::QueueView), it copies nothing.
+#[derive(Clone, Copy)]
+pub struct QueueProbe<'a>(&'a Queue);
+
+/// The lease of a queue that began first.
+#[derive(Clone, Copy, Debug)]
+pub struct OldestLease {
+    /// Its broker-wide sequence number.
+    pub grant: u64,
+    /// When it began.
+    pub since: Timestamp,
+    /// When it ends.
+    pub until: Timestamp,
+    /// It belongs to no consumer.
+    pub is_pulled: bool,
+}
+
+impl Broker {
+    /// The queues of all vhosts by name, those after the given one.
+    pub fn probes<'a>(&'a self, after: Option<&QueueName>) -> impl Iterator<Item = QueueProbe<'a>> + use<'a> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let names = self.names.range::<QueueName, _>((start, Bound::Unbounded));
+        names.map(|(_, id)| QueueProbe(self.held(*id)))
+    }
+
+    /// The queues that an exchange can route to with any key, also through other exchanges.
+    #[must_use]
+    pub fn queues_behind(&self, exchange: &ExchangeName) -> Vec<QueueName> {
+        let (mut ahead, mut seen, mut queues) = (vec![exchange], BTreeSet::new(), Vec::new());
+        while let Some(name) = ahead.pop() {
+            let Some(id) = self.exchanges.names.get(name).filter(|_| seen.insert(name)) else {
+                continue;
+            };
+            let exchange = self.exchanges.held(*id);
+            ahead.extend(&exchange.head.settings.alternate);
+            for binding in exchange.bindings.iter() {
+                match &binding.destination {
+                    Destination::Queue(queue) => queues.push(queue.clone()),
+                    Destination::Exchange(next) => ahead.push(next),
+                }
+            }
+        }
+        queues
+    }
+}
+
+impl<'a> QueueProbe<'a> {
+    /// Its id.
+    #[must_use]
+    pub fn id(self) -> QueueId {
+        self.0.head.id
+    }
+
+    /// Its name.
+    #[must_use]
+    pub fn name(self) -> &'a QueueName {
+        &self.0.head.name
+    }
+
+    /// The settings in force.
+    #[must_use]
+    pub fn settings(self) -> &'a Settings {
+        &self.0.head.settings
+    }
+
+    /// Whether delivery is paused.
+    #[must_use]
+    pub fn is_paused(self) -> bool {
+        self.0.head.paused
+    }
+
+    /// What it holds, and what went through it.
+    #[must_use]
+    pub fn counts(self) -> QueueCounts {
+        self.0.counts()
+    }
+
+    /// Whether a consumer or a lease request waits for a message.
+    #[must_use]
+    pub fn has_recipients(self) -> bool {
+        !self.0.recipients.is_empty()
+    }
+
+    /// Whether it refuses a message of the average size of those that it holds. A byte limit is rarely met exactly.
+    #[must_use]
+    pub fn is_full(self) -> bool {
+        let live = self.0.tallies.live();
+        let average = live
+            .bytes
+            .checked_div(live.count)
+            .map(|bytes| Tally { count: 1, bytes });
+        average.is_some_and(|more| self.0.limit_against(more, Tally::default()).is_some())
+    }
+
+    /// Whether its next message is a dead letter of another queue, and not one of its own that is back for a retry.
+    #[must_use]
+    pub fn starts_with_dead_letter(self) -> bool {
+        let next = self.0.oldest_ready();
+        next.is_some_and(|(_, record)| record.dead_letter().is_some() && !record.died_in(self.id()))
+    }
+
+    /// None if nothing is leased.
+    #[must_use]
+    pub fn oldest_lease(self) -> Option<OldestLease> {
+        self.0.leases().next().map(|lease| OldestLease {
+            grant: lease.grant,
+            since: lease.since,
+            until: lease.until,
+            is_pulled: lease.holder == Holder::Puller,
+        })
+    }
+}
