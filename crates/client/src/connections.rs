@@ -15,6 +15,8 @@ use crate::method::Call;
 
 /// Maximum connections that one request closes.
 const CLOSE_MAX: usize = 4096;
+/// How long a listing waits for one node, if it can do without that node's response.
+const OPTIONAL_WITHIN: Duration = Duration::from_secs(1);
 
 /// The connections of all nodes.
 #[derive(Clone, Debug, Default)]
@@ -148,14 +150,24 @@ pub struct ConsumerInfo {
     pub credit: u32,
     /// The current number of unsettled deliveries.
     pub in_flight: u32,
+    /// How long its leases last. `None` if they last until they are settled or the connection ends, or if the leader runs
+    /// release 0.2.0.
+    pub lease: Option<Duration>,
+    /// The configured name of its node. `None` if no node reported it in time.
+    pub node_name: Option<String>,
+    /// Its connection. `None` if it is disconnected, if its node does not respond, or if it is another user's and the
+    /// caller lacks the role `monitor`.
+    pub connection: Option<ConnectionInfo>,
 }
 
 /// The responses of all nodes to one call.
-struct NodeAnswers<T> {
+pub(crate) struct NodeAnswers<T> {
     /// Each with the name of its node, sorted by node id.
-    answers: Vec<(String, T)>,
+    pub(crate) answers: Vec<(String, T)>,
     /// The address and error of each member that did not respond.
-    failed: Vec<(String, Error)>,
+    pub(crate) failed: Vec<(String, Error)>,
+    /// The members that any node knows.
+    members: Vec<Member>,
 }
 
 impl Client {
@@ -179,7 +191,10 @@ impl Client {
     }
 
     async fn connections(&self, details: bool) -> Result<Connections> {
-        let NodeAnswers { answers, failed } = self.call_all(v1::ListConnectionsRequest { details }).await?;
+        let sessions = Vec::new();
+        let NodeAnswers { answers, failed, .. } = self
+            .call_all(v1::ListConnectionsRequest { details, sessions })
+            .await?;
         let mut all = Connections {
             failed,
             ..Connections::default()
@@ -208,7 +223,9 @@ impl Client {
                 ids: ids.to_vec(),
                 reason: reason.to_owned(),
             };
-            let NodeAnswers { answers, mut failed } = self.call_all(request).await?;
+            let NodeAnswers {
+                answers, mut failed, ..
+            } = self.call_all(request).await?;
             let found: Vec<_> = answers
                 .into_iter()
                 .flat_map(|(_, answer)| answer.closed)
@@ -221,8 +238,17 @@ impl Client {
         Ok(closed)
     }
 
+    /// Like [`call_all`](Self::call_all), but waits only briefly for a node that hangs, unless no node responds in that time.
+    pub(crate) async fn call_responsive<C: Call + Clone>(&self, call: C) -> Result<NodeAnswers<C::Answer>> {
+        let brief = self.with_timeout(self.timeout().min(OPTIONAL_WITHIN));
+        match brief.call_all(call.clone()).await {
+            Err(Error::Unreachable { .. }) => self.call_all(call).await,
+            answers => answers,
+        }
+    }
+
     /// Calls every node. Fails if none responds.
-    async fn call_all<C: Call + Clone>(&self, call: C) -> Result<NodeAnswers<C::Answer>> {
+    pub(crate) async fn call_all<C: Call + Clone>(&self, call: C) -> Result<NodeAnswers<C::Answer>> {
         let mut nodes = BTreeMap::new();
         let mut members: Vec<Member> = Vec::new();
         let mut failed = Vec::new();
@@ -261,11 +287,12 @@ impl Client {
         let mut all = NodeAnswers {
             answers: Vec::new(),
             failed,
+            members,
         };
         for ((node_id, address), answer) in nodes.into_iter().zip(answers) {
             match answer {
                 Ok(answer) => {
-                    let member = members.iter().find(|member| member.node_id == node_id);
+                    let member = all.members.iter().find(|member| member.node_id == node_id);
                     let name = member.map_or("", |member| &member.name);
                     all.answers.push((name.to_owned(), answer));
                 }
@@ -275,7 +302,8 @@ impl Client {
         Ok(all)
     }
 
-    /// Lists a queue's consumers, across all protocols and nodes. The read is linearizable.
+    /// Lists a queue's consumers, across all protocols and nodes. The read is linearizable. Each node is then asked for
+    /// the connections of its consumers.
     ///
     /// # Errors
     ///
@@ -292,12 +320,46 @@ impl Client {
             node_id: wire.node_id,
             credit: wire.credit,
             in_flight: wire.in_flight,
+            lease: nonzero(wire.lease_ms).map(Duration::from_millis),
+            node_name: None,
+            connection: None,
         });
+        let mut consumers: Vec<_> = consumers.collect();
+        if !consumers.is_empty() {
+            Box::pin(self.add_connections(&mut consumers)).await;
+        }
         Ok(Consumers {
-            consumers: consumers.collect(),
+            consumers,
             omitted: answer.omitted,
             read_index: answer.read_index,
         })
+    }
+
+    async fn add_connections(&self, consumers: &mut [ConsumerInfo]) {
+        let request = v1::ListConnectionsRequest {
+            details: false,
+            sessions: consumers.iter().map(|consumer| consumer.session).collect(),
+        };
+        let Ok(NodeAnswers { answers, members, .. }) = self.call_responsive(request).await else {
+            return;
+        };
+        // A session that was resumed may still be listed with its old connection. The newest comes last.
+        let mut by_session = BTreeMap::new();
+        for (name, answer) in answers {
+            for mut wire in answer.connections {
+                for session in std::mem::take(&mut wire.sessions)
+                    .into_iter()
+                    .chain(nonzero(wire.session))
+                {
+                    by_session.insert((wire.node_id, session), connection(wire.clone(), &name));
+                }
+            }
+        }
+        for consumer in consumers {
+            let member = members.iter().find(|member| member.node_id == consumer.node_id);
+            consumer.node_name = member.map(|member| member.name.clone());
+            consumer.connection = by_session.get(&(consumer.node_id, consumer.session)).cloned();
+        }
     }
 }
 

@@ -137,6 +137,10 @@ methods! {
     ListConnectionsRequest => ListConnectionsResponse, "list connections", None;
     CloseConnectionsRequest => CloseConnectionsResponse, "close connections", Once;
     ListConsumersRequest => ListConsumersResponse, "list consumers", None;
+    ListFindingsRequest => ListFindingsResponse, "list findings", None;
+    ListQueueActivityRequest => ListQueueActivityResponse, "list queue activity", None;
+    GetHistoryRequest => GetHistoryResponse, "get history", None;
+    ListEventsRequest => ListEventsResponse, "list events", None;
     PreviewRouteRequest => PreviewRouteResponse, "preview route", None;
     ImportDefinitionsRequest => ImportDefinitionsResponse, "import definitions", Idempotent;
     ExportDefinitionsRequest => ExportDefinitionsResponse, "export definitions", None;

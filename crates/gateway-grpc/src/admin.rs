@@ -1,5 +1,7 @@
 //! The `Admin` service: vhosts, policies, users, permissions, connections and consumers.
 
+use std::collections::BTreeSet;
+
 use quorate_node::types::{Role, TokenName, TopicPermissions};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -10,7 +12,7 @@ use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::error::invalid;
 use crate::service::{Answer, Service, respond};
-use crate::{answer_size, convert, queues};
+use crate::{answer_size, convert, monitoring, queues};
 
 /// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
 const CONNECTION_DETAILS_BYTES_MAX: usize = 64 << 20;
@@ -239,9 +241,11 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::ListConnectionsResponse> {
         self.answer_without_vhost(request, |broker, request| async move {
             let info = |connection| convert::connection_info(broker.node_id(), connection);
+            let wanted = BTreeSet::from_iter(request.sessions);
             let mut connections = broker
                 .local_connections(request.details)?
                 .into_iter()
+                .filter(|it| wanted.is_empty() || it.sessions.iter().any(|id| wanted.contains(&id.0)))
                 .map(info)
                 .collect();
             let rest = match request.details {
@@ -287,6 +291,38 @@ impl v1::admin_server::Admin for Service {
             })
         })
         .await
+    }
+
+    async fn list_findings(
+        &self,
+        request: Request<v1::ListFindingsRequest>,
+    ) -> Answer<v1::ListFindingsResponse> {
+        self.answer_without_vhost(request, |broker, _| monitoring::findings(broker))
+            .await
+    }
+
+    async fn list_queue_activity(
+        &self,
+        request: Request<v1::ListQueueActivityRequest>,
+    ) -> Answer<v1::ListQueueActivityResponse> {
+        self.answer(request, monitoring::queue_activity).await
+    }
+
+    async fn get_history(&self, request: Request<v1::GetHistoryRequest>) -> Answer<v1::GetHistoryResponse> {
+        let v1::GetHistoryRequest { queue, range } = request.get_ref().clone();
+        let Some(queue) = queue else {
+            let of_all = |broker, _| monitoring::history(broker, None, range);
+            return self.answer_without_vhost(request, of_all).await;
+        };
+        self.answer(request, |broker, vhost, _| async move {
+            monitoring::history(broker, Some(convert::queue_name(&vhost, &queue)?), range).await
+        })
+        .await
+    }
+
+    async fn list_events(&self, request: Request<v1::ListEventsRequest>) -> Answer<v1::ListEventsResponse> {
+        self.answer_without_vhost(request, |broker, _| async move { monitoring::events(&broker) })
+            .await
     }
 
     async fn import_definitions(

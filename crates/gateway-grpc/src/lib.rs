@@ -15,6 +15,7 @@
 //! | `publish_stream` | a long-lived publisher with many requests in flight |
 //! | `consume` | a push consumer: its session, deliveries, credit, settlements |
 //! | `admin` | vhosts, policies, users, permissions, connections and consumers |
+//! | `monitoring` | findings, rates, history and cluster events |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
 //! | `receive` | reads requests within the node's memory budget |
@@ -36,6 +37,7 @@ mod error;
 mod exchanges;
 mod fields;
 mod messages;
+mod monitoring;
 mod operate;
 mod publish_stream;
 mod queues;

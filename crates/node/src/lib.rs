@@ -35,6 +35,8 @@
 //! | [`audit`] | a record of applied entries for checkers; off by default |
 //! | [`journal`] | recent message events, for tracing |
 //! | [`rates`] | recent message rates of queues |
+//! | [`monitoring`] | queues that need attention, the history of rates and depths, cluster events |
+//! | `words` | counts and durations in messages for people |
 //! | [`metrics`] | metric names, help texts and values |
 //!
 //! Guarantees:
@@ -61,6 +63,7 @@ pub mod journal;
 pub mod listener;
 pub mod memory;
 pub mod metrics;
+pub mod monitoring;
 pub mod pubsub;
 pub mod rates;
 pub mod relay;
@@ -90,6 +93,7 @@ mod stalls;
 mod ticker;
 mod upgrade;
 mod watermarks;
+mod words;
 mod work;
 
 pub use batcher::Sequence;

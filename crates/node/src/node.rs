@@ -17,7 +17,7 @@ use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::shard::Shard;
 use crate::watermarks::{Watermarks, memory_limit};
-use crate::{connection, forward, liveness, socket, ticker, upgrade};
+use crate::{connection, forward, liveness, monitoring, socket, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -47,7 +47,7 @@ impl Node {
             listen: config.peer_listen,
             advertise_peer: config.peer_advertise,
             client_address: config.client_advertise,
-            name: config.name,
+            name: config.name.clone(),
             peers: config.peers,
             is_standalone: config.is_standalone,
             peer_dial: config.peer_dial,
@@ -103,6 +103,14 @@ impl Node {
             tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
         ];
         if has_resources {
+            tasks.push(tokio::spawn(monitoring::sample(
+                broker.clone(),
+                watermarks.memory_max(),
+            )));
+            tasks.push(tokio::spawn(monitoring::watch_cluster(
+                broker.clone(),
+                config.name,
+            )));
             tasks.push(tokio::spawn(watermarks.watch(broker.clone())));
         }
         Ok(Self { broker, tasks })

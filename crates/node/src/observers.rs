@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use quorate_core::Broker as State;
 use quorate_core::ids::NodeId;
 use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
@@ -10,6 +11,7 @@ use crate::audit::Audit;
 use crate::dispatch::Dispatch;
 use crate::journal::Journal;
 use crate::metrics::Flow;
+use crate::monitoring::{History, Progress};
 use crate::position::Position;
 use crate::pubsub::Subscriptions;
 use crate::rates::Meter;
@@ -20,6 +22,8 @@ pub(crate) struct Observers {
     pub(crate) journal: Arc<Journal>,
     pub(crate) flow: Flow,
     pub(crate) meter: Meter,
+    pub(crate) history: Mutex<History>,
+    pub(crate) progress: Mutex<Progress>,
     pub(crate) subscriptions: Subscriptions,
     audit: Audit,
 }
@@ -31,6 +35,8 @@ impl Observers {
             journal: Arc::default(),
             flow: Flow::default(),
             meter: Meter::default(),
+            history: Mutex::default(),
+            progress: Mutex::default(),
             subscriptions: Subscriptions::default(),
             audit,
         }

@@ -1,21 +1,22 @@
 //! Recent message rates of queues, counted from the events of applied entries.
 //!
 //! Only queues with recent events take memory or time. Events count at the cluster time of their entry, so a node that
-//! replays its log or catches up reports no burst.
+//! replays its log or catches up reports no burst. The [history](crate::monitoring) keeps each period that has ended.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::QueueView;
 use quorate_core::event::{Change, Event};
 use quorate_core::ids::{QueueId, Timestamp};
 use quorate_core::outcome::RemovalReason;
+use quorate_core::{QueueCounts, QueueView};
 use tokio::time::Instant;
 
 use crate::broker::Broker;
 
 /// A rate covers the current period and the one before it. RabbitMQ samples at this interval.
-const PERIOD_MS: u64 = 5_000;
+pub(crate) const PERIOD_MS: u64 = 5_000;
 /// Most queues that are counted in one period.
 const QUEUES_MAX: usize = 100_000;
 
@@ -30,6 +31,18 @@ pub struct Rates {
     pub redelivered: f64,
     /// Acked.
     pub acked: f64,
+    /// Left the queue in any way, or entered its dead set.
+    pub left: f64,
+}
+
+/// The messages of one queue in one period. See [`Rates`] for the fields.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Traffic {
+    pub(crate) published: u32,
+    pub(crate) delivered: u32,
+    pub(crate) redelivered: u32,
+    pub(crate) acked: u32,
+    pub(crate) left: u32,
 }
 
 #[derive(Default)]
@@ -39,15 +52,15 @@ pub(crate) struct Meter(Mutex<Periods>);
 struct Periods {
     /// The cluster time of the last entry, and when it was applied. An idle cluster writes no entries.
     last: Option<(Timestamp, Instant)>,
-    /// By period number, for two periods at most. The counts are in the order of the fields of [`Rates`].
-    counts: BTreeMap<u64, BTreeMap<QueueId, [u32; 4]>>,
+    /// By period number, for two periods at most.
+    counts: BTreeMap<u64, BTreeMap<QueueId, Traffic>>,
 }
 
 impl Broker {
     /// The rates of a queue that the caller has read.
     #[must_use]
     pub fn rates(&self, queue: &QueueView) -> Rates {
-        self.shard().observers.meter.rates(queue.id, Instant::now())
+        self.shard().observers.meter.rates(queue.id)
     }
 }
 
@@ -58,6 +71,16 @@ impl Rates {
         self.delivered += other.delivered;
         self.redelivered += other.redelivered;
         self.acked += other.acked;
+        self.left += other.left;
+    }
+
+    /// How long the ready and leased messages last at these rates. None if there are none, or the queue does not shrink.
+    #[must_use]
+    pub fn time_to_drain(&self, counts: &QueueCounts) -> Option<Duration> {
+        let seconds = (counts.ready + counts.leased) as f64 / (self.left - self.published);
+        Duration::try_from_secs_f64(seconds)
+            .ok()
+            .filter(|_| seconds > 0.0)
     }
 }
 
@@ -71,48 +94,72 @@ impl Meter {
             if queues.len() >= QUEUES_MAX && !queues.contains_key(&run[0].queue) {
                 continue;
             }
-            let [published, delivered, redelivered, acked] = queues.entry(run[0].queue).or_default();
+            let traffic = queues.entry(run[0].queue).or_default();
             for event in run {
                 match event.change {
-                    Change::Published { .. } | Change::Arrived { .. } => *published += 1,
+                    Change::Published { .. } | Change::Arrived { .. } => traffic.published += 1,
                     Change::Leased { waited, .. } => {
-                        *delivered += 1;
-                        *redelivered += u32::from(waited.is_none());
+                        traffic.delivered += 1;
+                        traffic.redelivered += u32::from(waited.is_none());
                     }
-                    Change::Left {
-                        removal: RemovalReason::Acked,
-                        ..
-                    } => *acked += 1,
+                    Change::Left { removal, .. } => {
+                        traffic.left += 1;
+                        traffic.acked += u32::from(removal == RemovalReason::Acked);
+                    }
+                    Change::Died { .. } => traffic.left += 1,
                     _ => {}
                 }
             }
         }
     }
 
+    pub(crate) fn rates(&self, queue: QueueId) -> Rates {
+        self.0.lock().rates(queue, Instant::now())
+    }
+
+    /// The cluster time. It also advances on the follower of an idle cluster.
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp(self.0.lock().time_ms(Instant::now()))
+    }
+
+    pub(crate) fn rest_of_period(&self) -> Duration {
+        Duration::from_millis(PERIOD_MS - self.now().0 % PERIOD_MS)
+    }
+
+    /// The number and the traffic of the last period that has ended.
+    pub(crate) fn last_period(&self) -> (u64, BTreeMap<QueueId, Traffic>) {
+        let periods = self.0.lock();
+        let number = (periods.time_ms(Instant::now()) / PERIOD_MS).saturating_sub(1);
+        (number, periods.counts.get(&number).cloned().unwrap_or_default())
+    }
+}
+
+impl Periods {
+    fn time_ms(&self, now: Instant) -> u64 {
+        self.last
+            .map_or(0, |(at, applied)| at.0 + (now - applied).as_millis() as u64)
+    }
+
     fn rates(&self, queue: QueueId, now: Instant) -> Rates {
-        let (periods, mut rates) = (self.0.lock(), Rates::default());
-        let now_ms = periods
-            .last
-            .map_or(0, |(at, applied)| at.0 + (now - applied).as_millis() as u64);
+        let now_ms = self.time_ms(now);
         let seconds = (PERIOD_MS + now_ms % PERIOD_MS) as f64 / 1e3;
-        let recent = periods.counts.range((now_ms / PERIOD_MS).saturating_sub(1)..);
-        for counts in recent.filter_map(|(_, queues)| queues.get(&queue)) {
-            let [published, delivered, redelivered, acked] = counts.map(|count| f64::from(count) / seconds);
-            rates.add(&Rates {
-                published,
-                delivered,
-                redelivered,
-                acked,
-            });
+        let recent = [(now_ms / PERIOD_MS).saturating_sub(1), now_ms / PERIOD_MS]
+            .map(|number| self.counts.get(&number)?.get(&queue));
+        let rate = |count: fn(&Traffic) -> u32| {
+            f64::from(recent.into_iter().flatten().map(count).sum::<u32>()) / seconds
+        };
+        Rates {
+            published: rate(|it| it.published),
+            delivered: rate(|it| it.delivered),
+            redelivered: rate(|it| it.redelivered),
+            acked: rate(|it| it.acked),
+            left: rate(|it| it.left),
         }
-        rates
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use quorate_core::ids::{MessageId, QueueName};
 
     use super::*;
@@ -136,6 +183,8 @@ mod tests {
         let (_, end) = meter.0.lock().last.unwrap();
         let rate = |queue, after_ms| {
             meter
+                .0
+                .lock()
                 .rates(QueueId(queue), end + Duration::from_millis(after_ms))
                 .published
         };

@@ -8,6 +8,7 @@ use quorate_core::access::Role;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::listener::ListenerInfo;
+use crate::monitoring::EventLog;
 pub use crate::watermarks::Levels;
 
 /// See [`Broker::resources`].
@@ -29,11 +30,12 @@ pub struct Resources {
     pub is_draining: bool,
 }
 
-/// What the listeners and the watermark task have reported.
+/// What the node's listeners, tasks and connections have reported.
 #[derive(Default)]
 pub(crate) struct Reports {
     pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
     pub(crate) levels: Mutex<Levels>,
+    pub(crate) events: EventLog,
 }
 
 impl Broker {

@@ -162,6 +162,11 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "orwcma" admin.list_connections ListConnectionsRequest {};
         "orwcma" admin.close_connections CloseConnectionsRequest { ids: vec!["0".to_owned()] };
         "rwcma" admin.list_consumers ListConsumersRequest { queue: "q" };
+        "orwcma" admin.list_findings ListFindingsRequest {};
+        "rwcma" admin.list_queue_activity ListQueueActivityRequest { queue: "q".to_owned() };
+        "orwcma" admin.get_history GetHistoryRequest {};
+        "rwcma" admin.get_history GetHistoryRequest { queue: "q".to_owned() };
+        "orwcma" admin.list_events ListEventsRequest {};
         "rwcma" admin.preview_route PreviewRouteRequest { exchange: "x" };
         "a" admin.import_definitions ImportDefinitionsRequest { json: r#"{"queues":[{"name":"q"}]}"#, dry_run: true };
         "a" admin.export_definitions ExportDefinitionsRequest {};

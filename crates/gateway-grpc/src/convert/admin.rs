@@ -13,9 +13,6 @@ use quorate_proto::v1::quota::Owner;
 use super::{at_ms, named};
 use crate::error::invalid;
 
-/// Maximum characters of a connection's name, which its client chooses.
-const NAME_CHARS_MAX: usize = 255;
-
 pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::ConnectionInfo {
     let (client, socket, handshake) = (connection.client, connection.socket, connection.handshake);
     v1::ConnectionInfo {
@@ -24,7 +21,7 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
         user: client.user.to_string(),
         vhost: client.vhost.to_string(),
         address: client.address.to_string(),
-        name: client.name.chars().take(NAME_CHARS_MAX).collect(),
+        name: client.name,
         channels: connection.channels as u64,
         connected_at_ms: connection.connected_at.0,
         blocked: match connection.availability {
@@ -32,6 +29,7 @@ pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::C
             Availability::Blocked(why) | Availability::Closed(_, why) => Some(why),
         },
         session: connection.session.map_or(0, |session| session.0),
+        sessions: connection.sessions.iter().map(|session| session.0).collect(),
         id: connection.id,
         server_address: socket
             .server_address
@@ -85,6 +83,7 @@ pub(crate) fn consumer_info(
         node_id: node.0,
         credit: consumer.credit,
         in_flight: consumer.in_flight,
+        lease_ms: consumer.lease.map_or(0, |lease| lease.0),
     }
 }
 

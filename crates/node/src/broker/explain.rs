@@ -1,10 +1,12 @@
 //! Explains in plain text why a queue does not deliver messages.
 
+use quorate_core::QueueCounts;
 use quorate_core::browse::Obstacle;
 use quorate_core::ids::Timestamp;
 use quorate_core::limits::SESSION_LEASE;
 
 use super::Explanation;
+use crate::words::{count, span};
 
 /// One reason why a queue does not deliver, in the form that every protocol shows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +25,7 @@ impl Explanation {
     /// The findings, in the order in which to check them.
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let obstacles = self.obstacles.iter();
-        let obstacles = obstacles.map(|obstacle| in_words(obstacle, self.queue.counts.dead, self.now));
+        let obstacles = obstacles.map(|obstacle| in_words(obstacle, &self.queue.counts, self.now));
         self.no_leader.then(no_leader).into_iter().chain(obstacles)
     }
 }
@@ -39,11 +41,11 @@ fn no_leader() -> Finding {
     }
 }
 
-fn in_words(obstacle: &Obstacle, dead: u64, now: Timestamp) -> Finding {
+fn in_words(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> Finding {
     let (messages, until) = extent(obstacle);
     Finding {
         kind: kind(obstacle),
-        message: message(obstacle, dead, now),
+        message: message(obstacle, counts, now),
         messages,
         until,
     }
@@ -79,8 +81,9 @@ fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
     }
 }
 
-/// Describes an obstacle and its remedy. `dead` is the queue's number of dead messages.
-fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
+/// Describes an obstacle and its remedy.
+fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String {
+    let QueueCounts { dead, leased, .. } = *counts;
     let messages_of = |number| count(number, "message");
     // Native leases last hours at most. One without a timeout is granted for ten years.
     let has_no_timeout = |until: Timestamp| until.since(now).0 > SESSION_LEASE.0 / 2;
@@ -90,6 +93,11 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             "the queue holds only dead letters, {dead} of them, which are not delivered: redrive them"
         ),
         Obstacle::Empty => "the queue has no messages to deliver, now or later".to_owned(),
+        Obstacle::NoConsumer { ready } if leased > 0 => format!(
+            "{} ready, and every worker is busy, with {} leased: delivery goes on when one asks for more",
+            messages_of(ready),
+            messages_of(leased)
+        ),
         Obstacle::NoConsumer { ready } => {
             format!(
                 "{} ready, but no consumer is waiting: start a consumer",
@@ -97,7 +105,7 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
             )
         }
         Obstacle::NoCredit { consumers, in_flight } => format!(
-            "all credit is in use, with {} in flight to {}: settle some, raise the credit, or add consumers",
+            "every consumer is at its prefetch limit, with {} leased to {}: ack some, raise the prefetch, or add consumers",
             messages_of(in_flight),
             count(consumers, "consumer")
         ),
@@ -150,28 +158,11 @@ fn message(obstacle: &Obstacle, dead: u64, now: Timestamp) -> String {
     }
 }
 
-/// `1 message`, `2 messages`.
-fn count(number: u64, noun: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{number} {noun}{plural}")
-}
-
-/// The time left, in the largest unit that fits at least twice.
 fn time_left(now: Timestamp, until: Timestamp) -> String {
-    const UNITS: [(u64, &str); 4] = [
-        (24 * 60 * 60 * 1_000, "d"),
-        (60 * 60 * 1_000, "h"),
-        (60 * 1_000, "min"),
-        (1_000, "s"),
-    ];
-    match until.0.saturating_sub(now.0) {
-        0 => "now".to_owned(),
-        left => {
-            let unit = UNITS.into_iter().find(|(ms, _)| left >= 2 * ms);
-            let (ms, unit) = unit.unwrap_or((1, "ms"));
-            format!("in {} {unit}", left.div_ceil(ms))
-        }
+    if until <= now {
+        return "now".to_owned();
     }
+    format!("in {}", span(until.since(now)))
 }
 
 #[cfg(test)]
@@ -184,7 +175,7 @@ mod tests {
             messages: 3,
             until: Timestamp(95_000),
         };
-        let told = in_words(&obstacle, 0, Timestamp(5_000));
+        let told = in_words(&obstacle, &QueueCounts::default(), Timestamp(5_000));
         assert_eq!(
             (told.kind, told.messages, told.until),
             ("delayed", 3, Some(Timestamp(95_000)))
@@ -194,7 +185,7 @@ mod tests {
 
     #[test]
     fn one_is_not_told_as_many() {
-        let told = |obstacle: Obstacle| in_words(&obstacle, 0, Timestamp(0)).message;
+        let told = |obstacle: Obstacle| in_words(&obstacle, &QueueCounts::default(), Timestamp(0)).message;
         assert_eq!(
             told(Obstacle::NoConsumer { ready: 1 }),
             "1 message ready, but no consumer is waiting: start a consumer"
@@ -206,7 +197,17 @@ mod tests {
 
     #[test]
     fn a_queue_of_dead_letters_only_is_not_told_to_be_empty() {
-        let told = |dead| in_words(&Obstacle::Empty, dead, Timestamp(0)).message;
+        let told = |dead| {
+            in_words(
+                &Obstacle::Empty,
+                &QueueCounts {
+                    dead,
+                    ..QueueCounts::default()
+                },
+                Timestamp(0),
+            )
+            .message
+        };
         assert!(told(2).contains("dead letters, 2 of them"), "{}", told(2));
         assert!(!told(0).contains("dead"), "{}", told(0));
     }

@@ -335,7 +335,7 @@ impl Connection {
     /// Whether something in this node's state routes by a header whose name starts with this.
     #[must_use]
     pub fn routes_by_header(&self, prefix: &str) -> bool {
-        self.look(|state| state.routes_by_header(prefix))
+        self.broker.routes_by_header(prefix)
     }
 
     /// A queue's message counts in this node's state.
@@ -357,7 +357,7 @@ impl Connection {
     /// None if the lease has ended.
     #[must_use]
     pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
-        self.look(|state| state.lease_details(token))
+        self.broker.lease_details(token)
     }
 
     /// None if the message is gone.

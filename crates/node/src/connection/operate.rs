@@ -13,6 +13,7 @@ use super::invalid;
 use super::registry::{Availability, Client, Entry};
 use crate::broker::{Broker, check_count};
 use crate::error::BrokerError;
+use crate::monitoring::EventKind;
 use crate::reason::Reason;
 use crate::socket::SocketInfo;
 
@@ -32,6 +33,8 @@ pub struct ConnectionInfo {
     pub channels: usize,
     /// The session of its consumers.
     pub session: Option<SessionId>,
+    /// All its sessions. A native client has one for each consumer.
+    pub sessions: Vec<SessionId>,
     /// Whether it is open, blocked or closed.
     pub availability: Availability,
     /// Its socket.
@@ -106,6 +109,48 @@ impl Entry {
         )
     }
 
+    /// None if its socket never had a session.
+    fn sessions(&self) -> Option<Vec<SessionId>> {
+        let sessions = self.broker.socket()?.sessions.lock();
+        let own = sessions
+            .as_ref()?
+            .iter()
+            .filter(|(_, user)| user.as_ref() == self.broker.user());
+        Some(own.map(|(id, _)| *id).collect())
+    }
+
+    /// Records the event, unless the client only made single calls and left, as each run of the CLI or of curl does.
+    pub(super) fn record_end(&self) {
+        let why = match &*self.availability.borrow() {
+            Availability::Closed(_, why) => Some(why.clone()),
+            _ => self
+                .broker
+                .socket()
+                .and_then(|socket| socket.closed())
+                .map(ToString::to_string),
+        };
+        let (kind, how) = match why {
+            Some(why) => (EventKind::ConnectionClosed, format!("was closed: {why}")),
+            None if self.broker.caller().session.is_none() && self.sessions().is_none() => return,
+            None => (EventKind::ConnectionEnded, "ended".to_owned()),
+        };
+        let Client {
+            protocol,
+            user,
+            address,
+            name,
+            vhost,
+        } = &self.client;
+        let name = if name.is_empty() {
+            String::new()
+        } else {
+            format!(" '{name}'")
+        };
+        let message =
+            format!("the {protocol} connection{name} of user {user} from {address} to vhost {vhost} {how}");
+        self.broker.record_event(kind, message, Some(user.clone()));
+    }
+
     fn describe_close(&self, reason: &str) -> String {
         let Client {
             protocol,
@@ -124,6 +169,7 @@ impl Entry {
             connected_at: self.connected_at,
             channels: channels.len(),
             session: *self.session.lock(),
+            sessions: self.sessions().unwrap_or_default(),
             availability: self.availability.borrow().clone(),
             socket: self
                 .broker

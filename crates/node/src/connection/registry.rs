@@ -22,6 +22,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// Longer than an election, so that publishers are not blocked by every leader change.
 const BLOCK_WITHOUT_LEADER_AFTER: Duration = Duration::from_secs(2);
 
+/// Maximum characters of a connection's name, which its client chooses.
+const NAME_CHARS_MAX: usize = 255;
+
 /// A connected client.
 #[derive(Clone, Debug)]
 pub struct Client {
@@ -73,7 +76,10 @@ pub(super) struct Entry {
 impl Broker {
     /// Registers a connection of this handle's user, if the quotas allow one. [`connect`](Self::connect)
     /// calls this itself.
-    pub(crate) fn register(&self, vhost: VhostName, name: String) -> Result<Registration, BrokerError> {
+    pub(crate) fn register(&self, vhost: VhostName, mut name: String) -> Result<Registration, BrokerError> {
+        if let Some((end, _)) = name.char_indices().nth(NAME_CHARS_MAX) {
+            name.truncate(end);
+        }
         let origin = self.origin().ok_or(BrokerError::LoginRefused(
             "the connection has not logged in".into(),
         ))?;
@@ -122,6 +128,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.0.broker.registry().entries.lock().remove(&self.0.id);
+        self.0.record_end();
     }
 }
 

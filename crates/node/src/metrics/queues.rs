@@ -16,6 +16,7 @@ const PAGE: usize = 256;
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     totals(broker, families);
     exchanges(broker, families);
+    findings(broker, families);
     let Copied {
         mut queues,
         mut others,
@@ -124,6 +125,18 @@ fn exchanges(broker: &Broker, families: &mut Families) {
     }
 }
 
+/// The most severe findings, also of queues that have no other series.
+fn findings(broker: &Broker, families: &mut Families) {
+    for finding in broker
+        .local_findings()
+        .iter()
+        .take(broker.limits().metrics_queues_max)
+    {
+        let labels = with(&queue_labels(&finding.queue), ("kind", finding.kind.name()));
+        families.count(metric::QUEUE_FINDING, &labels, 1);
+    }
+}
+
 fn by_state(counts: &QueueCounts) -> [(&'static str, u64); 4] {
     [
         ("ready", counts.ready),
@@ -146,10 +159,10 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
     families.count(metric::QUEUE_CONSUMERS, &labels, counts.consumers);
     families.count(metric::QUEUE_CONSUMERS_FREE, &labels, demand.consumers);
     families.count(metric::QUEUE_WAITING, &labels, demand.leases);
-    if let Some(at) = queue.oldest_ready {
+    if let Some(at) = queue.oldest_ready_due {
         families.number(metric::QUEUE_OLDEST_READY, &labels, seconds(now.since(at).0));
     }
-    if let Some(at) = queue.oldest_leased {
+    if let Some(at) = queue.oldest_leased_due {
         families.number(metric::QUEUE_OLDEST_LEASED, &labels, seconds(now.since(at).0));
     }
     families.count(metric::QUEUE_PUBLISHED, &labels, counts.published);

@@ -134,6 +134,13 @@ impl Broker {
             .session
             .unwrap_or_else(|| self.scoped_session(session));
         let (position, attachment) = self.attach_outbox(id).await?;
+        if let Some(socket) = self.socket() {
+            socket
+                .sessions
+                .lock()
+                .get_or_insert_default()
+                .push((id, self.user().cloned()));
+        }
         let session = Session {
             broker: self.clone(),
             id,
@@ -311,6 +318,12 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        if let Some(socket) = self.broker.socket()
+            && let Some(sessions) = &mut *socket.sessions.lock()
+            && let Some(at) = sessions.iter().position(|(id, _)| *id == self.id)
+        {
+            sessions.swap_remove(at);
+        }
         if !mutant!("lease-leaked") {
             drop(self.end());
         }

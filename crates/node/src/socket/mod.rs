@@ -31,6 +31,7 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
+use quorate_core::ids::{SessionId, UserName};
 use quorate_raft::transport::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
@@ -72,11 +73,16 @@ pub struct Socket {
     broker: Broker,
 }
 
+/// A session, and its user unless that is anonymous.
+type UserSession = (SessionId, Option<UserName>);
+
 /// The state of a socket that its handles and the supervisor share.
 pub struct Control {
     pub(crate) origin: Origin,
     pub(crate) certificate_name: Option<String>,
     pub(crate) account: Arc<Account>,
+    /// The sessions that are attached through it. None until it has had one.
+    pub(crate) sessions: Mutex<Option<Vec<UserSession>>>,
     /// Bytes that were read and not consumed.
     input: Mutex<Charge>,
     /// After the login, the gateway charges each request itself.
@@ -118,6 +124,7 @@ impl Broker {
         let control = Arc::new(Control {
             origin,
             certificate_name,
+            sessions: Mutex::default(),
             input: Mutex::new(account.charge(Use::Input, 0)),
             account,
             is_multiplexed: AtomicBool::new(false),

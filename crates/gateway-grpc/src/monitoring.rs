@@ -1,0 +1,103 @@
+//! Findings, rates, history and cluster events.
+
+use quorate_node::monitoring::{Range, Sample};
+use quorate_node::types::{QueueName, QueueView, VhostName};
+use quorate_node::{Broker, BrokerError};
+use quorate_proto::v1;
+
+use crate::error::invalid;
+use crate::{answer_size, convert};
+
+pub(crate) async fn findings(broker: Broker) -> Result<v1::ListFindingsResponse, BrokerError> {
+    let findings = broker.findings().await?.into_iter().map(|finding| v1::Finding {
+        vhost: finding.queue.vhost().to_owned(),
+        queue: finding.queue.as_str().to_owned(),
+        kind: finding.kind.name().to_owned(),
+        messages: finding.messages,
+        problem: finding.problem(),
+        repair: finding.kind.repair().to_owned(),
+    });
+    let mut findings = findings.collect();
+    let omitted = answer_size::split_off(&mut findings).len() as u64;
+    Ok(v1::ListFindingsResponse { findings, omitted })
+}
+
+pub(crate) async fn queue_activity(
+    broker: Broker,
+    vhost: VhostName,
+    request: v1::ListQueueActivityRequest,
+) -> Result<v1::ListQueueActivityResponse, BrokerError> {
+    let mut response = v1::ListQueueActivityResponse::default();
+    let mut add = |queue: QueueView| {
+        let rates = broker.rates(&queue);
+        let activity = v1::QueueActivity {
+            in_per_second: rates.published,
+            out_per_second: rates.left,
+            drain_ms: rates
+                .time_to_drain(&queue.counts)
+                .map(|span| span.as_millis() as u64),
+            oldest_ready_due_at_ms: queue.oldest_ready_due.map_or(0, |at| at.0),
+            oldest_leased_due_at_ms: queue.oldest_leased_due.map_or(0, |at| at.0),
+        };
+        if queue.name.vhost() == vhost.as_str() && activity != v1::QueueActivity::default() {
+            response.queues.insert(queue.name.as_str().to_owned(), activity);
+        }
+    };
+    match request.queue {
+        Some(name) => add(broker
+            .queue_on_any_node(&convert::queue_name(&vhost, &name)?)
+            .await?),
+        None => broker.visit_queues(add).await?,
+    }
+    Ok(response)
+}
+
+pub(crate) async fn history(
+    broker: Broker,
+    queue: Option<QueueName>,
+    range: i32,
+) -> Result<v1::GetHistoryResponse, BrokerError> {
+    let range = match v1::HistoryRange::try_from(range) {
+        Ok(v1::HistoryRange::Unspecified | v1::HistoryRange::TenMinutes) => Range::TenMinutes,
+        Ok(v1::HistoryRange::Hour) => Range::Hour,
+        Ok(v1::HistoryRange::Day) => Range::Day,
+        Err(_) => return Err(invalid("range", "must be ten minutes, an hour or a day")),
+    };
+    let samples = broker.history(queue.as_ref(), range).await?;
+    Ok(v1::GetHistoryResponse {
+        step_ms: range.step().as_millis() as u64,
+        samples: samples.iter().map(sample).collect(),
+    })
+}
+
+fn sample(sample: &Sample) -> v1::HistorySample {
+    let [
+        in_per_second,
+        out_per_second,
+        acked_per_second,
+        redelivered_per_second,
+    ] = sample.rates;
+    let [ready, delayed, leased, dead] = sample.depths;
+    v1::HistorySample {
+        at_ms: sample.at.0,
+        in_per_second,
+        out_per_second,
+        acked_per_second,
+        redelivered_per_second,
+        ready,
+        delayed,
+        leased,
+        dead,
+    }
+}
+
+pub(crate) fn events(broker: &Broker) -> Result<v1::ListEventsResponse, BrokerError> {
+    let events = broker.events()?.into_iter().map(|event| v1::ClusterEvent {
+        at_ms: event.at.0,
+        kind: event.kind.name().to_owned(),
+        message: event.message,
+    });
+    Ok(v1::ListEventsResponse {
+        events: events.collect(),
+    })
+}

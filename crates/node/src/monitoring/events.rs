@@ -1,0 +1,229 @@
+//! The cluster events that this node has seen since its start.
+//!
+//! Each kind has its own limit, so connection churn evicts no election. All nodes word an election or a membership
+//! change alike, so that a client can merge their lists.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_core::access::Role;
+use quorate_core::ids::{NodeId, Timestamp, UserName};
+use quorate_raft::Status;
+use tokio::time::Instant;
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+/// Events kept of each kind. With the longest names and reasons, all of them take about 1 MiB.
+const EVENTS_PER_KIND_MAX: usize = 250;
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// A leader reports a member that has not answered for this long.
+const SILENT_AFTER: Duration = Duration::from_secs(3);
+
+/// What an event is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EventKind {
+    /// A leader was elected or lost.
+    Election,
+    /// An alarm began or ended.
+    Alarm,
+    /// A member started, joined, was promoted or removed, fell silent or returned.
+    Member,
+    /// The node closed a connection, for an operator or for a reason of its own.
+    ConnectionClosed,
+    /// A client closed its connection, or the connection broke.
+    ConnectionEnded,
+}
+
+/// Something that happened to the cluster or to a connection.
+#[derive(Clone, Debug)]
+pub struct ClusterEvent {
+    /// When this node saw it, by its own clock.
+    pub at: Timestamp,
+    /// What it is about.
+    pub kind: EventKind,
+    /// For people. It may contain text that a client chose.
+    pub message: String,
+    /// The user of the connection.
+    user: Option<UserName>,
+}
+
+#[derive(Default)]
+pub(crate) struct EventLog(Mutex<BTreeMap<EventKind, VecDeque<ClusterEvent>>>);
+
+/// The part of a [`Status`] whose changes are events.
+#[derive(Default)]
+struct Observed {
+    /// The term, and the name of its leader.
+    leader: Option<(u64, String)>,
+    alarm: Option<String>,
+    /// The name of each, and whether it votes.
+    members: BTreeMap<NodeId, (String, bool)>,
+}
+
+impl EventKind {
+    /// As the APIs spell it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Election => "election",
+            Self::Alarm => "alarm",
+            Self::Member => "member",
+            Self::ConnectionClosed => "connection-closed",
+            Self::ConnectionEnded => "connection-ended",
+        }
+    }
+}
+
+impl Broker {
+    /// This node's events, oldest first. Without the role `monitor`, it leaves out the connections of other users.
+    pub fn events(&self) -> Result<Vec<ClusterEvent>, BrokerError> {
+        let sees_all = self.rights()?.role(Role::Monitor).is_ok();
+        let mut events = self.reports().events.all();
+        events.retain(|event| sees_all || event.user.is_none() || event.user.as_ref() == self.user());
+        Ok(events)
+    }
+
+    pub(crate) fn record_event(&self, kind: EventKind, message: String, user: Option<UserName>) {
+        let at = Timestamp(self.consensus().clock().wall_ms());
+        self.reports().events.push(ClusterEvent {
+            at,
+            kind,
+            message,
+            user,
+        });
+    }
+}
+
+impl EventLog {
+    fn push(&self, event: ClusterEvent) {
+        let mut kinds = self.0.lock();
+        let events = kinds.entry(event.kind).or_default();
+        if events.len() == EVENTS_PER_KIND_MAX {
+            events.pop_front();
+        }
+        events.push_back(event);
+    }
+
+    fn all(&self) -> Vec<ClusterEvent> {
+        let mut events: Vec<_> = self.0.lock().values().flatten().cloned().collect();
+        events.sort_by_key(|event| event.at);
+        events
+    }
+}
+
+/// Records the changes of this node's status.
+pub(crate) async fn watch_cluster(broker: Broker, name: String) {
+    let record = |kind, message| broker.record_event(kind, message, None);
+    record(EventKind::Member, format!("node {name} started"));
+    let (mut leadership, mut before) = (broker.leadership(), Observed::default());
+    let (mut elected_at, mut silent) = (Instant::now(), BTreeSet::new());
+    loop {
+        let status = broker.status();
+        let now = Observed::of(&status);
+        if now.leader != before.leader {
+            (elected_at, silent) = (Instant::now(), BTreeSet::new());
+        }
+        now.report_changes(&before, &name, record);
+        before = now;
+        let is_leader = status.role == quorate_raft::Role::Leader;
+        for member in status
+            .members
+            .iter()
+            .filter(|member| is_leader && member.voter && !member.leader)
+        {
+            let is_silent = member.ack_age.unwrap_or_else(|| elected_at.elapsed()) > SILENT_AFTER;
+            if is_silent && silent.insert(member.node_id) {
+                record(
+                    EventKind::Member,
+                    format!("node {} does not answer the leader", member.name),
+                );
+            } else if !is_silent && silent.remove(&member.node_id) {
+                record(
+                    EventKind::Member,
+                    format!("node {} answers the leader again", member.name),
+                );
+            }
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(CHECK_EVERY, leadership.changed()).await {
+            return;
+        }
+    }
+}
+
+impl Observed {
+    fn of(status: &Status) -> Self {
+        let leader = status.members.iter().find(|member| member.leader);
+        let members = status
+            .members
+            .iter()
+            .map(|it| (it.node_id, (it.name.clone(), it.voter)));
+        Self {
+            leader: leader.map(|leader| (status.term, leader.name.clone())),
+            alarm: status.alarm.clone(),
+            members: members.collect(),
+        }
+    }
+
+    fn report_changes(&self, before: &Self, node: &str, mut report: impl FnMut(EventKind, String)) {
+        use EventKind::{Alarm, Election, Member};
+        match (&before.leader, &self.leader) {
+            (old, Some((term, name))) if *old != self.leader => {
+                report(Election, format!("node {name} was elected leader in term {term}"))
+            }
+            (Some((term, name)), None) => report(
+                Election,
+                format!("the leadership of node {name} in term {term} ended"),
+            ),
+            _ => {}
+        }
+        match (&before.alarm, &self.alarm) {
+            (None, Some(alarm)) => report(Alarm, format!("an alarm began on node {node}: {alarm}")),
+            (Some(_), None) => report(Alarm, format!("the alarm on node {node} ended")),
+            _ => {}
+        }
+        // The first members that a node learns of have not joined just then.
+        for (id, (name, is_voter)) in self.members.iter().filter(|_| !before.members.is_empty()) {
+            let was_voter = before.members.get(id).map(|(_, was_voter)| *was_voter);
+            if was_voter.is_none() {
+                report(Member, format!("node {name} joined the cluster"));
+            }
+            if *is_voter && was_voter != Some(true) {
+                report(Member, format!("node {name} became a voter"));
+            }
+        }
+        for (_, (name, _)) in before
+            .members
+            .iter()
+            .filter(|(id, _)| !self.members.contains_key(id))
+        {
+            report(Member, format!("node {name} was removed from the cluster"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_churn_evicts_no_election() {
+        let log = EventLog::default();
+        for at in 0..1_000 {
+            let kind = if at == 0 {
+                EventKind::Election
+            } else {
+                EventKind::ConnectionEnded
+            };
+            log.push(ClusterEvent {
+                at: Timestamp(at),
+                kind,
+                message: String::new(),
+                user: None,
+            });
+        }
+        let kept = log.all().into_iter().map(|event| event.at.0);
+        assert!(kept.eq(std::iter::once(0).chain(750..1_000)));
+    }
+}

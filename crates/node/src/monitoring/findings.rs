@@ -1,0 +1,249 @@
+//! The rules by which a queue needs attention. The dashboard, `cluster status` and the alerts all show their results.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp};
+use quorate_core::limits::SESSION_LEASE;
+use quorate_core::{QueueCounts, QueueProbe};
+
+use crate::access::Action;
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::rates::PERIOD_MS;
+use crate::words::{count, span};
+
+/// The samples cannot tell a shorter stall from progress.
+const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
+
+/// Why a queue needs attention, the most severe first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FindingKind {
+    /// It is at a limit and refuses publishes.
+    Full,
+    /// A worker holds messages, and has not acked for longer than the queue's lease.
+    StuckConsumer,
+    /// It is paused, and messages are ready.
+    Paused,
+    /// Messages are ready, and no worker takes them.
+    NoConsumer,
+    /// It has a dead set, or it is a dead-letter queue whose messages no worker takes.
+    DeadLetters,
+}
+
+/// A queue that needs attention.
+#[derive(Clone, Debug)]
+pub struct QueueFinding {
+    /// The queue.
+    pub queue: QueueName,
+    /// Why.
+    pub kind: FindingKind,
+    /// The number of messages affected.
+    pub messages: u64,
+    /// Of a stuck consumer.
+    stalled_for: Millis,
+}
+
+/// One pass over all queues.
+struct Survey<'a> {
+    broker: &'a Broker,
+    now: Timestamp,
+    findings: Vec<QueueFinding>,
+    /// Queues with a backlog and no worker. Their finding depends on whether they are dead-letter targets.
+    unattended: Vec<(QueueName, QueueCounts)>,
+    dead_letter_queues: BTreeSet<QueueName>,
+    /// Each with the routing key, if that is fixed.
+    dead_letter_exchanges: BTreeSet<(ExchangeName, Option<String>)>,
+}
+
+impl Broker {
+    /// The findings for the queues of all vhosts that the caller may see: by severity, and then the most messages first.
+    /// Any node serves it, after it has caught up with the leader.
+    pub async fn findings(&self) -> Result<Vec<QueueFinding>, BrokerError> {
+        self.shard().check_not_diverged()?;
+        self.shard().catch_up().await?;
+        let (rights, mut survey) = (self.rights()?, Survey::new(self));
+        self.probe_queues(|queue| survey.visit(queue)).await;
+        let mut findings = survey.finish();
+        findings.retain(|finding| rights.allows(Action::Inspect, &finding.queue));
+        Ok(findings)
+    }
+
+    /// The findings for all queues of this node's state. Do not call it from an async task.
+    pub(crate) fn local_findings(&self) -> Vec<QueueFinding> {
+        let (mut survey, mut after) = (Survey::new(self), None);
+        while self.probe_page(&mut after, &mut |queue| survey.visit(queue)) {}
+        survey.finish()
+    }
+}
+
+impl FindingKind {
+    /// As the APIs and the metric spell it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Full => "full",
+            Self::StuckConsumer => "stuck-consumer",
+            Self::Paused => "paused",
+            Self::NoConsumer => "no-consumer",
+            Self::DeadLetters => "dead-letters",
+        }
+    }
+
+    /// What to do about it.
+    #[must_use]
+    pub fn repair(self) -> &'static str {
+        match self {
+            Self::Full => "drain it, or raise its limit",
+            Self::StuckConsumer => {
+                "close that consumer's connection, or raise the queue's lease if the work takes this long"
+            }
+            Self::Paused => "resume it",
+            Self::NoConsumer => "start a consumer",
+            Self::DeadLetters => "fix the cause, then redrive or delete them",
+        }
+    }
+}
+
+impl QueueFinding {
+    /// What is wrong, as the words that follow the queue's name.
+    #[must_use]
+    pub fn problem(&self) -> String {
+        let messages = |noun| count(self.messages, noun);
+        match self.kind {
+            FindingKind::Full => format!("is full with {} and refuses publishes", messages("message")),
+            FindingKind::StuckConsumer => format!(
+                "is held by a consumer that has not acked for {}",
+                span(self.stalled_for)
+            ),
+            FindingKind::Paused => format!("is paused with {}", messages("waiting message")),
+            FindingKind::NoConsumer => format!("has {} and no consumer", messages("waiting message")),
+            FindingKind::DeadLetters => format!("has {}", messages("dead letter")),
+        }
+    }
+}
+
+impl<'a> Survey<'a> {
+    fn new(broker: &'a Broker) -> Self {
+        Self {
+            broker,
+            now: broker.shard().observers.meter.now(),
+            findings: Vec::new(),
+            unattended: Vec::new(),
+            dead_letter_queues: BTreeSet::new(),
+            dead_letter_exchanges: BTreeSet::new(),
+        }
+    }
+
+    fn visit(&mut self, queue: QueueProbe<'_>) {
+        let (name, settings, counts) = (queue.name(), queue.settings(), queue.counts());
+        self.dead_letter_queues.extend(settings.dead_letter_queue.clone());
+        if let Some(exchange) = &settings.dead_letter_exchange {
+            self.dead_letter_exchanges
+                .insert((exchange.clone(), settings.dead_letter_routing_key.clone()));
+        }
+        if queue.is_full() {
+            self.report(
+                name,
+                FindingKind::Full,
+                counts.ready + counts.delayed + counts.leased,
+            );
+        }
+        if let Some(stalled_for) = self.stall(queue, &counts) {
+            self.findings.push(QueueFinding {
+                queue: name.clone(),
+                kind: FindingKind::StuckConsumer,
+                messages: counts.ready + counts.leased,
+                stalled_for,
+            });
+        }
+        if queue.is_paused() {
+            self.report(name, FindingKind::Paused, counts.ready);
+        }
+        let has_letters = queue.starts_with_dead_letter();
+        let has_target = settings.dead_letter_queue.is_some() || settings.dead_letter_exchange.is_some();
+        // Such messages leave by themselves.
+        let awaits_retry = has_letters && has_target && settings.message_ttl > Millis(0);
+        if awaits_retry || !self.is_unattended(queue, &counts) {
+            self.report(name, FindingKind::DeadLetters, counts.dead);
+        } else if has_letters || has_target {
+            // In a retry cycle the work queue is a dead-letter target too, so only its messages can tell.
+            self.report_backlog(name, &counts, has_letters);
+        } else {
+            self.unattended.push((name.clone(), counts));
+        }
+    }
+
+    /// A worker that pulls holds no lease between two requests, so a recent ack counts as a worker.
+    fn is_unattended(&self, queue: QueueProbe<'_>, counts: &QueueCounts) -> bool {
+        let has_worker = counts.consumers + counts.leased > 0 || queue.has_recipients();
+        let has_acks = || self.broker.shard().observers.meter.rates(queue.id()).acked > 0.0;
+        counts.ready > 0 && !queue.is_paused() && !has_worker && !has_acks()
+    }
+
+    /// For how long a worker has been stuck, if one is.
+    fn stall(&self, queue: QueueProbe<'_>, counts: &QueueCounts) -> Option<Millis> {
+        let lease = queue.oldest_lease()?;
+        let progress = &self.broker.shard().observers.progress;
+        let since = progress
+            .lock()
+            .stalled_since(queue.id(), lease.grant, counts.acked)?;
+        let (stalled_for, granted) = (self.now.since(since), lease.until.since(lease.since));
+        // A worker that pulls states with each lease and extension how long it needs.
+        let expected = if lease.is_pulled {
+            granted
+        } else {
+            queue.settings().lease
+        };
+        // One long task under a lease that its worker keeps extending delays nothing.
+        let is_long_task = counts.ready == 0
+            && counts.leased <= counts.consumers
+            && lease.since <= since
+            && granted < SESSION_LEASE;
+        (stalled_for > expected.max(STALL_MIN) && !is_long_task).then_some(stalled_for)
+    }
+
+    fn finish(mut self) -> Vec<QueueFinding> {
+        if !self.unattended.is_empty() {
+            self.follow_dead_letter_exchanges();
+        }
+        for (name, counts) in std::mem::take(&mut self.unattended) {
+            self.report_backlog(&name, &counts, self.dead_letter_queues.contains(&name));
+        }
+        self.findings
+            .sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));
+        self.findings
+    }
+
+    fn follow_dead_letter_exchanges(&mut self) {
+        for (exchange, key) in &self.dead_letter_exchanges {
+            let queues = self.broker.consensus().with_state(|state| match key {
+                Some(key) => {
+                    state
+                        .preview_route(exchange, key, &BTreeMap::new())
+                        .unwrap_or_default()
+                        .0
+                }
+                None => state.queues_behind(exchange),
+            });
+            self.dead_letter_queues.extend(queues);
+        }
+    }
+
+    fn report_backlog(&mut self, queue: &QueueName, counts: &QueueCounts, is_dead_letter_queue: bool) {
+        let letters = if is_dead_letter_queue { counts.ready } else { 0 };
+        self.report(queue, FindingKind::NoConsumer, counts.ready - letters);
+        self.report(queue, FindingKind::DeadLetters, counts.dead + letters);
+    }
+
+    fn report(&mut self, queue: &QueueName, kind: FindingKind, messages: u64) {
+        if messages > 0 {
+            self.findings.push(QueueFinding {
+                queue: queue.clone(),
+                kind,
+                messages,
+                stalled_for: Millis(0),
+            });
+        }
+    }
+}
