@@ -1,5 +1,7 @@
 //! `quorate cluster …`
 
+pub(crate) mod history;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 
 use crate::exit::{Class, Failure};
-use crate::json::member_id;
+use crate::json::{Leader, member_id};
 use crate::options::{Context, Options};
 use crate::values::{client_address, peer_address};
 use crate::{backup, status};
@@ -23,13 +25,19 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the health of the cluster and of each node
+    /// Show the health of the cluster and of each node, and the queues that need attention
     #[command(after_help = "Example:\n  quorate cluster status")]
     Status {
-        /// Also show node ids, log indexes and what uses the disk
+        /// Also show node ids, log indexes, what uses the disk, and all queues that need attention
         #[arg(long, visible_alias = "disk")]
         details: bool,
     },
+    /// Show message rates and depths over time, summed over all queues
+    #[command(after_help = "Example:\n  quorate cluster history --range 1h")]
+    History(history::HistoryArgs),
+    /// List elections, alarms, changes of members and closed connections, newest first
+    #[command(after_help = "Example:\n  quorate cluster events --kind election,alarm")]
+    Events(history::EventsArgs),
     /// Add a node that was started without peers and is waiting to join
     #[command(after_help = "Example:\n  quorate cluster add 10.0.0.4:7401")]
     Add {
@@ -70,6 +78,8 @@ const PATIENT: Duration = Duration::from_secs(300);
 pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Failure> {
     match args.command {
         ClusterCommand::Status { details } => status::run(details, context).await,
+        ClusterCommand::History(args) => history::history(None, args, context).await,
+        ClusterCommand::Events(args) => history::events(args, context).await,
         ClusterCommand::Add { peer_address } => add(&peer_address, context).await,
         ClusterCommand::Remove { node } => remove(&node, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
@@ -105,7 +115,7 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
     };
     let leader = context.client.cluster().transfer_leader(to).await?;
     context.output.show(
-        || json!({ "node_id": leader.node_id.to_string(), "client_address": leader.client_address }),
+        || Leader::from(&leader),
         || {
             format!(
                 "node {} at {} is the leader\n",

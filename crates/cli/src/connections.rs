@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{ChannelInfo, ConnectionInfo, ConsumerInfo, Member};
+use quorate_client::{ChannelInfo, ConnectionInfo, ConsumerInfo};
 use serde_json::json;
 
 use crate::body::escaped_line;
@@ -74,7 +74,7 @@ async fn list(with_details: bool, context: &Context) -> Result<(), Failure> {
         false => context.client.list_connections().await?,
     };
     context.output.show(
-        || json::connections(&all),
+        || json::ConnectionList::from(&all),
         || {
             let mut text = connections_text(&all.connections, now_ms()) + &omitted_text(all.omitted);
             for (address, error) in &all.failed {
@@ -129,7 +129,7 @@ fn channels_text(connections: &[ConnectionInfo]) -> String {
         ("CHANNEL", Align::Right),
         ("MODE", Align::Left),
         ("PREFETCH", Align::Right),
-        ("UNACKED", Align::Right),
+        ("LEASED", Align::Right),
         ("UNCONFIRMED", Align::Right),
         ("CONSUMES", Align::Left),
     ];
@@ -171,39 +171,44 @@ pub(crate) async fn consumers(queue: &str, context: &Context) -> Result<(), Fail
         .list_consumers(queue)
         .await
         .map_err(Failure::of_queue(queue))?;
-    // Without the members, a node is shown by its id.
-    let members = context
-        .client
-        .cluster()
-        .status()
-        .await
-        .unwrap_or_default()
-        .members;
     context.output.show(
         || json::consumers(queue, &all),
-        || consumers_text(&all.consumers, &members) + &omitted_text(all.omitted),
+        || consumers_text(&all.consumers) + &omitted_text(all.omitted),
     )
 }
 
-fn consumers_text(consumers: &[ConsumerInfo], members: &[Member]) -> String {
+fn consumers_text(consumers: &[ConsumerInfo]) -> String {
     if consumers.is_empty() {
         return "no consumers\n".to_owned();
     }
     let columns = [
         ("NAME", Align::Left),
         ("NODE", Align::Left),
-        ("CREDIT", Align::Right),
-        ("IN FLIGHT", Align::Right),
+        ("PREFETCH", Align::Right),
+        ("LEASED", Align::Right),
         ("SESSION", Align::Left),
+        ("LEASE", Align::Left),
+        ("CONNECTION", Align::Left),
+        ("USER", Align::Left),
+        ("ADDRESS", Align::Left),
+        ("CONNECTION NAME", Align::Left),
     ];
     let row = |consumer: &ConsumerInfo| {
-        let member = members.iter().find(|member| member.node_id == consumer.node_id);
+        let cell = |of: fn(&ConnectionInfo) -> &str| consumer.connection.as_ref().map_or("-", of).to_owned();
         [
             consumer.name.clone().unwrap_or_else(|| "-".to_owned()),
-            node_text(consumer.node_id, member.map_or("", |member| &member.name)),
+            node_text(
+                consumer.node_id,
+                consumer.node_name.as_deref().unwrap_or_default(),
+            ),
             consumer.credit.to_string(),
             consumer.in_flight.to_string(),
             consumer.session.to_string(),
+            consumer.lease.map_or_else(|| "no timeout".to_owned(), rough),
+            cell(|it| &it.id),
+            cell(|it| &it.user),
+            cell(|it| &it.address),
+            cell(|it| it.name.as_deref().unwrap_or("-")),
         ]
     };
     table(columns, &consumers.iter().map(row).collect::<Vec<_>>())

@@ -1,19 +1,24 @@
 //! `quorate queue …`
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use futures_util::StreamExt as _;
+use quorate_client::monitoring::QueueActivity;
 use quorate_client::{
     AppliedPolicies, Commit, Explanation, MessageState, QueueDetails, QueueInfo, SettingValues,
 };
 use serde_json::json;
 
 use crate::body::escaped;
+use crate::cluster::history::{HistoryArgs, history};
 use crate::connections;
 use crate::exit::Failure;
+use crate::json::monitoring::{Activity, Extended};
 use crate::options::{Context, Options};
 use crate::queue_settings::{SettingsArgs, settings_pairs, value_text};
 use crate::table::{Align, indented, pairs, table};
-use crate::timestamp::{ago, now_ms};
+use crate::timestamp::{ago, now_ms, rough};
 use crate::values::{States, bytes, messages, states};
 use crate::{hint, json, policy};
 
@@ -39,7 +44,7 @@ enum QueueCommand {
         #[command(flatten)]
         settings: Box<SettingsArgs>,
     },
-    /// List all queues with their message counts
+    /// List all queues with their message counts, rates and time to drain
     #[command(after_help = "Example:\n  quorate queue list")]
     List,
     /// Show settings and counts of a queue
@@ -53,6 +58,14 @@ enum QueueCommand {
     Consumers {
         /// Name of the queue
         queue: String,
+    },
+    /// Show the message rates and depths of a queue over time
+    #[command(after_help = "Example:\n  quorate queue history jobs --range 1h")]
+    History {
+        /// Name of the queue
+        queue: String,
+        #[command(flatten)]
+        args: HistoryArgs,
     },
     /// Explain why a queue is not delivering messages
     #[command(after_help = "Example:\n  quorate queue explain jobs")]
@@ -117,6 +130,7 @@ pub(crate) async fn run(args: QueueArgs, context: &Context) -> Result<(), Failur
         QueueCommand::List => list(context).await,
         QueueCommand::Show { queue } => show(&queue, context).await,
         QueueCommand::Consumers { queue } => connections::consumers(&queue, context).await,
+        QueueCommand::History { queue, args } => history(Some(&queue), args, context).await,
         QueueCommand::Explain { queue } => explain(&queue, context).await,
         QueueCommand::Update { queue, settings } => update(&queue, settings.0, context).await,
         QueueCommand::Pause { queue } => pause(&queue, true, context).await,
@@ -156,16 +170,25 @@ async fn declare(queue: &str, settings: SettingValues, context: &Context) -> Res
 
 async fn list(context: &Context) -> Result<(), Failure> {
     let mut queues = context.client.list_queues_with_settings();
-    let mut rows = Vec::new();
+    let (mut rows, activities) = (Vec::new(), tokio::sync::OnceCell::new());
     while let Some(queue) = queues.next().await {
         let (queue, settings, policies) = queue?;
+        // Read once the cluster has answered. A node of release 0.2.0 reports none.
+        let all = activities
+            .get_or_init(|| context.client.queue_activity(None))
+            .await;
+        let activity = all
+            .as_ref()
+            .ok()
+            .map(|all| all.get(&queue.name).cloned().unwrap_or_default());
         if context.output.is_json() {
-            context.output.line(&json::with_policies(
-                json::queue_with_settings(&queue, &settings),
-                &policies,
-            ))?;
+            let base = json::with_policies(json::queue_with_settings(&queue, &settings), &policies);
+            context.output.line(&Extended {
+                base,
+                more: activity.as_ref().map(Activity::from),
+            })?;
         } else {
-            rows.push(row(&queue, &policies));
+            rows.push(row(&queue, &policies, activity.as_ref()));
         }
     }
     if context.output.is_json() {
@@ -181,7 +204,8 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.text(&list_text(&rows))
 }
 
-fn row(queue: &QueueInfo, policies: &AppliedPolicies) -> [String; 8] {
+fn row(queue: &QueueInfo, policies: &AppliedPolicies, activity: Option<&QueueActivity>) -> [String; 11] {
+    let [rate_in, rate_out, drain] = activity_cells(queue, activity);
     let counts = &queue.counts;
     let mut about = policy::names(policies);
     about.extend(queue.paused.then(|| "paused".to_owned()));
@@ -193,11 +217,31 @@ fn row(queue: &QueueInfo, policies: &AppliedPolicies) -> [String; 8] {
         counts.dead.to_string(),
         bytes(counts.bytes),
         counts.consumers.to_string(),
+        rate_in,
+        rate_out,
+        drain,
         about.join(", "),
     ]
 }
 
-fn list_text(rows: &[[String; 8]]) -> String {
+/// The rates in and out, and the time to drain.
+fn activity_cells(queue: &QueueInfo, activity: Option<&QueueActivity>) -> [String; 3] {
+    let Some(activity) = activity else {
+        return ["-"; 3].map(str::to_owned);
+    };
+    let drain = match activity.time_to_drain {
+        Some(span) => rough(Duration::from_secs(span.as_secs().max(1))),
+        None if queue.counts.ready > 0 => "never".to_owned(),
+        None => "-".to_owned(),
+    };
+    [
+        format!("{:.1}", activity.in_per_second),
+        format!("{:.1}", activity.out_per_second),
+        drain,
+    ]
+}
+
+fn list_text(rows: &[[String; 11]]) -> String {
     let columns = [
         ("QUEUE", Align::Left),
         ("READY", Align::Right),
@@ -206,6 +250,9 @@ fn list_text(rows: &[[String; 8]]) -> String {
         ("DEAD", Align::Right),
         ("SIZE", Align::Right),
         ("CONSUMERS", Align::Right),
+        ("IN/S", Align::Right),
+        ("OUT/S", Align::Right),
+        ("DRAIN", Align::Right),
         ("ABOUT", Align::Left),
     ];
     table(columns, rows)
@@ -217,13 +264,23 @@ async fn show(queue: &str, context: &Context) -> Result<(), Failure> {
         .queue_details(queue)
         .await
         .map_err(Failure::of_queue(queue))?;
+    let activity = context.client.queue_activity(Some(queue)).await.ok();
+    let activity = activity.map(|mut all| all.remove(queue).unwrap_or_default());
     context.output.show(
-        || json::queue_details(&details),
-        || show_text(&details, context.vhost.as_deref(), now_ms()),
+        || Extended {
+            base: json::queue_details(&details),
+            more: activity.as_ref().map(Activity::from),
+        },
+        || show_text(&details, activity.as_ref(), context.vhost.as_deref(), now_ms()),
     )
 }
 
-fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String {
+fn show_text(
+    details: &QueueDetails,
+    activity: Option<&QueueActivity>,
+    vhost: Option<&str>,
+    now_ms: u64,
+) -> String {
     let queue = &details.info;
     let counts = &queue.counts;
     let mut about = vec![("queue", queue.name.clone())];
@@ -253,9 +310,12 @@ fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String
     let arguments = details.arguments.iter();
     about.extend(arguments.map(|(name, value)| ("argument", format!("{name}={value}"))));
     let count = |count: u64| count.to_string();
-    let published = |since: Option<u64>| match since {
-        Some(since) => format!(", oldest published {}", ago(since, now_ms)),
-        None => String::new(),
+    let oldest = |published: Option<u64>, due: Option<u64>| match (published, due) {
+        (Some(published), Some(due)) if due > published => {
+            format!(", oldest became due {}", ago(due, now_ms))
+        }
+        (Some(published), _) => format!(", oldest published {}", ago(published, now_ms)),
+        (None, _) => String::new(),
     };
     let dead = match counts.dead_letter_backlog {
         0 => count(counts.dead),
@@ -268,18 +328,26 @@ fn show_text(details: &QueueDetails, vhost: Option<&str>, now_ms: u64) -> String
         Some(name) => format!("{}, active: {}", counts.consumers, escaped(name.as_bytes())),
         None => count(counts.consumers),
     };
-    let (ready, leased) = (
+    let ready = oldest(
         queue.oldest_ready_published_at_ms,
-        queue.oldest_leased_published_at_ms,
+        activity.and_then(|it| it.oldest_ready_due_at_ms),
     );
+    let leased = oldest(
+        queue.oldest_leased_published_at_ms,
+        activity.and_then(|it| it.oldest_leased_due_at_ms),
+    );
+    let [rate_in, rate_out, drain] = activity_cells(queue, activity);
     let holds = pairs(&[
-        ("ready", count(counts.ready) + &published(ready)),
+        ("ready", count(counts.ready) + &ready),
         ("delayed", count(counts.delayed)),
-        ("leased", count(counts.leased) + &published(leased)),
+        ("leased", count(counts.leased) + &leased),
         ("dead", dead),
         ("size", bytes(counts.bytes)),
         ("groups", count(counts.groups)),
         ("consumers", consumers),
+        ("in/s", rate_in),
+        ("out/s", rate_out),
+        ("drain", drain),
     ]);
     let totals = pairs(&[
         ("published", count(counts.published)),
@@ -402,8 +470,6 @@ async fn delete(queue: &str, if_empty: bool, if_unused: bool, context: &Context)
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use quorate_client::{Obstacle, Overflow, QueueCounts, QueueSettings};
 
     use super::*;
@@ -442,10 +508,17 @@ mod tests {
     #[test]
     fn a_queue_is_listed_on_a_line() {
         let expected = "\
-QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  ABOUT
-jobs       7        0       0     3  2.0 KiB          2  paused
+QUEUE  READY  DELAYED  LEASED  DEAD     SIZE  CONSUMERS  IN/S  OUT/S  DRAIN  ABOUT
+jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  paused
 ";
-        assert_eq!(list_text(&[row(&jobs(), &AppliedPolicies::default())]), expected);
+        assert_eq!(
+            list_text(&[row(
+                &jobs(),
+                &AppliedPolicies::default(),
+                Some(&QueueActivity::default())
+            )]),
+            expected
+        );
     }
 
     #[test]
@@ -453,7 +526,7 @@ jobs       7        0       0     3  2.0 KiB          2  paused
         let mut details = QueueDetails::default();
         details.info = jobs();
         details.settings = jobs().settings.into();
-        let text = show_text(&details, None, 91_000);
+        let text = show_text(&details, None, None, 91_000);
         for line in [
             "paused            no messages are delivered until `quorate queue resume`",
             "lease             30s",
@@ -496,7 +569,7 @@ queue jobs: 7 ready, 0 delayed, 0 leased, 3 dead; consumers: 2; as of log index 
 - delayed: 4 messages are not due yet; the first is in 30 s
 ";
         assert_eq!(explain_text(&explanation), expected);
-        let value = json::explanation(&explanation);
+        let value = json!(json::explanation(&explanation));
         assert_eq!(value["obstacles"][1]["until_ms"], 31_000);
         assert_eq!(
             (&value["read_index"], &value["queue"]["name"]),
@@ -508,7 +581,7 @@ queue jobs: 7 ready, 0 delayed, 0 leased, 3 dead; consumers: 2; as of log index 
 
     #[test]
     fn a_queue_in_json() {
-        let value = json::queue(&jobs());
+        let value = json!(json::Queue::from(&jobs()));
         assert_eq!(value["settings"]["lease_ms"], 30_000);
         assert_eq!(value["settings"]["overflow"], "drop-head");
         assert_eq!(value["counts"]["ready"], 7);

@@ -1,31 +1,64 @@
 //! `quorate cluster status`
 
+mod findings;
+
 use std::time::Duration;
 
 use quorate_client::{Error, Member, NodeDetails};
 
+use self::findings::findings_text;
 use crate::exit::{Class, Failure, quoted};
+use crate::json::monitoring::{Extended, Findings};
 use crate::json::{self, Answers, leader, machine_version};
 use crate::options::Context;
 use crate::table::{Align, table, wrapped};
 use crate::timestamp::rough;
 use crate::values::bytes;
 
+/// The status of the nodes is shown without the findings after this time.
+const FINDINGS_WITHIN: Duration = Duration::from_secs(3);
+
 pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure> {
     let answers = answers(context).await?;
+    let findings = match leader(&answers) {
+        Some(_) => Some(context.client.with_timeout(FINDINGS_WITHIN).findings().await),
+        None => None,
+    };
+    let queues = match &findings {
+        Some(Ok(findings)) => findings_text(findings, details),
+        Some(Err(error)) => format!("\nThe queues were not checked: {error}\n"),
+        None => String::new(),
+    };
+    let findings = findings.iter().flatten().next().map(Findings::from);
     context.output.show(
-        || json::cluster_status(&answers),
-        || status_text(&answers, details),
+        || Extended {
+            base: json::cluster_status(&answers),
+            more: findings,
+        },
+        || status_text(&answers, &queues, details),
     )?;
-    match leader(&answers) {
-        Some(_) => Ok(()),
-        None => Err(Failure::Partly {
-            class: Class::Unreachable,
-            message:
-                "there is no leader: a majority of the voters must be running and able to reach each other"
-                    .to_owned(),
-        }),
-    }
+    let message = match (leader(&answers), unreachable_leader(&answers)) {
+        (Some(_), _) => return Ok(()),
+        (None, Some(address)) => {
+            format!("the leader's advertised address {address} cannot be reached from here")
+        }
+        (None, None) => {
+            "there is no leader: a majority of the voters must be running and able to reach each other"
+                .to_owned()
+        }
+    };
+    Err(Failure::Partly {
+        class: Class::Unreachable,
+        message,
+    })
+}
+
+/// The address of a leader that a follower hears from, and that does not answer this client.
+fn unreachable_leader(answers: &Answers) -> Option<&str> {
+    let mut ready = answering(answers).filter(|(_, node)| node.not_ready.is_none());
+    let leader = ready.find_map(|(_, node)| node.leader.as_ref())?;
+    let is_silent = answering(answers).all(|(_, node)| node.node_id != leader.node_id);
+    is_silent.then_some(&leader.client_address)
 }
 
 /// The status of each node. Fails if no node responds.
@@ -102,9 +135,12 @@ journal: message history for `quorate trace`, limited by journal-bytes and journ
 ";
 
 /// Health first, then the nodes.
-fn status_text(answers: &Answers, details: bool) -> String {
+fn status_text(answers: &Answers, queues: &str, details: bool) -> String {
     let problems = problems_text(answers);
     let health = match (leader(answers), problems.is_empty()) {
+        (None, _) if unreachable_leader(answers).is_some() => {
+            "Unavailable: the leader cannot be reached from here".to_owned()
+        }
         (None, _) => "Unavailable: there is no leader".to_owned(),
         (Some((address, _)), true) => format!("Healthy: the leader is {address}"),
         (Some((address, _)), false) => format!("Degraded: the leader is {address}"),
@@ -114,8 +150,10 @@ fn status_text(answers: &Answers, details: bool) -> String {
         answering(answers).count(),
         answers.len()
     );
-    let mut text =
-        wrapped(&(summary + &problems)) + "\n" + &nodes_table(answers) + &wrapped(&version_text(answers));
+    let mut text = wrapped(&(summary + &problems + queues))
+        + "\n"
+        + &nodes_table(answers)
+        + &wrapped(&version_text(answers));
     if details {
         text += &format!(
             "\n{}\n{}\n{}",
@@ -222,7 +260,13 @@ fn problems_text(answers: &Answers) -> String {
     let mut text = String::new();
     for (address, answer) in answers {
         let member = members(answers).find(|member| member.client_address == *address);
-        if let Some(problem) = problem_text(address, answer, member) {
+        if let (Err(error), Some(leader)) = (answer, unreachable_leader(answers)) {
+            text += &format!("\n{}\n", silence_text(address, error));
+            if address == leader {
+                text += "It is the leader, and other nodes hear from it, but its advertised address cannot be reached from here. \
+                         Give --endpoint an address of every node, or correct the node's advertise-client or client-alias.\n";
+            }
+        } else if let Some(problem) = problem_text(address, answer, member) {
             text.push_str(&format!("\n{problem}\n"));
         }
     }
@@ -244,7 +288,7 @@ fn problems_text(answers: &Answers) -> String {
         };
         text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }
-    text.extend(lost_majority_text(answers));
+    text.extend(lost_majority_text(answers).filter(|_| unreachable_leader(answers).is_none()));
     text
 }
 
@@ -356,7 +400,7 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_shown_with_what_the_others_know() {
-        let text = status_text(&cluster(), false);
+        let text = status_text(&cluster(), "", false);
         assert!(
             text.starts_with("Degraded: the leader is h:1, and 1 of 2 nodes answer.\n"),
             "{text}"
@@ -367,7 +411,7 @@ mod tests {
         );
         assert!(text.contains("\nb     h:2      silent     -"), "{text}");
         assert!(!text.contains("ON DISK"), "{text}");
-        let details = status_text(&cluster(), true);
+        let details = status_text(&cluster(), "", true);
         assert!(
             details.contains("\nh:2      22 ") && details.contains("ON DISK"),
             "{details}"
@@ -381,11 +425,22 @@ mod tests {
 
     #[test]
     fn the_status_in_json_names_the_leader() {
-        let value = json::cluster_status(&cluster());
+        let value = serde_json::json!(json::cluster_status(&cluster()));
         assert_eq!(value["cluster_id"], "c0ffee");
         assert_eq!(value["leader"], "h:1");
         assert_eq!(value["nodes"][0]["uptime_ms"], 61_400);
         assert!(value["nodes"][1]["error"].is_string());
+    }
+
+    #[test]
+    fn a_leader_that_only_this_client_cannot_reach_is_not_called_down() {
+        let mut answers = cluster();
+        let follower = &mut answers[0].1.as_mut().unwrap().status;
+        follower.role = "follower".to_owned();
+        let leader = follower.leader.get_or_insert_default();
+        (leader.node_id, leader.client_address) = (22, "h:2".to_owned());
+        let text = status_text(&answers, "", false);
+        assert!(text.contains("advertised") && !text.contains("Start"), "{text}");
     }
 
     #[test]

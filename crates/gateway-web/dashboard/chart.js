@@ -1,88 +1,89 @@
-// Line charts of the samples that this page has taken. The broker keeps no time series.
+// Line charts of the history that the nodes keep.
 
+import { errorText } from "./actions.js";
+import { get, now } from "./api.js";
 import { h, svg } from "./dom.js";
 import { duration, number } from "./format.js";
-import { section } from "./widgets.js";
+import { params, withParams } from "./route.js";
+import { note, section, tabs } from "./widgets.js";
 
 /**
- * @typedef {{ atMs: number, values: Record<string, number> }} Sample
- * @typedef {import("./types.js").Counts} Counts
+ * @typedef {Record<string, number>} Sample `at_ms`, and a value for each series.
+ * @typedef {{ step_ms: number, samples: Sample[] }} History
  */
 
-const WINDOW_MIN_MS = 30_000;
-const WINDOW_MAX_MS = 600_000;
-/** Samples that are further apart are not joined by a line. */
-const GAP_MS = 30_000;
-/** A rate over a shorter time is mostly noise. */
-const SAMPLE_EVERY_MS = 900;
-const HISTORIES_MAX = 20;
-
-/** @type {Map<string, Sample[]>} Least recently used first. */
-const histories = new Map();
+/** @type {[range: string, title: string, spanMs: number][]} */
+const RANGES = [
+  ["10m", "10 minutes", 600_000],
+  ["1h", "Hour", 3_600_000],
+  ["1d", "Day", 86_400_000],
+];
+const RATES = {
+  in_per_second: "info",
+  acked_per_second: "good",
+  out_per_second: "delayed",
+  redelivered_per_second: "warning",
+};
+const DEPTHS = { ready: "ready", delayed: "delayed", leased: "leased", dead: "dead" };
+/** Samples that are more steps apart are not joined by a line. */
+const GAP_STEPS = 1.5;
 
 /**
- * Records the counts, and draws the depth by state and the rates.
- * @param {string} subject Identifies the cluster or the queue.
- * @param {Counts} counts
- * @returns {HTMLElement}
+ * Draws the rates and the depth by state, over the range that the URL names.
+ * @param {string[]} segments The path of the history in the API.
+ * @param {import("./types.js").Counts} [counts] The current ones, with which the depths end.
+ * @returns {Promise<HTMLElement>}
  */
-export function charts(subject, counts) {
-  const samples = record(subject, counts);
-  const rates = samples.slice(1).map(({ atMs, values }, index) => {
-    const before = samples[index];
-    // A total falls when a queue is deleted.
-    const perSecond = Object.entries(values).map(([name, value]) => [
-      name,
-      (Math.max(0, value - before.values[name]) * 1000) / (atMs - before.atMs),
-    ]);
-    return { atMs, values: Object.fromEntries(perSecond) };
-  });
-  const depths = [...samples, { atMs: Date.now(), values: counts }];
+export async function charts(segments, counts) {
+  const [range, , spanMs] = RANGES.find(([name]) => name === params().get("range")) ?? RANGES[0];
+  /** @type {History | string} */
+  const history = await get(segments, { range }).catch(errorText);
+  if (typeof history === "string") return note(`The charts could not be loaded. ${history}`);
+  const endMs = Math.max(now(), history.samples.at(-1)?.at_ms ?? 0);
+  const samples = history.samples.filter(({ at_ms }) => endMs - at_ms <= spanMs);
+  const axis = { endMs, spanMs, gapMs: GAP_STEPS * history.step_ms };
   return h(
     "div",
-    { class: "columns" },
-    chart("Messages per second", rates, { published: "info", acked: "good", redelivered: "warning" }),
-    chart("Messages by state", depths, { ready: "ready", delayed: "delayed", leased: "leased", dead: "dead" }),
+    { id: "charts" },
+    tabs(
+      "Range",
+      RANGES.map(([name, title]) => [title, withParams({ range: name }), name === range]),
+    ),
+    h(
+      "div",
+      { class: "columns" },
+      chart("Messages per second", samples, RATES, axis),
+      chart("Messages by state", counts ? [...samples, { ...counts, at_ms: endMs }] : samples, DEPTHS, axis),
+    ),
   );
-}
-
-/**
- * @param {string} subject
- * @param {Counts} values
- * @returns {Sample[]}
- */
-function record(subject, values) {
-  const atMs = Date.now();
-  const samples = (histories.get(subject) ?? []).filter((sample) => atMs - sample.atMs < WINDOW_MAX_MS);
-  if (atMs - (samples.at(-1)?.atMs ?? 0) >= SAMPLE_EVERY_MS) samples.push({ atMs, values });
-  histories.delete(subject);
-  histories.set(subject, samples);
-  if (histories.size > HISTORIES_MAX) histories.delete([...histories.keys()][0]);
-  return samples;
 }
 
 /**
  * @param {string} title
  * @param {Sample[]} samples
  * @param {Record<string, string>} tones By the name of the series.
+ * @param {{ endMs: number, spanMs: number, gapMs: number }} axis
  * @returns {HTMLElement}
  */
-function chart(title, samples, tones) {
-  const [series, last] = [Object.entries(tones), samples.at(-1)];
-  const endMs = last?.atMs ?? 0;
-  const spanMs = Math.ceil((endMs - (samples[0]?.atMs ?? 0)) / WINDOW_MIN_MS) * WINDOW_MIN_MS || WINDOW_MIN_MS;
-  const peak = Math.max(2, ...samples.flatMap(({ values }) => series.map(([name]) => values[name])));
+function chart(title, samples, tones, { endMs, spanMs, gapMs }) {
+  const [series, last] = [Object.entries(tones), samples.filter(({ at_ms }) => endMs - at_ms < gapMs).at(-1)];
+  const peak = Math.max(2, ...samples.flatMap((sample) => series.map(([name]) => sample[name])));
   const step = 10 ** Math.floor(Math.log10(peak));
   const top = Math.ceil(peak / step) * step;
   const lines = series.map(([name, tone]) => {
-    const points = samples.map(({ atMs, values }, index) => {
-      const command = index && atMs - samples[index - 1].atMs < GAP_MS ? "L" : "M";
-      return `${command}${(100 - (100 * (endMs - atMs)) / spanMs).toFixed(2)} ${(100 - (100 * values[name]) / top).toFixed(2)}h0`;
+    const points = samples.map(({ at_ms, [name]: value }, index) => {
+      const command = index && at_ms - samples[index - 1].at_ms < gapMs ? "L" : "M";
+      return `${command}${(100 - (100 * (endMs - at_ms)) / spanMs).toFixed(2)} ${(100 - (100 * value) / top).toFixed(2)}h0`;
     });
     return svg("path", { class: tone, d: points.join("") });
   });
   const legend = series.map(([name, tone]) =>
-    h("span", { class: `legend ${tone}` }, `${name} `, h("b", {}, last ? number(last.values[name]) : "–")),
+    h(
+      "span",
+      { class: `legend ${tone}` },
+      `${name.replace("_per_second", "")} `,
+      h("b", {}, last ? number(last[name]) : "–"),
+    ),
   );
   return section(
     title,

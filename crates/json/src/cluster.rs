@@ -1,83 +1,180 @@
 //! The status of the nodes.
 
-use quorate_client::{Error, Member, NodeDetails, NodeStatus};
-use serde_json::{Value, json};
+use quorate_client::{DiskUse, Error, Member, NodeAddress, NodeDetails, NodeStatus};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use crate::millis;
+use crate::{FailedNode, id, millis};
 
 /// What each address has answered.
 pub type Answers = Vec<(String, Result<NodeDetails, Error>)>;
 
 /// All nodes, and which of them leads.
-pub fn cluster_status(answers: &Answers) -> Value {
-    let nodes: Vec<_> = answers
-        .iter()
-        .map(|(address, answer)| match answer {
-            Ok(status) => node(address, status),
-            Err(error) => json!({ "address": address, "error": error.to_string() }),
-        })
-        .collect();
-    let leader = leader(answers);
-    let cluster_id = answers.iter().find_map(|(_, answer)| {
-        answer
-            .as_ref()
-            .ok()
-            .map(|status| status.cluster_id.as_str())
-            .filter(|id| !id.is_empty())
-    });
-    json!({
-        "cluster_id": cluster_id,
-        "leader": leader.map(|(address, _)| address),
-        "machine_version": machine_version(answers),
-        "nodes": nodes,
-    })
+#[derive(Serialize, ToSchema)]
+pub struct ClusterStatus {
+    /// Null until the cluster has formed.
+    cluster_id: Option<String>,
+    /// The address of the leader.
+    leader: Option<String>,
+    /// The machine version in force.
+    machine_version: Option<u32>,
+    /// One for each address that was asked.
+    nodes: Vec<NodeAnswer>,
 }
 
-/// One node.
-pub fn node(address: &str, status: &NodeDetails) -> Value {
-    json!({
-        "address": address,
-        "cluster_id": status.cluster_id,
-        "node_id": status.node_id.to_string(),
-        "role": status.role,
-        "term": status.term,
-        "leader": status.leader.as_ref().map(|leader| json!({
-            "node_id": leader.node_id.to_string(),
-            "client_address": leader.client_address,
-        })),
-        "last_log_index": status.last_log_index,
-        "committed_index": status.committed_index,
-        "applied_index": status.applied_index,
-        "snapshot_index": status.snapshot_index,
-        "purged_index": status.purged_index,
-        "state_index": status.state_index,
-        "state_hash": status.state_hash,
-        "cluster_time_ms": status.cluster_time_ms,
-        "log_bytes": status.log_bytes,
-        "disk_bytes": status.disk_bytes,
-        "disk": status.disk.iter().map(|part| json!({
-            "part": part.part,
-            "disk_bytes": part.disk_bytes,
-            "live_bytes": part.live_bytes,
-        })).collect::<Vec<_>>(),
-        "version": status.version,
-        "machine_version": status.machine_version,
-        "machine_version_max": status.machine_version_max,
-        "diverged": status.diverged,
-        "not_ready": status.not_ready,
-        "alarm": status.alarm,
-        "uptime_ms": millis(status.uptime),
-        "quorum_ack_age_ms": status.quorum_ack_age.map(millis),
-        "members": status.members.iter().map(|member| json!({
-            "node_id": member.node_id.to_string(),
-            "name": member.name,
-            "client_address": member.client_address,
-            "peer_address": member.peer_address,
-            "voter": member.voter,
-            "matched_index": member.matched_index,
-            "leader": member.leader,
-        })).collect::<Vec<_>>(),
-    })
+/// The status of a node, or why there is none.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+enum NodeAnswer {
+    Status(Box<Node>),
+    Failed(FailedNode),
+}
+
+/// A node's view of itself and the cluster.
+#[derive(Serialize, ToSchema)]
+struct Node {
+    /// The address at which it was asked.
+    address: String,
+    /// Empty while it belongs to no cluster.
+    cluster_id: String,
+    /// Its id.
+    node_id: String,
+    /// `leader`, `follower`, `candidate`, `learner`, `waiting` or `removed`.
+    role: String,
+    /// Its Raft term.
+    term: u64,
+    /// The leader that it knows.
+    leader: Option<Leader>,
+    /// The last entry of its log.
+    last_log_index: u64,
+    /// The last entry that it knows to be committed.
+    committed_index: u64,
+    /// The last entry that it has applied.
+    applied_index: u64,
+    /// The last entry in its newest snapshot.
+    snapshot_index: u64,
+    /// The last entry that is gone from its log.
+    purged_index: u64,
+    /// The last entry that changed its state.
+    state_index: u64,
+    /// Equal on nodes with the same `state_index`, unless one has diverged.
+    state_hash: String,
+    /// The cluster time of its state.
+    cluster_time_ms: u64,
+    /// The size of its log.
+    log_bytes: u64,
+    /// The size of its data directory.
+    disk_bytes: u64,
+    /// A breakdown of `disk_bytes`.
+    disk: Vec<DiskPart>,
+    /// Its release.
+    version: String,
+    /// The machine version in force.
+    machine_version: u32,
+    /// The newest machine version that it supports.
+    machine_version_max: u32,
+    /// How its state differs from the cluster's, if it does.
+    diverged: Option<String>,
+    /// The reason, while it can neither serve nor redirect.
+    not_ready: Option<String>,
+    /// The reason, while it has a disk or memory alarm.
+    alarm: Option<String>,
+    /// The time since its start.
+    uptime_ms: u64,
+    /// The time since a quorum last answered. Only a leader reports it.
+    quorum_ack_age_ms: Option<u64>,
+    /// The members that it knows.
+    members: Vec<ClusterMember>,
+}
+
+/// The node that leads.
+#[derive(Serialize, ToSchema)]
+pub struct Leader {
+    /// Its id.
+    node_id: String,
+    /// `host:port` for clients.
+    client_address: String,
+}
+
+/// One part of a data directory.
+#[derive(Serialize, ToSchema)]
+struct DiskPart {
+    /// `log`, `contents`, `snapshots` or `journal`.
+    part: String,
+    /// Its size on disk.
+    disk_bytes: u64,
+    /// The bytes in use, if they are tracked.
+    live_bytes: Option<u64>,
+}
+
+/// A member of the cluster.
+#[derive(Serialize, ToSchema)]
+struct ClusterMember {
+    /// Its id.
+    node_id: String,
+    /// Its configured name.
+    name: String,
+    /// `host:port` for clients.
+    client_address: String,
+    /// `host:port` for other nodes.
+    peer_address: String,
+    /// False for a learner.
+    voter: bool,
+    /// The last entry known to be in its log. Only a leader reports it.
+    matched_index: Option<u64>,
+    /// Whether it leads.
+    leader: bool,
+}
+
+/// All nodes, and which of them leads.
+pub fn cluster_status(answers: &Answers) -> ClusterStatus {
+    let nodes = answers.iter().map(|(address, answer)| match answer {
+        Ok(status) => NodeAnswer::Status(Box::new(node(address, status))),
+        Err(error) => NodeAnswer::Failed(FailedNode {
+            address: address.clone(),
+            error: error.to_string(),
+        }),
+    });
+    let mut ids = answers
+        .iter()
+        .filter_map(|(_, answer)| Some(&answer.as_ref().ok()?.cluster_id));
+    ClusterStatus {
+        cluster_id: ids.find(|id| !id.is_empty()).cloned(),
+        leader: leader(answers).map(|(address, _)| address.clone()),
+        machine_version: machine_version(answers),
+        nodes: nodes.collect(),
+    }
+}
+
+fn node(address: &str, status: &NodeDetails) -> Node {
+    Node {
+        address: address.to_owned(),
+        cluster_id: status.cluster_id.clone(),
+        node_id: id(status.node_id),
+        role: status.role.clone(),
+        term: status.term,
+        leader: status.leader.as_ref().map(Into::into),
+        last_log_index: status.last_log_index,
+        committed_index: status.committed_index,
+        applied_index: status.applied_index,
+        snapshot_index: status.snapshot_index,
+        purged_index: status.purged_index,
+        state_index: status.state_index,
+        state_hash: status.state_hash.clone(),
+        cluster_time_ms: status.cluster_time_ms,
+        log_bytes: status.log_bytes,
+        disk_bytes: status.disk_bytes,
+        disk: status.disk.iter().map(Into::into).collect(),
+        version: status.version.clone(),
+        machine_version: status.machine_version,
+        machine_version_max: status.machine_version_max,
+        diverged: status.diverged.clone(),
+        not_ready: status.not_ready.clone(),
+        alarm: status.alarm.clone(),
+        uptime_ms: millis(status.uptime),
+        quorum_ack_age_ms: status.quorum_ack_age.map(millis),
+        members: status.members.iter().map(Into::into).collect(),
+    }
 }
 
 /// The node that leads and serves, by the highest term.
@@ -103,10 +200,54 @@ pub fn machine_version(answers: &Answers) -> Option<u32> {
 /// The one member that has this id, name or client address.
 pub fn member_id(node: &str, status: &NodeStatus) -> Option<u64> {
     let named = |member: &&Member| {
-        member.node_id.to_string() == node || member.name == node || member.client_address == node
+        member.node_id.to_string() == node
+            || member.name == node
+            || is_same_address(&member.client_address, node)
     };
     let mut found = status.members.iter().filter(named).map(|member| member.node_id);
     let first = found.next()?;
     // A name that two members share names neither.
     found.next().is_none().then_some(first)
+}
+
+fn is_same_address(one: &str, other: &str) -> bool {
+    let loopback_port = |address: &str| {
+        let (host, port) = address.rsplit_once(':')?;
+        let is_loopback = host.eq_ignore_ascii_case("localhost") || ["127.0.0.1", "[::1]"].contains(&host);
+        port.parse::<u16>().ok().filter(|_| is_loopback)
+    };
+    one == other || loopback_port(one).is_some_and(|port| loopback_port(other) == Some(port))
+}
+
+impl From<&NodeAddress> for Leader {
+    fn from(leader: &NodeAddress) -> Self {
+        Self {
+            node_id: id(leader.node_id),
+            client_address: leader.client_address.clone(),
+        }
+    }
+}
+
+impl From<&DiskUse> for DiskPart {
+    fn from(part: &DiskUse) -> Self {
+        Self {
+            part: part.part.clone(),
+            disk_bytes: part.disk_bytes,
+            live_bytes: part.live_bytes,
+        }
+    }
+}
+
+impl From<&Member> for ClusterMember {
+    fn from(member: &Member) -> Self {
+        Self {
+            node_id: id(member.node_id),
+            name: member.name.clone(),
+            client_address: member.client_address.clone(),
+            peer_address: member.peer_address.clone(),
+            voter: member.voter,
+            matched_index: member.matched_index,
+            leader: member.leader,
+        }
+    }
 }

@@ -1,89 +1,255 @@
 //! Connections, their channels, and the consumers of a queue.
 
-use quorate_client::{ChannelConsumer, ChannelInfo, ConnectionInfo, Connections, Consumers};
-use serde_json::{Value, json};
+use quorate_client::{ChannelConsumer, ChannelInfo, ConnectionInfo, Connections, ConsumerInfo, Consumers};
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
 
-use crate::{embedded, failed_nodes, id, millis};
+use crate::outcome::{FailedNode, failed_nodes};
+use crate::{embedded, id, millis};
 
 /// The connections of all nodes.
-pub fn connections(all: &Connections) -> Value {
-    json!({
-        "connections": all.connections.iter().map(connection).collect::<Value>(),
-        "omitted": all.omitted,
-        "failed": failed_nodes(&all.failed),
-    })
+#[derive(Serialize, ToSchema)]
+pub struct ConnectionList {
+    /// Sorted by node, and then oldest first.
+    connections: Vec<Connection>,
+    /// The number of connections left out.
+    omitted: u64,
+    /// The members that did not respond.
+    failed: Vec<FailedNode>,
+}
+
+/// A client's connection to a node.
+#[derive(Serialize, ToSchema)]
+struct Connection {
+    /// The id by which it can be closed.
+    id: String,
+    /// The id of its node.
+    node_id: String,
+    /// The name of its node.
+    node_name: String,
+    /// Such as `amqp` or `grpc`.
+    protocol: String,
+    /// The user, or `guest` without a login.
+    user: String,
+    /// Its vhost.
+    vhost: String,
+    /// `host:port` of the client.
+    address: String,
+    /// `host:port` that the client connected to.
+    server_address: String,
+    /// Whether it uses TLS.
+    tls: bool,
+    /// The name that the client gave.
+    name: Option<String>,
+    /// Open channels.
+    channels: u64,
+    /// When the client connected, by the node's clock.
+    connected_at_ms: u64,
+    /// Bytes that the node has read.
+    received_bytes: u64,
+    /// Bytes that the node has written.
+    sent_bytes: u64,
+    /// The reason, while it must not publish.
+    blocked: Option<String>,
+    /// The session of its consumers. Null for gRPC, where each consumer has its own.
+    session: Option<String>,
+    /// Only for AMQP, and if details were asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    amqp: Option<AmqpConnection>,
+}
+
+/// The handshake and the channels of an AMQP connection.
+#[derive(Serialize, ToSchema)]
+struct AmqpConnection {
+    /// As the client sent them.
+    client_properties: Value,
+    /// The SASL mechanism.
+    auth_mechanism: Option<String>,
+    /// 0 means no heartbeats.
+    heartbeat_ms: u64,
+    /// Maximum bytes of a frame.
+    frame_max: u32,
+    /// The highest channel number.
+    channel_max: u32,
+    /// Sorted by number.
+    channels: Vec<AmqpChannel>,
+}
+
+/// An AMQP channel.
+#[derive(Serialize, ToSchema)]
+struct AmqpChannel {
+    /// Its number within the connection.
+    number: u32,
+    /// Of each new consumer. 0 means unlimited.
+    prefetch: u32,
+    /// Of all consumers together. 0 means unlimited.
+    global_prefetch: u32,
+    /// Whether publishes are confirmed.
+    confirm: bool,
+    /// Whether publishes and acks wait for a commit.
+    transactional: bool,
+    /// Leased messages.
+    unacked: u64,
+    /// Publishes that wait for a confirm.
+    unconfirmed: u64,
+    /// Its consumers.
+    consumers: Vec<AmqpConsumer>,
+}
+
+/// A consumer on an AMQP channel.
+#[derive(Serialize, ToSchema)]
+struct AmqpConsumer {
+    /// Its number within the connection's session.
+    consumer: u32,
+    /// The consumer tag.
+    tag: String,
+    /// The consumed queue.
+    queue: String,
+    /// Whether deliveries need no ack.
+    no_ack: bool,
+    /// Whether it excludes other consumers.
+    exclusive: bool,
+    /// 0 means unlimited.
+    prefetch: u32,
+    /// Empty if they exceed 256 bytes.
+    arguments: Value,
 }
 
 /// The consumers of a queue.
-pub fn consumers(queue: &str, all: &Consumers) -> Value {
-    json!({
-        "queue": queue,
-        "consumers": all.consumers.iter().map(|consumer| json!({
-            "name": consumer.name,
-            "node_id": id(consumer.node_id),
-            "credit": consumer.credit,
-            "in_flight": consumer.in_flight,
-            "session": id(consumer.session),
-            "consumer": consumer.consumer,
-        })).collect::<Vec<_>>(),
-        "omitted": all.omitted,
-        "read_index": all.read_index,
-    })
+#[derive(Serialize, ToSchema)]
+pub struct ConsumerList {
+    /// The queue's name.
+    queue: String,
+    /// Sorted by session and number.
+    consumers: Vec<Consumer>,
+    /// The number of consumers left out.
+    omitted: u64,
+    /// The answer reflects all log entries up to this index.
+    read_index: u64,
 }
 
-fn connection(connection: &ConnectionInfo) -> Value {
-    let mut value = json!({
-        "id": connection.id,
-        "node_id": id(connection.node_id),
-        "node_name": connection.node_name,
-        "protocol": connection.protocol,
-        "user": connection.user,
-        "vhost": connection.vhost,
-        "address": connection.address,
-        "server_address": connection.server_address,
-        "tls": connection.tls,
-        "name": connection.name,
-        "channels": connection.channels,
-        "connected_at_ms": connection.connected_at_ms,
-        "received_bytes": connection.received_bytes,
-        "sent_bytes": connection.sent_bytes,
-        "blocked": connection.blocked,
-        "session": connection.session.map(id),
-    });
-    if let Some(properties) = &connection.client_properties {
-        value["amqp"] = json!({
-            "client_properties": embedded(properties),
-            "auth_mechanism": connection.auth_mechanism,
-            "heartbeat_ms": millis(connection.heartbeat),
-            "frame_max": connection.frame_max,
-            "channel_max": connection.channel_max,
-            "channels": connection.channel_details.iter().map(channel).collect::<Value>(),
-        });
+/// A consumer of any protocol.
+#[derive(Serialize, ToSchema)]
+struct Consumer {
+    /// Its name or AMQP consumer tag.
+    name: Option<String>,
+    /// The node that it is connected to, or was last connected to.
+    node_id: String,
+    /// The name of that node.
+    node_name: Option<String>,
+    /// Its prefetch.
+    credit: u32,
+    /// The messages that are leased to it.
+    in_flight: u32,
+    /// How long its leases last. Null: until they are settled or the connection ends.
+    lease_ms: Option<u64>,
+    /// Its session.
+    session: String,
+    /// Its number within the session.
+    consumer: u32,
+    /// Null if it is disconnected, its node does not respond, or the caller may not see that user's connections.
+    connection: Option<Connection>,
+}
+
+/// The consumers of a queue.
+pub fn consumers(queue: &str, all: &Consumers) -> ConsumerList {
+    ConsumerList {
+        queue: queue.to_owned(),
+        consumers: all.consumers.iter().map(Into::into).collect(),
+        omitted: all.omitted,
+        read_index: all.read_index,
     }
-    value
 }
 
-fn channel(channel: &ChannelInfo) -> Value {
-    json!({
-        "number": channel.number,
-        "prefetch": channel.prefetch,
-        "global_prefetch": channel.global_prefetch,
-        "confirm": channel.confirm,
-        "transactional": channel.transactional,
-        "unacked": channel.unacked,
-        "unconfirmed": channel.unconfirmed,
-        "consumers": channel.consumers.iter().map(channel_consumer).collect::<Value>(),
-    })
+impl From<&Connections> for ConnectionList {
+    fn from(all: &Connections) -> Self {
+        Self {
+            connections: all.connections.iter().map(Into::into).collect(),
+            omitted: all.omitted,
+            failed: failed_nodes(&all.failed),
+        }
+    }
 }
 
-fn channel_consumer(consumer: &ChannelConsumer) -> Value {
-    json!({
-        "consumer": consumer.consumer,
-        "tag": consumer.tag,
-        "queue": consumer.queue,
-        "no_ack": consumer.no_ack,
-        "exclusive": consumer.exclusive,
-        "prefetch": consumer.prefetch,
-        "arguments": embedded(&consumer.arguments),
-    })
+impl From<&ConnectionInfo> for Connection {
+    fn from(connection: &ConnectionInfo) -> Self {
+        Self {
+            id: connection.id.clone(),
+            node_id: id(connection.node_id),
+            node_name: connection.node_name.clone(),
+            protocol: connection.protocol.clone(),
+            user: connection.user.clone(),
+            vhost: connection.vhost.clone(),
+            address: connection.address.clone(),
+            server_address: connection.server_address.clone(),
+            tls: connection.tls,
+            name: connection.name.clone(),
+            channels: connection.channels,
+            connected_at_ms: connection.connected_at_ms,
+            received_bytes: connection.received_bytes,
+            sent_bytes: connection.sent_bytes,
+            blocked: connection.blocked.clone(),
+            session: connection.session.map(id),
+            amqp: connection.client_properties.is_some().then(|| connection.into()),
+        }
+    }
+}
+
+impl From<&ConnectionInfo> for AmqpConnection {
+    fn from(connection: &ConnectionInfo) -> Self {
+        Self {
+            client_properties: embedded(connection.client_properties.as_deref().unwrap_or_default()),
+            auth_mechanism: connection.auth_mechanism.clone(),
+            heartbeat_ms: millis(connection.heartbeat),
+            frame_max: connection.frame_max,
+            channel_max: connection.channel_max,
+            channels: connection.channel_details.iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<&ChannelInfo> for AmqpChannel {
+    fn from(channel: &ChannelInfo) -> Self {
+        Self {
+            number: channel.number,
+            prefetch: channel.prefetch,
+            global_prefetch: channel.global_prefetch,
+            confirm: channel.confirm,
+            transactional: channel.transactional,
+            unacked: channel.unacked,
+            unconfirmed: channel.unconfirmed,
+            consumers: channel.consumers.iter().map(Into::into).collect(),
+        }
+    }
+}
+
+impl From<&ChannelConsumer> for AmqpConsumer {
+    fn from(consumer: &ChannelConsumer) -> Self {
+        Self {
+            consumer: consumer.consumer,
+            tag: consumer.tag.clone(),
+            queue: consumer.queue.clone(),
+            no_ack: consumer.no_ack,
+            exclusive: consumer.exclusive,
+            prefetch: consumer.prefetch,
+            arguments: embedded(&consumer.arguments),
+        }
+    }
+}
+
+impl From<&ConsumerInfo> for Consumer {
+    fn from(consumer: &ConsumerInfo) -> Self {
+        Self {
+            name: consumer.name.clone(),
+            node_id: id(consumer.node_id),
+            node_name: consumer.node_name.clone(),
+            credit: consumer.credit,
+            in_flight: consumer.in_flight,
+            lease_ms: consumer.lease.map(millis),
+            session: id(consumer.session),
+            consumer: consumer.consumer,
+            connection: consumer.connection.as_ref().map(Into::into),
+        }
+    }
 }

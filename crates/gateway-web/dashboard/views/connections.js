@@ -50,7 +50,7 @@ export async function connectionsView() {
             ({ blocked }) => (blocked ? [badge("blocked", "warning"), ` ${blocked}`] : badge("open", "good")),
             "text",
           ],
-          ["", (it) => it.id && button("Close", () => close(it), "danger"), "number"],
+          ["", closeButton, "actions"],
         ],
       ),
     ),
@@ -58,11 +58,19 @@ export async function connectionsView() {
   ];
 }
 
+/**
+ * @param {import("../types.js").Connection} connection
+ * @returns {import("../dom.js").Child} Nothing if its node is too old to close it.
+ */
+export function closeButton(connection) {
+  return connection.id && button("Close", () => close(connection), "danger");
+}
+
 /** @param {import("../types.js").Connection} connection */
 function close({ id, user, address }) {
   ask({
     title: `Close the connection of ${user} from ${address}?`,
-    text: "Its unacked messages are requeued, and its exclusive queues are deleted. The client may connect again.",
+    text: "Its leased messages are requeued, and its exclusive queues are deleted. The client may connect again.",
     fields: [{ name: "reason", label: "Reason" }],
     submit: "Close connection",
     isDestructive: true,

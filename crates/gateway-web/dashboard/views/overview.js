@@ -1,15 +1,17 @@
-// The overview: problems first, then totals, rates and nodes.
+// The overview: problems first, then totals, rates, nodes and events.
 
 import { sentence } from "../actions.js";
 import { get } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
 import { bytes, count, duration, number } from "../format.js";
-import { alert, badge, link, section, table, tiles } from "../widgets.js";
+import { alert, badge, section, table, tiles } from "../widgets.js";
+import { recentEvents } from "./events.js";
+import { findingAlert } from "./findings.js";
 
 /**
  * @typedef {import("../types.js").Cluster} Cluster
- * @typedef {import("../types.js").Overview} Overview
+ * @typedef {import("../types.js").Overview & { findings: import("./findings.js").Finding[], findings_omitted: number }} Overview
  * @typedef {{ name: string, status: import("../types.js").NodeStatus, lag: number | null }} Row
  */
 
@@ -22,6 +24,7 @@ export async function overviewView() {
   const cluster = await get(["cluster"]);
   /** @type {Overview | null} The counts need a leader; the nodes' status does not. */
   const overview = cluster.leader ? await get(["overview"]) : null;
+  const [history, events] = await Promise.all([charts(["history"], overview?.counts), recentEvents()]);
   const rows = nodeRows(cluster);
   const problems = [...clusterProblems(cluster, rows), ...(overview ? queueProblems(overview) : [])];
   return [
@@ -41,7 +44,7 @@ export async function overviewView() {
         ["Dead", number(overview.counts.dead)],
         ["Size", bytes(overview.counts.bytes)],
       ]),
-    overview && charts("cluster", overview.counts),
+    history,
     section(
       "Nodes",
       table(rows, ({ status }) => status.address, "No node has answered.", [
@@ -62,6 +65,7 @@ export async function overviewView() {
         ["Version", ({ status }) => status.version ?? "–"],
       ]),
     ),
+    events,
   ];
 }
 
@@ -122,29 +126,7 @@ function clusterProblems(cluster, rows) {
  * @param {Overview} overview
  * @returns {HTMLElement[]}
  */
-function queueProblems({ without_consumers, with_dead_letters }) {
-  return [
-    ...flagged(without_consumers, [], ({ ready }) => `has ${count(ready, "waiting message")} and no consumer.`),
-    ...flagged(with_dead_letters, ["dead-letters"], ({ dead }) => `has ${count(dead, "dead letter")}.`),
-  ];
-}
-
-/**
- * @param {import("../types.js").Flagged} queues
- * @param {string[]} tab Where the link leads.
- * @param {(counts: import("../types.js").Counts) => string} problem
- * @returns {HTMLElement[]}
- */
-function flagged({ count: total, queues }, tab, problem) {
-  return queues.map(({ vhost, name, counts }, index) => {
-    const others = index === queues.length - 1 ? total - queues.length : 0;
-    return alert(
-      "warning",
-      "Queue ",
-      link(name, ["queues", name, ...tab], { vhost }),
-      vhost !== "/" && ` in vhost ${vhost}`,
-      ` ${problem(counts)}`,
-      others > 0 && ` The same problem affects ${count(others, "other queue")}.`,
-    );
-  });
+function queueProblems({ findings, findings_omitted }) {
+  const more = `Not shown: ${count(findings_omitted, "finding")}. "quorate cluster status --details" lists all.`;
+  return [...findings.map((finding) => findingAlert(finding)), ...(findings_omitted ? [alert("warning", more)] : [])];
 }

@@ -1,27 +1,27 @@
 // One queue: its actions, its tabs, and the summary with depth, consumers and settings.
 
 import { ask, perform, sentence } from "../actions.js";
-import { get, ifAllowed, request } from "../api.js";
+import { get, request } from "../api.js";
 import { charts } from "../chart.js";
 import { h } from "../dom.js";
 import { age, bytes, count, number } from "../format.js";
 import { url } from "../route.js";
-import { alert, badge, button, link, section, table, tabs, tiles } from "../widgets.js";
+import { alert, badge, button, link, tabs, tiles } from "../widgets.js";
+import { bindingsSection } from "./bindings.js";
+import { consumersSection } from "./consumers.js";
 import { deadLettersTab } from "./dead-letters.js";
+import { findingAlert } from "./findings.js";
 import { messageTab } from "./message.js";
-import { browse, messagesTab, publish } from "./messages.js";
-import { settingsSection } from "./settings.js";
+import { messagesTab } from "./messages.js";
+import { publishToQueue } from "./publish.js";
+import { timeToDrain } from "./queues.js";
+import { editSettings, settingsSection } from "./settings.js";
 
 /**
  * @typedef {import("../dom.js").Child} Child
- * @typedef {import("../types.js").Consumer} Consumer
- * @typedef {import("../types.js").Message} Message
+ * @typedef {import("./queues.js").Summary & { findings: import("./findings.js").Finding[] }} Health
  * @typedef {import("../types.js").Queue} Queue
  */
-
-const LEASES_READ_MAX = 500;
-const LEASES_SHOWN_MAX = 5;
-const CONSUMERS_SHOWN_MAX = 200;
 
 /**
  * @param {string} name
@@ -39,7 +39,7 @@ export async function queueView(name, tab = "", messageId = "") {
       "div",
       { class: "row" },
       h("h1", {}, name, " ", queue.paused && badge("paused", "warning")),
-      button("Publish", () => publish(name)),
+      button("Publish", () => publishToQueue(name)),
       button(queue.paused ? "Resume" : "Pause", () => setPaused(name, !queue.paused)),
       button("Purge", () => purge(queue), "danger"),
       button("Delete queue", () => remove(queue), "danger"),
@@ -59,19 +59,28 @@ export async function queueView(name, tab = "", messageId = "") {
  */
 async function summaryTab(queue) {
   const { name, counts } = queue;
-  /** @type {[{ obstacles: { kind: string, message: string }[] }, { consumers: Consumer[] }, { messages: Message[] } | null]} */
-  const [{ obstacles }, { consumers }, leased] = await Promise.all([
+  /** @type {[{ obstacles: { kind: string, message: string }[] }, Health, ...Child[]]} */
+  const [{ obstacles }, health, ...sections] = await Promise.all([
     get(["queues", name, "explain"]),
-    get(["queues", name, "consumers"]),
-    counts.leased ? ifAllowed(browse(name, { state: "leased" }, LEASES_READ_MAX)) : null,
+    get(["queues", name, "summary"]),
+    charts(["queues", name, "history"], counts),
+    consumersSection(queue),
+    bindingsSection(name),
   ]);
-  const oldest = [queue.oldest_ready_published_at_ms, queue.oldest_leased_published_at_ms].filter((at) => at !== null);
-  const explanation = obstacles.map(({ kind, message }) =>
-    alert(["empty", "delayed", "all-leased"].includes(kind) ? "info" : "warning", sentence(message)),
-  );
+  /** @type {Record<string, Child>} In place of the links to this page. */
+  const actions = { full: button("Change the limit", () => editSettings(queue)), "stuck-consumer": null };
+  // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
+  const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
+  const explanation = [
+    ...health.findings.map((finding) => findingAlert(finding, actions[finding.kind])),
+    ...obstacles
+      .filter(({ kind }) => !covered.includes(kind))
+      .map(({ kind, message }) =>
+        alert(["empty", "delayed", "all-leased"].includes(kind) ? "info" : "warning", sentence(message)),
+      ),
+  ];
   /** @type {(state: "ready" | "delayed" | "leased" | "dead") => HTMLElement} */
   const inState = (state) => link(number(counts[state]), ["queues", name, "messages"], { state });
-  const shown = consumers.slice(0, CONSUMERS_SHOWN_MAX);
   return [
     h("div", { id: "explanation" }, explanation.length ? explanation : alert("good", "Nothing blocks delivery.")),
     tiles([
@@ -79,41 +88,13 @@ async function summaryTab(queue) {
       ["Delayed", inState("delayed")],
       ["Leased", inState("leased")],
       ["Dead", inState("dead")],
-      ["Oldest", age(oldest.length ? Math.min(...oldest) : null)],
+      ["Oldest", age(health.oldest_due_at_ms)],
+      ["Time to drain", timeToDrain(health)],
       ["Size", bytes(counts.bytes)],
     ]),
-    charts(`queue ${queue.id}`, counts),
-    section(
-      shown.length < counts.consumers ? `Consumers (${shown.length} of ${number(counts.consumers)})` : "Consumers",
-      table(shown, (consumer) => `${consumer.session}/${consumer.consumer}`, "The queue has no consumers.", [
-        ["Name", (consumer) => consumer.name || `session ${consumer.session}`, "text"],
-        ["Prefetch", (consumer) => number(consumer.credit), "number"],
-        ["Leased", (consumer) => number(consumer.in_flight), "number"],
-        [
-          "Messages that it holds, and for how long",
-          (consumer) => held(name, consumer, leased?.messages ?? []),
-          "text",
-        ],
-      ]),
-    ),
+    ...sections,
     settingsSection(queue),
   ];
-}
-
-/**
- * @param {string} queue
- * @param {Consumer} consumer
- * @param {Message[]} leased
- * @returns {Child[]}
- */
-function held(queue, { session, consumer, in_flight }, leased) {
-  const own = leased.filter(({ lease }) => lease?.session === session && lease.consumer === consumer);
-  const links = own
-    .slice(0, LEASES_SHOWN_MAX)
-    .map(({ message_id, lease }) =>
-      h("span", {}, link(message_id, ["queues", queue, "messages", message_id]), ` (${age(lease?.since_ms ?? null)}) `),
-    );
-  return [...links, links.length > 0 && in_flight > links.length && `and ${number(in_flight - links.length)} more`];
 }
 
 /**

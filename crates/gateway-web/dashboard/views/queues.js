@@ -3,11 +3,20 @@
 import { ask } from "../actions.js";
 import { get, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, number } from "../format.js";
+import { age, bytes, count, duration, number } from "../format.js";
 import { params, withParams } from "../route.js";
 import { badge, button, filters, link, table } from "../widgets.js";
 
-/** @typedef {import("../types.js").Summary} Summary */
+/**
+ * @typedef {object} Summary
+ * @property {string} name
+ * @property {boolean} paused
+ * @property {import("../types.js").Counts} counts
+ * @property {number} in_per_second
+ * @property {number} out_per_second
+ * @property {number | null} drain_ms
+ * @property {number | null} oldest_due_at_ms
+ */
 
 const PAGE_SIZE = 50;
 
@@ -59,7 +68,10 @@ export async function queuesView() {
         counted("Dead", "dead"),
         counted("Consumers", "consumers"),
         counted("Size", "bytes", bytes),
-        [sortable("Oldest", "age"), (queue) => age(queue.oldest_published_at_ms), "number"],
+        [sortable("Oldest", "age"), (queue) => age(queue.oldest_due_at_ms), "number"],
+        [sortable("In/s", "in"), (queue) => number(queue.in_per_second), "number"],
+        [sortable("Out/s", "out"), (queue) => number(queue.out_per_second), "number"],
+        [sortable("Time to drain", "drain"), timeToDrain, "number"],
       ]),
     ),
     h(
@@ -75,6 +87,15 @@ export async function queuesView() {
       from + PAGE_SIZE < total && h("a", { href: withParams({ from: from + PAGE_SIZE }) }, "Next"),
     ),
   ];
+}
+
+/**
+ * @param {Summary} queue
+ * @returns {string} At the current rates.
+ */
+export function timeToDrain({ drain_ms, counts }) {
+  if (drain_ms === null) return counts.ready ? "never" : "–";
+  return duration(Math.ceil(drain_ms / 1000) * 1000, 2);
 }
 
 function declare() {

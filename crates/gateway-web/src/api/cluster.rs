@@ -1,5 +1,6 @@
 //! Nodes, vhosts and connections.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
@@ -9,14 +10,13 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::stream;
 use quorate_client::{Client, DeleteVhost, Error};
-use serde::Deserialize;
-use serde_json::json;
+use quorate_json::{ClusterStatus, ConnectionList, FailedNode, ImportReport, Leader, Position};
+use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
-use super::{Answer, Routes, changed, listed};
+use super::{Answer, Routes, routes};
 use crate::caller::ClusterCaller;
-use crate::input::{Input, Query, Raw, With as _};
+use crate::input::{Input, Query, Raw, VhostFilter, With as _};
 use crate::problem::{Problem, Result};
 
 /// The timeout of operations that copy the whole state.
@@ -63,11 +63,119 @@ struct CloseReason {
 }
 
 #[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct Details {
     /// Also the client properties and the channels of AMQP connections.
     #[serde(default)]
     details: bool,
+}
+
+/// A new voter.
+#[derive(Serialize, ToSchema)]
+struct NodeAdded {
+    /// Its id.
+    node_id: String,
+    /// `host:port` of its peer port.
+    peer_address: String,
+}
+
+/// A former member.
+#[derive(Serialize, ToSchema)]
+struct NodeRemoved {
+    /// Its id, which is never used again.
+    node_id: String,
+}
+
+/// The result on each node.
+#[derive(Serialize, ToSchema)]
+struct Snapshots {
+    /// In the order of the members.
+    snapshots: Vec<SnapshotResult>,
+}
+
+/// A snapshot, or why a node wrote none.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+enum SnapshotResult {
+    Written {
+        /// The node's address.
+        address: String,
+        /// The last log entry in the snapshot.
+        snapshot_index: u64,
+    },
+    Failed(FailedNode),
+}
+
+/// The result of closing a connection.
+#[derive(Serialize, ToSchema)]
+struct ConnectionClosed {
+    /// The connection's id.
+    id: String,
+    /// False if no node has it.
+    closed: bool,
+}
+
+/// The vhosts that the caller may use.
+#[derive(Serialize, ToSchema)]
+struct Vhosts {
+    /// Sorted by name.
+    vhosts: Vec<Vhost>,
+}
+
+/// A vhost.
+#[derive(Serialize, ToSchema)]
+struct Vhost {
+    /// Its name.
+    name: String,
+}
+
+/// A vhost that exists now.
+#[derive(Serialize, ToSchema)]
+struct VhostDeclared {
+    /// Its name.
+    vhost: String,
+    /// False if it existed before.
+    created: bool,
+    #[serde(flatten)]
+    position: Position,
+}
+
+/// A deleted vhost.
+#[derive(Serialize, ToSchema)]
+struct VhostDeleted {
+    /// Its name.
+    vhost: String,
+    /// The messages that were deleted with it.
+    deleted: u64,
+    #[serde(flatten)]
+    position: Position,
+}
+
+/// A RabbitMQ definitions file. The items have the fields of RabbitMQ's format.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it only describes the file, which is passed on as text")]
+struct DefinitionsFile {
+    /// All vhosts.
+    vhosts: Vec<BTreeMap<String, serde_json::Value>>,
+    /// With their password hashes.
+    users: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Of each user in each vhost.
+    permissions: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Without the operator policies.
+    policies: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Of each user on each topic exchange.
+    topic_permissions: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Those of vhosts.
+    parameters: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Those of the cluster.
+    global_parameters: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Of all vhosts.
+    exchanges: Vec<BTreeMap<String, serde_json::Value>>,
+    /// Without their messages.
+    queues: Vec<BTreeMap<String, serde_json::Value>>,
+    /// To queues and to exchanges.
+    bindings: Vec<BTreeMap<String, serde_json::Value>>,
 }
 
 pub(super) fn routes() -> Routes {
@@ -77,8 +185,9 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(remove_node))
         .routes(routes!(transfer_leader))
         .routes(routes!(snapshot))
-        .routes(routes!(backup))
-        .routes(routes!(export_definitions, import_definitions))
+        .routes(utoipa_axum::routes!(backup))
+        .routes(utoipa_axum::routes!(export_definitions))
+        .routes(routes!(import_definitions))
         .routes(routes!(list_connections))
         .routes(routes!(close_connection))
         .routes(routes!(list_vhosts))
@@ -87,7 +196,7 @@ pub(super) fn routes() -> Routes {
 
 /// Show every node. It needs no leader.
 #[utoipa::path(get, path = "/api/v1/cluster")]
-async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer {
+async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer<ClusterStatus> {
     let answers = client.cluster().details_all().await;
     match answers.first() {
         Some((_, Err(error))) if answers.iter().all(|(_, answer)| answer.is_err()) => {
@@ -102,23 +211,26 @@ async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer {
 async fn add_node(
     ClusterCaller(client): ClusterCaller,
     Input(NewNode { peer_address }): Input<NewNode>,
-) -> Answer {
+) -> Answer<NodeAdded> {
     let node_id = client
         .with_timeout(COPY_WITHIN)
         .cluster()
         .add(&peer_address)
         .await?;
-    Ok(Json(
-        json!({ "node_id": node_id.to_string(), "peer_address": peer_address }),
-    ))
+    Ok(Json(NodeAdded {
+        node_id: node_id.to_string(),
+        peer_address,
+    }))
 }
 
 /// Remove a member, by its id, its name or its client address.
 #[utoipa::path(delete, path = "/api/v1/cluster/nodes/{node}")]
-async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer {
+async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer<NodeRemoved> {
     let node_id = member_id(&client, &node).await?;
     client.cluster().remove(node_id).await?;
-    Ok(Json(json!({ "node_id": node_id.to_string() })))
+    Ok(Json(NodeRemoved {
+        node_id: node_id.to_string(),
+    }))
 }
 
 /// Transfer leadership to the given member, or to the most up-to-date one.
@@ -126,15 +238,13 @@ async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<Stri
 async fn transfer_leader(
     ClusterCaller(client): ClusterCaller,
     Input(ChosenNode { node }): Input<ChosenNode>,
-) -> Answer {
+) -> Answer<Leader> {
     let to = match node {
         Some(node) => Some(member_id(&client, &node).await?),
         None => None,
     };
     let leader = client.cluster().transfer_leader(to).await?;
-    Ok(Json(
-        json!({ "node_id": leader.node_id.to_string(), "client_address": leader.client_address }),
-    ))
+    Ok(Json((&leader).into()))
 }
 
 /// Write a snapshot on one member, or on all.
@@ -142,7 +252,7 @@ async fn transfer_leader(
 async fn snapshot(
     ClusterCaller(client): ClusterCaller,
     Input(ChosenNode { node }): Input<ChosenNode>,
-) -> Answer {
+) -> Answer<Snapshots> {
     let mut members = client.cluster().status().await?.members;
     if let Some(node) = node {
         let node_id = member_id(&client, &node).await?;
@@ -158,13 +268,19 @@ async fn snapshot(
                 .snapshot(&address)
                 .await
             {
-                Ok(index) => json!({ "address": address, "snapshot_index": index }),
-                Err(error @ Error::Refused(_)) => return Err(error.into()),
-                Err(error) => json!({ "address": address, "error": error.to_string() }),
+                Ok(snapshot_index) => SnapshotResult::Written {
+                    address,
+                    snapshot_index,
+                },
+                Err(error @ Error::Refused(_)) if snapshots.is_empty() => return Err(error.into()),
+                Err(error) => SnapshotResult::Failed(FailedNode {
+                    address,
+                    error: error.to_string(),
+                }),
             },
         );
     }
-    listed("snapshots", snapshots)
+    Ok(Json(Snapshots { snapshots }))
 }
 
 /// Download a backup, for `quorate serve --restore`. If it fails midway, the connection breaks.
@@ -181,7 +297,7 @@ async fn backup(ClusterCaller(client): ClusterCaller) -> Result<impl IntoRespons
 }
 
 /// Download all vhosts as a RabbitMQ definitions file.
-#[utoipa::path(get, path = "/api/v1/definitions")]
+#[utoipa::path(get, path = "/api/v1/definitions", responses((status = 200, description = "The file.", body = DefinitionsFile)))]
 async fn export_definitions(ClusterCaller(client): ClusterCaller) -> Result<impl IntoResponse> {
     let definitions = client.with_timeout(COPY_WITHIN).export_definitions().await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], definitions.json))
@@ -193,7 +309,7 @@ async fn import_definitions(
     ClusterCaller(client): ClusterCaller,
     Query(DryRun { dry_run }): Query<DryRun>,
     Raw(file): Raw,
-) -> Answer {
+) -> Answer<ImportReport> {
     let json = str::from_utf8(&file).map_err(|_| Problem::invalid("the file is not UTF-8"))?;
     let report = client
         .with_timeout(COPY_WITHIN)
@@ -203,16 +319,19 @@ async fn import_definitions(
 }
 
 /// List the connections of all nodes.
-#[utoipa::path(get, path = "/api/v1/connections", params(Details))]
+#[utoipa::path(get, path = "/api/v1/connections", params(Details, VhostFilter))]
 async fn list_connections(
     ClusterCaller(client): ClusterCaller,
     Query(Details { details }): Query<Details>,
-) -> Answer {
-    let all = match details {
+    only: VhostFilter,
+) -> Answer<ConnectionList> {
+    let mut all = match details {
         true => client.list_connection_details().await?,
         false => client.list_connections().await?,
     };
-    Ok(Json(quorate_json::connections(&all)))
+    all.connections
+        .retain(|connection| only.matches(&connection.vhost));
+    Ok(Json((&all).into()))
 }
 
 /// Close a connection to any node. `closed` is false if no node has it.
@@ -221,34 +340,34 @@ async fn close_connection(
     ClusterCaller(client): ClusterCaller,
     Path(id): Path<String>,
     Query(CloseReason { reason }): Query<CloseReason>,
-) -> Answer {
+) -> Answer<ConnectionClosed> {
     let closed = client
         .close_connections(std::slice::from_ref(&id), &reason)
         .await?;
-    Ok(Json(json!({ "id": id, "closed": !closed.is_empty() })))
+    Ok(Json(ConnectionClosed {
+        id,
+        closed: !closed.is_empty(),
+    }))
 }
 
 /// List the vhosts that the caller may use.
 #[utoipa::path(get, path = "/api/v1/vhosts")]
-async fn list_vhosts(ClusterCaller(client): ClusterCaller) -> Answer {
-    listed(
-        "vhosts",
-        client
-            .list_vhosts()
-            .await?
-            .iter()
-            .map(|name| json!({ "name": name })),
-    )
+async fn list_vhosts(ClusterCaller(client): ClusterCaller) -> Answer<Vhosts> {
+    let names = client.list_vhosts().await?.into_iter();
+    Ok(Json(Vhosts {
+        vhosts: names.map(|name| Vhost { name }).collect(),
+    }))
 }
 
 /// Create a vhost, unless it exists.
 #[utoipa::path(put, path = "/api/v1/vhosts/{name}")]
-async fn add_vhost(ClusterCaller(client): ClusterCaller, Path(name): Path<String>) -> Answer {
+async fn add_vhost(ClusterCaller(client): ClusterCaller, Path(name): Path<String>) -> Answer<VhostDeclared> {
     let declared = client.declare_vhost(&name).await?;
-    changed(
-        json!({ "vhost": name, "created": declared.created }),
-        &declared.commit,
-    )
+    Ok(Json(VhostDeclared {
+        vhost: name,
+        created: declared.created,
+        position: (&declared.commit).into(),
+    }))
 }
 
 /// Delete a vhost with its queues and exchanges.
@@ -257,16 +376,17 @@ async fn delete_vhost(
     ClusterCaller(client): ClusterCaller,
     Path(name): Path<String>,
     Query(Force { force }): Query<Force>,
-) -> Answer {
+) -> Answer<VhostDeleted> {
     let deleted = client
         .delete_vhost(&name)
         .with_flag(force == Some(true), DeleteVhost::force)
         .send()
         .await?;
-    changed(
-        json!({ "vhost": name, "deleted": deleted.count }),
-        &deleted.commit,
-    )
+    Ok(Json(VhostDeleted {
+        vhost: name,
+        deleted: deleted.count,
+        position: (&deleted.commit).into(),
+    }))
 }
 
 async fn member_id(client: &Client, node: &str) -> Result<u64> {

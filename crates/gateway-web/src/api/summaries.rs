@@ -1,40 +1,31 @@
-//! Totals and queue lists for the dashboard.
+//! Totals, findings and queue lists for the dashboard.
 //!
 //! They are computed from this node's state, so a page that polls them costs the leader only a read index.
 
-use std::cmp::Reverse;
+mod history;
+
 use std::collections::BTreeMap;
 
 use axum::Json;
-use quorate_node::types::{QueueCounts, QueueName, QueueView, Timestamp};
-use serde::Deserialize;
-use serde_json::{Value, json};
-use utoipa::IntoParams;
-use utoipa_axum::routes;
+use axum::extract::Path;
+use quorate_json::monitoring::{Activity, Finding, Findings};
+use quorate_node::Broker;
+use quorate_node::monitoring::{FindingKind, QueueFinding};
+use quorate_node::types::{QueueCounts, QueueView, Timestamp};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
-use super::{Answer, Routes};
-use crate::caller::Visitor;
-use crate::input::Query;
-use crate::problem::Problem;
+use super::{Answer, Routes, routes};
+use crate::caller::{Messenger, Visitor};
+use crate::input::{Query, VhostFilter};
+use crate::problem::{Problem, Result};
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
-/// Queues that the overview names for each problem.
+/// Findings of each kind in the overview.
+const OVERVIEW_FINDINGS_MAX: usize = 10;
+/// Queues that [`FlaggedQueues`] names.
 const FLAGGED_MAX: usize = 3;
-
-type Count = fn(&QueueCounts) -> u64;
-
-const COUNTS: [(&str, Count); 9] = [
-    ("ready", |counts| counts.ready),
-    ("delayed", |counts| counts.delayed),
-    ("leased", |counts| counts.leased),
-    ("dead", |counts| counts.dead),
-    ("bytes", |counts| counts.bytes),
-    ("consumers", |counts| counts.consumers),
-    ("published", |counts| counts.published),
-    ("acked", |counts| counts.acked),
-    ("redelivered", |counts| counts.redelivered),
-];
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -43,7 +34,7 @@ struct ListInput {
     /// A part of the name, in either case.
     #[serde(default)]
     search: String,
-    /// `name`, `age` or one of the counts. A leading `-` reverses the order.
+    /// `name`, `age`, `in`, `out`, `drain` or one of the counts. A leading `-` reverses the order.
     sort: Option<String>,
     /// Queues to skip.
     offset: Option<usize>,
@@ -51,123 +42,307 @@ struct ListInput {
     limit: Option<usize>,
 }
 
-struct Summary {
-    name: QueueName,
+/// The totals of the queues that the caller may see, and up to 10 findings of each kind.
+#[derive(Serialize, ToSchema)]
+struct Overview {
+    #[serde(flatten)]
+    totals: Totals,
+    /// The totals of each vhost.
+    vhosts: BTreeMap<String, Totals>,
+    #[serde(flatten)]
+    findings: Findings,
+    /// The queues with the finding `no-consumer`.
+    without_consumers: FlaggedQueues,
+    /// The queues with the finding `dead-letters`.
+    with_dead_letters: FlaggedQueues,
+}
+
+/// Sums over queues.
+#[derive(Serialize, ToSchema)]
+struct Totals {
+    /// The number of queues.
+    queues: usize,
+    /// The sums of their counts.
+    counts: SummaryCounts,
+}
+
+/// The queues that have one kind of finding.
+#[derive(Serialize, ToSchema)]
+struct FlaggedQueues {
+    /// How many there are.
+    count: usize,
+    /// The three with the most messages affected.
+    queues: Vec<QueueSummary>,
+}
+
+/// A page of queues.
+#[derive(Serialize, ToSchema)]
+struct QueueSummaries {
+    /// The queues that match, on all pages.
+    total: usize,
+    /// Those on this page.
+    queues: Vec<QueueSummary>,
+}
+
+/// The counts and rates of a queue.
+#[derive(Clone, Serialize, ToSchema)]
+struct QueueSummary {
+    /// Its vhost.
+    vhost: String,
+    /// Its name.
+    name: String,
+    /// Whether delivery is paused.
     paused: bool,
-    counts: QueueCounts,
+    /// Its counts.
+    counts: SummaryCounts,
     /// The publish time of the next ready message or of the longest leased one, whichever is earlier.
-    oldest: Option<Timestamp>,
+    oldest_published_at_ms: Option<u64>,
+    #[serde(flatten)]
+    activity: Activity,
+}
+
+/// The counts, rates and findings of a queue.
+#[derive(Serialize, ToSchema)]
+struct QueueHealth {
+    #[serde(flatten)]
+    summary: QueueSummary,
+    /// The most severe first.
+    findings: Vec<Finding>,
+}
+
+/// The main counts of a queue, or their sums.
+#[derive(Clone, Serialize, ToSchema)]
+struct SummaryCounts {
+    /// Ready messages.
+    ready: u64,
+    /// Delayed messages.
+    delayed: u64,
+    /// Leased messages.
+    leased: u64,
+    /// Dead messages.
+    dead: u64,
+    /// The size of those messages.
+    bytes: u64,
+    /// Consumers of all protocols.
+    consumers: u64,
+    /// Messages that entered since the declare.
+    published: u64,
+    /// Messages acked since the declare.
+    acked: u64,
+    /// Repeated deliveries since the declare.
+    redelivered: u64,
 }
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(overview))
+        .routes(routes!(list_findings))
         .routes(routes!(list_summaries))
+        .routes(routes!(queue_summary))
+        .merge(history::routes())
 }
 
 /// Show the totals of all vhosts that the caller may use, and the queues that need attention.
-#[utoipa::path(get, path = "/api/v1/overview")]
-async fn overview(visitor: Visitor) -> Answer {
-    let (broker, mut all) = (visitor.broker().await?, Vec::new());
-    broker
-        .visit_queues(|queue| all.push(Summary::from(queue)))
-        .await?;
-    let mut vhosts: BTreeMap<_, _> = visitor
-        .login()
-        .await?
-        .list_vhosts()
-        .await?
-        .into_iter()
-        .map(|name| (name, totals(&[])))
+#[utoipa::path(get, path = "/api/v1/overview", params(VhostFilter))]
+async fn overview(visitor: Visitor, only: VhostFilter) -> Answer<Overview> {
+    let broker = visitor.broker().await?;
+    let findings = findings_in(&broker, &only).await?;
+    let of_kind = |kind| findings.iter().filter(move |finding| finding.kind == kind);
+    let kinds = [FindingKind::NoConsumer, FindingKind::DeadLetters];
+    let named = kinds.into_iter().flat_map(|kind| of_kind(kind).take(FLAGGED_MAX));
+    let mut named: BTreeMap<_, _> = named.map(|finding| (&finding.queue, None)).collect();
+    let mut all = (0, QueueCounts::default());
+    let names = visitor.login().await?.list_vhosts().await?.into_iter();
+    let mut vhosts: BTreeMap<_, _> = names
+        .filter(|name| only.matches(name))
+        .map(|name| (name, all))
         .collect();
-    let by_vhost = all.chunk_by(|one, other| one.name.vhost() == other.name.vhost());
-    vhosts.extend(by_vhost.map(|queues| (queues[0].name.vhost().to_owned(), totals(queues))));
-    let mut answer = totals(&all);
-    answer["vhosts"] = json!(vhosts);
-    answer["without_consumers"] = flagged(&all, |counts| {
-        if counts.consumers + counts.leased == 0 {
-            counts.ready
-        } else {
-            0
+    let add = |queue: QueueView| {
+        let Some(of_vhost) = vhosts.get_mut(queue.name.vhost()) else {
+            return;
+        };
+        for (queues, counts) in [of_vhost, &mut all] {
+            *queues += 1;
+            counts.add(&queue.counts);
         }
+        if let Some(summary) = named.get_mut(&queue.name) {
+            *summary = Some(QueueSummary::new(&broker, &queue));
+        }
+    };
+    broker.visit_queues(add).await?;
+    let [without_consumers, with_dead_letters] = kinds.map(|kind| FlaggedQueues {
+        count: of_kind(kind).count(),
+        queues: of_kind(kind)
+            .take(FLAGGED_MAX)
+            .filter_map(|finding| named[&finding.queue].clone())
+            .collect(),
     });
-    answer["with_dead_letters"] = flagged(&all, |counts| counts.dead);
-    Ok(Json(answer))
+    let totals = |(queues, counts): (usize, QueueCounts)| Totals {
+        queues,
+        counts: (&counts).into(),
+    };
+    Ok(Json(Overview {
+        totals: totals(all),
+        vhosts: vhosts
+            .into_iter()
+            .map(|(name, sums)| (name, totals(sums)))
+            .collect(),
+        findings: first_of_each_kind(&findings, OVERVIEW_FINDINGS_MAX),
+        without_consumers,
+        with_dead_letters,
+    }))
+}
+
+/// List the queues that need attention, in all vhosts that the caller may use: up to 1,000 for each kind of finding.
+#[utoipa::path(get, path = "/api/v1/findings", params(VhostFilter))]
+async fn list_findings(visitor: Visitor, only: VhostFilter) -> Answer<Findings> {
+    let findings = findings_in(&visitor.broker().await?, &only).await?;
+    Ok(Json(first_of_each_kind(&findings, PAGE_SIZE_MAX)))
 }
 
 /// Search, sort and page the queues of a vhost.
 #[utoipa::path(get, path = "/api/v1/queue-summaries", params(ListInput))]
-async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Answer {
+async fn list_summaries(visitor: Visitor, Query(input): Query<ListInput>) -> Answer<QueueSummaries> {
     let (broker, mut found) = (visitor.broker().await?, Vec::new());
     let vhost = crate::caller::existing_vhost(&broker, &visitor.vhost).await?;
     let search = input.search.trim().to_lowercase();
     let collect = |queue: QueueView| {
         if queue.name.vhost() == vhost.as_str() && queue.name.as_str().to_lowercase().contains(&search) {
-            found.push(Summary::from(queue));
+            found.push(QueueSummary::new(&broker, &queue));
         }
     };
     broker.visit_queues(collect).await?;
-    let sort = input.sort.as_deref().unwrap_or("name");
-    let key = sort.strip_prefix('-').unwrap_or(sort);
-    // The sorts are stable, so equal queues stay in the order of their names.
-    let directed = |value: u64| if key == sort { value } else { !value };
-    match (key, COUNTS.iter().find(|(name, _)| *name == key)) {
-        ("name", _) if key == sort => {}
-        ("name", _) => found.reverse(),
-        ("age", _) => found.sort_by_cached_key(|queue| directed(queue.oldest.map_or(0, |at| !at.0))),
-        (_, Some((_, count))) => found.sort_by_cached_key(|queue| directed(count(&queue.counts))),
-        (_, None) => {
-            return Err(Problem::invalid(
-                "sort: give name, age or one of the counts, such as -ready",
-            ));
+    match input.sort.as_deref().unwrap_or("name") {
+        "name" => {}
+        "-name" => found.reverse(),
+        sort => {
+            let descending = sort.strip_prefix('-');
+            let key = sort_key(descending.unwrap_or(sort))?;
+            // The sort is stable, so equal queues stay in the order of their names.
+            found.sort_by_cached_key(|queue| {
+                if descending.is_some() {
+                    !key(queue)
+                } else {
+                    key(queue)
+                }
+            });
         }
     }
-    let limit = input.limit.unwrap_or(PAGE_SIZE_DEFAULT).min(PAGE_SIZE_MAX);
-    let page: Vec<_> = found
-        .iter()
+    let (total, limit) = (
+        found.len(),
+        input.limit.unwrap_or(PAGE_SIZE_DEFAULT).min(PAGE_SIZE_MAX),
+    );
+    let queues = found
+        .into_iter()
         .skip(input.offset.unwrap_or(0))
         .take(limit)
-        .map(Summary::json)
         .collect();
-    Ok(Json(json!({ "total": found.len(), "queues": page })))
+    Ok(Json(QueueSummaries { total, queues }))
 }
 
-fn totals(queues: &[Summary]) -> Value {
-    let counts =
-        COUNTS.map(|(name, count)| (name, queues.iter().map(|queue| count(&queue.counts)).sum::<u64>()));
-    json!({ "queues": queues.len(), "counts": BTreeMap::from(counts) })
+/// Show the rates, the time to drain and the findings of a queue.
+#[utoipa::path(get, path = "/api/v1/queues/{queue}/summary")]
+async fn queue_summary(caller: Messenger, Path(queue): Path<String>) -> Answer<QueueHealth> {
+    let queue = caller.broker.queue_on_any_node(&caller.queue(&queue)?).await?;
+    let all = caller.broker.findings().await?;
+    Ok(Json(QueueHealth {
+        summary: QueueSummary::new(&caller.broker, &queue),
+        findings: all
+            .iter()
+            .filter(|it| it.queue == queue.name)
+            .map(finding)
+            .collect(),
+    }))
 }
 
-/// How many queues have affected messages, and those with the most.
-fn flagged(queues: &[Summary], affected: Count) -> Value {
-    let mut found: Vec<_> = queues
-        .iter()
-        .filter(|queue| affected(&queue.counts) > 0)
+fn sort_key(name: &str) -> Result<fn(&QueueSummary) -> u64> {
+    Ok(match name {
+        "ready" => |queue| queue.counts.ready,
+        "delayed" => |queue| queue.counts.delayed,
+        "leased" => |queue| queue.counts.leased,
+        "dead" => |queue| queue.counts.dead,
+        "bytes" => |queue| queue.counts.bytes,
+        "consumers" => |queue| queue.counts.consumers,
+        "published" => |queue| queue.counts.published,
+        "acked" => |queue| queue.counts.acked,
+        "redelivered" => |queue| queue.counts.redelivered,
+        "age" => |queue| queue.activity.oldest_due_at_ms.map_or(0, |at| !at),
+        // Floats that are not negative have the order of their bits.
+        "in" => |queue| queue.activity.in_per_second.to_bits(),
+        "out" => |queue| queue.activity.out_per_second.to_bits(),
+        "drain" => |queue| {
+            let never = if queue.counts.ready > 0 { u64::MAX } else { 0 };
+            queue.activity.drain_ms.unwrap_or(never)
+        },
+        _ => {
+            return Err(Problem::invalid(
+                "sort: give name, age, in, out, drain or one of the counts, such as -ready",
+            ));
+        }
+    })
+}
+
+async fn findings_in(broker: &Broker, only: &VhostFilter) -> Result<Vec<QueueFinding>> {
+    let mut findings = broker.findings().await?;
+    findings.retain(|finding| only.matches(finding.queue.vhost()));
+    Ok(findings)
+}
+
+fn first_of_each_kind(all: &[QueueFinding], count_max: usize) -> Findings {
+    let kinds = all.chunk_by(|one, next| one.kind == next.kind);
+    let findings: Vec<_> = kinds
+        .flat_map(|kind| kind.iter().take(count_max))
+        .map(finding)
         .collect();
-    found.sort_by_cached_key(|queue| Reverse(affected(&queue.counts)));
-    let named: Vec<_> = found.iter().take(FLAGGED_MAX).map(|queue| queue.json()).collect();
-    json!({ "count": found.len(), "queues": named })
-}
-
-impl Summary {
-    fn json(&self) -> Value {
-        json!({
-            "vhost": self.name.vhost(),
-            "name": self.name.as_str(),
-            "paused": self.paused,
-            "counts": BTreeMap::from(COUNTS.map(|(name, count)| (name, count(&self.counts)))),
-            "oldest_published_at_ms": self.oldest.map(|at| at.0),
-        })
+    Findings {
+        findings_omitted: (all.len() - findings.len()) as u64,
+        findings,
     }
 }
 
-impl From<QueueView> for Summary {
-    fn from(queue: QueueView) -> Self {
+fn finding(finding: &QueueFinding) -> Finding {
+    Finding {
+        vhost: finding.queue.vhost().to_owned(),
+        queue: finding.queue.as_str().to_owned(),
+        kind: finding.kind.name().to_owned(),
+        messages: finding.messages,
+        problem: finding.problem(),
+        repair: finding.kind.repair().to_owned(),
+    }
+}
+
+impl QueueSummary {
+    fn new(broker: &Broker, queue: &QueueView) -> Self {
+        let earliest = |times: [Option<Timestamp>; 2]| times.into_iter().flatten().min().map(|at| at.0);
+        let rates = broker.rates(queue);
         Self {
-            name: queue.name,
+            vhost: queue.name.vhost().to_owned(),
+            name: queue.name.as_str().to_owned(),
             paused: queue.paused,
-            counts: queue.counts,
-            oldest: queue.oldest_ready.into_iter().chain(queue.oldest_leased).min(),
+            counts: (&queue.counts).into(),
+            oldest_published_at_ms: earliest([queue.oldest_ready, queue.oldest_leased]),
+            activity: Activity {
+                in_per_second: rates.published,
+                out_per_second: rates.left,
+                drain_ms: rates.time_to_drain(&queue.counts).map(quorate_json::millis),
+                oldest_due_at_ms: earliest([queue.oldest_ready_due, queue.oldest_leased_due]),
+            },
+        }
+    }
+}
+
+impl From<&QueueCounts> for SummaryCounts {
+    fn from(counts: &QueueCounts) -> Self {
+        Self {
+            ready: counts.ready,
+            delayed: counts.delayed,
+            leased: counts.leased,
+            dead: counts.dead,
+            bytes: counts.bytes,
+            consumers: counts.consumers,
+            published: counts.published,
+            acked: counts.acked,
+            redelivered: counts.redelivered,
         }
     }
 }

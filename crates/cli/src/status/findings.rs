@@ -1,0 +1,51 @@
+//! The queues that need attention, each with the command that starts its repair.
+
+use quorate_client::monitoring::{Finding, Findings};
+
+use crate::body::escaped_line;
+use crate::exit::quoted;
+use crate::hint::vhost_flag;
+
+/// Findings of each kind that are shown without `--details`.
+const SHOWN_MAX: usize = 10;
+
+pub(super) fn findings_text(all: &Findings, details: bool) -> String {
+    if all.findings.is_empty() {
+        return String::new();
+    }
+    let shown_max = if details { usize::MAX } else { SHOWN_MAX };
+    let kinds = all.findings.chunk_by(|one, next| one.kind == next.kind);
+    let lines: Vec<_> = kinds
+        .flat_map(|kind| kind.iter().take(shown_max))
+        .map(line)
+        .collect();
+    let more = match (all.findings.len() - lines.len()) as u64 + all.omitted {
+        0 => String::new(),
+        count if details => format!("and {count} more\n"),
+        count => format!("and {count} more: `quorate cluster status --details`\n"),
+    };
+    format!("\nQueues that need attention:\n{}{more}", lines.concat())
+}
+
+fn line(finding: &Finding) -> String {
+    let Finding {
+        queue,
+        problem,
+        repair,
+        ..
+    } = finding;
+    let command = match finding.kind.as_str() {
+        "paused" => "queue resume",
+        "stuck-consumer" => "queue consumers",
+        "no-consumer" => "queue explain",
+        "dead-letters" => "redrive",
+        _ => "queue show",
+    };
+    let vhost = Some(finding.vhost.as_str()).filter(|vhost| *vhost != "/");
+    let place = vhost
+        .map(|vhost| format!(" in vhost {vhost}"))
+        .unwrap_or_default();
+    let flags = vhost_flag(vhost) + if queue.starts_with('-') { " --" } else { "" };
+    let command = format!("quorate {command}{flags} {}", quoted(queue));
+    escaped_line(&format!("- {queue}{place} {problem}: {repair} (`{command}`)")) + "\n"
+}

@@ -1,0 +1,74 @@
+// The consumers of a queue, with their connections and the messages that they hold.
+
+import { get, ifAllowed } from "../api.js";
+import { h } from "../dom.js";
+import { age, duration, number } from "../format.js";
+import { link, section, table } from "../widgets.js";
+import { closeButton } from "./connections.js";
+import { browse } from "./messages.js";
+
+/**
+ * @typedef {import("../dom.js").Child} Child
+ * @typedef {import("../types.js").Message} Message
+ *
+ * @typedef {object} Consumer
+ * @property {string | null} name
+ * @property {string} session
+ * @property {number} consumer
+ * @property {number} credit
+ * @property {number} in_flight
+ * @property {number | null} lease_ms
+ * @property {string | null} node_name
+ * @property {import("../types.js").Connection | null} connection
+ */
+
+const LEASES_READ_MAX = 500;
+const LEASES_SHOWN_MAX = 5;
+const CONSUMERS_SHOWN_MAX = 200;
+
+/**
+ * @param {import("../types.js").Queue} queue
+ * @returns {Promise<HTMLElement>}
+ */
+export async function consumersSection({ name, counts }) {
+  /** @type {[{ consumers: Consumer[] }, { messages: Message[] } | null]} */
+  const [{ consumers }, leased] = await Promise.all([
+    get(["queues", name, "consumers"]),
+    counts.leased ? ifAllowed(browse(name, { state: "leased" }, LEASES_READ_MAX)) : null,
+  ]);
+  const shown = consumers.slice(0, CONSUMERS_SHOWN_MAX);
+  return section(
+    shown.length < counts.consumers ? `Consumers (${shown.length} of ${number(counts.consumers)})` : "Consumers",
+    table(shown, (consumer) => `${consumer.session}/${consumer.consumer}`, "The queue has no consumers.", [
+      ["Name", (consumer) => consumer.name || `session ${consumer.session}`, "text"],
+      [
+        "Connection",
+        ({ connection: it }) => (it ? [h("div", {}, it.name), `${it.protocol} ${it.address}`] : "–"),
+        "text",
+      ],
+      ["User", ({ connection }) => connection?.user ?? "–"],
+      ["Node", ({ node_name }) => node_name ?? "–"],
+      ["Lease", ({ lease_ms }) => (lease_ms === null ? "no timeout" : duration(lease_ms))],
+      ["Prefetch", (consumer) => number(consumer.credit), "number"],
+      ["Leased", (consumer) => number(consumer.in_flight), "number"],
+      ["Holds, and for how long", (consumer) => held(name, consumer, leased?.messages ?? []), "text"],
+      ["", ({ connection }) => connection && closeButton(connection), "actions"],
+    ]),
+  );
+}
+
+/**
+ * @param {string} queue
+ * @param {Consumer} consumer
+ * @param {Message[]} leased
+ * @returns {Child[]}
+ */
+function held(queue, { session, consumer, in_flight }, leased) {
+  const own = leased.filter(({ lease }) => lease?.session === session && lease.consumer === consumer);
+  const links = own
+    .slice(0, LEASES_SHOWN_MAX)
+    .map(({ message_id, lease }) =>
+      h("span", {}, link(message_id, ["queues", queue, "messages", message_id]), ` (${age(lease?.since_ms ?? null)}) `),
+    );
+  return [...links, links.length > 0 && in_flight > links.length && `and ${number(in_flight - links.length)} more`];
+}

@@ -1,0 +1,70 @@
+// Elections, alarms, changes of members and closed connections, as all nodes have seen them.
+
+import { errorText, sentence } from "../actions.js";
+import { get } from "../api.js";
+import { h } from "../dom.js";
+import { time } from "../format.js";
+import { params } from "../route.js";
+import { alert, badge, filters, link, note, section } from "../widgets.js";
+
+/**
+ * @typedef {{ at_ms: number, node_name: string, kind: string, message: string }} ClusterEvent
+ * @typedef {{ events: ClusterEvent[], failed: { address: string }[] }} Events
+ */
+
+/** @type {Record<string, string>} By kind. */
+const TONES = {
+  election: "info",
+  alarm: "danger",
+  member: "delayed",
+  "connection-closed": "warning",
+  "connection-ended": "",
+};
+const SHOWN_MAX = 250;
+const RECENT_MAX = 5;
+
+/** @returns {Promise<import("../dom.js").Child[]>} */
+export async function eventsView() {
+  const kind = params().get("kind");
+  /** @type {Events} */
+  const { events, failed } = await get(["events"], { kind, limit: SHOWN_MAX });
+  return [
+    h("h1", {}, "Events"),
+    failed.length > 0 &&
+      alert("warning", `The events of ${failed.map(({ address }) => address).join(", ")} are missing: no answer.`),
+    h(
+      "section",
+      {},
+      filters([{ name: "kind", label: "Kind", options: ["", ...Object.keys(TONES)], value: kind }], null),
+      timeline(events),
+    ),
+    note(`The newest ${SHOWN_MAX} are shown. A node forgets its events when it restarts.`),
+  ];
+}
+
+/** @returns {Promise<HTMLElement>} For the overview, which works without it. */
+export async function recentEvents() {
+  /** @type {Events | string} */
+  const answer = await get(["events"], { kind: "election,alarm,member", limit: RECENT_MAX }).catch(errorText);
+  return section(
+    "Recent events",
+    typeof answer === "string" ? note(answer) : timeline(answer.events),
+    link("All events", ["events"]),
+  );
+}
+
+/**
+ * @param {ClusterEvent[]} events
+ * @returns {HTMLElement}
+ */
+function timeline(events) {
+  const items = events.map(({ at_ms, node_name, kind, message }) =>
+    h(
+      "li",
+      { class: TONES[kind] },
+      h("p", {}, badge(kind, ""), " ", sentence(message)),
+      note(`${time(at_ms)}, seen by ${node_name}`),
+    ),
+  );
+  return items.length ? h("ol", { class: "timeline" }, items) : note("There are no such events.");
+}

@@ -1,0 +1,178 @@
+//! Findings, the connections of consumers, history and cluster events.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use lapin::options::BasicRejectOptions;
+use quorate_client::monitoring::Range;
+use quorate_client::{Client, Permissions, Role};
+use quorate_tests::program::run;
+use serde_json::Value;
+
+use super::Nodes;
+use crate::amqp::{consume, next};
+
+/// Runs a command of the CLI on each line, and returns the JSON of the last.
+fn cli(nodes: &Nodes, commands: &str) -> Result<Value> {
+    let mut last = None;
+    for command in commands.lines() {
+        let words: Vec<_> = command.split_whitespace().chain(["--json"]).collect();
+        last = run(nodes.cluster(), &words)?.exits(0)?.json()?.pop();
+    }
+    last.context("nothing was printed")
+}
+
+async fn findings(client: &Client) -> Result<Vec<String>> {
+    let all = client.findings().await?.findings;
+    Ok(all.iter().map(|it| format!("{} {}", it.kind, it.queue)).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_overview_the_status_and_the_metric_have_the_same_findings() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    cli(
+        &nodes,
+        "queue declare bytes --max-bytes 2500
+         publish bytes --count 2 --size 1000
+         queue declare paused
+         queue pause paused
+         publish paused --body x
+         queue declare scheduled
+         publish scheduled --body x --delay 1h
+         queue declare failed
+         queue declare parked
+         exchange declare rejects --kind fanout
+         bind rejects parked
+         queue declare pushed --dead-letter failed
+         queue declare pulled --dead-letter-exchange rejects
+         publish parked --body x
+         publish pushed --body x
+         publish pulled --count 2 --size 1
+         lease pulled",
+    )?;
+    let (_connection, channel) = nodes.amqp.channel(0).await?;
+    let mut consumer = consume(&channel, "pushed").await?;
+    next(&mut consumer)
+        .await?
+        .reject(BasicRejectOptions { requeue: false })
+        .await?;
+    channel.basic_cancel(consumer.tag(), Default::default()).await?;
+
+    let client = nodes.cluster().client().await?;
+    let expected = [
+        "full bytes",
+        "paused paused",
+        "no-consumer bytes",
+        "dead-letters failed",
+        "dead-letters parked",
+    ];
+    assert_eq!(findings(&client).await?, expected);
+    let overview = nodes.http(0, "GET /api/v1/overview", "").await?.json;
+    assert_eq!(overview["findings"], cli(&nodes, "cluster status")?["findings"]);
+    assert_eq!(
+        overview["findings"][0]["queue"],
+        overview["without_consumers"]["queues"][0]["name"]
+    );
+    let (_, metrics) = nodes.cluster().http(0, "/metrics").await?;
+    assert_eq!(metrics.matches("quorate_queue_finding{").count(), expected.len());
+    let explained = &client.explain_queue("pulled").await?.obstacles[0].message;
+    assert!(explained.contains("every worker is busy"), "{explained}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stuck_consumer_is_found_and_closed_and_a_slow_one_is_not_flagged() -> Result<()> {
+    let nodes = Nodes::start(3).await?;
+    let (client, follower) = (
+        nodes.cluster().client().await?,
+        (nodes.cluster().leader().await? + 1) % 3,
+    );
+    for (queue, count) in [("slow", 500), ("amqp", 1), ("grpc", 2)] {
+        cli(
+            &nodes,
+            &format!("queue declare {queue} --lease 5s\npublish {queue} --count {count} --size 1"),
+        )?;
+    }
+    let (_connection, channel) = nodes.amqp.channel(follower).await?;
+    let mut slow = consume(&channel, "slow").await?;
+    let _amqp = consume(&channel, "amqp").await?;
+    let worker = nodes.cluster().client().await?;
+    let _grpc = worker.consume("grpc").open().await?;
+    let are_stuck = async || {
+        next(&mut slow).await.ok()?.ack(Default::default()).await.ok()?;
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        findings(&client).await.ok().filter(|found| found.len() >= 2)
+    };
+    let found = nodes.cluster().wait_until("two findings", are_stuck).await?;
+    assert_eq!(found, ["stuck-consumer grpc", "stuck-consumer amqp"]);
+    assert!(cli(&nodes, "queue show slow")?["drain_ms"].is_u64());
+
+    for (protocol, lease) in [("amqp", None), ("grpc", Some(Duration::from_secs(5)))] {
+        let consumer = client.list_consumers(protocol).await?.consumers.remove(0);
+        let connection = consumer.connection.context("no connection")?;
+        assert_eq!((&*connection.protocol, consumer.lease), (protocol, lease));
+        assert_eq!(consumer.node_name, Some(connection.node_name));
+        client.close_connections(&[connection.id], "hung").await?;
+        let is_listed = async || {
+            let mut events = client.events(&[], 100).await.ok()?.events.into_iter();
+            events.find(|it| it.message.contains(&connection.address))
+        };
+        let event = nodes.cluster().wait_until("the event", is_listed).await?;
+        assert!(event.message.ends_with("was closed: hung"), "{event:?}");
+    }
+
+    client.cluster().transfer_leader(None).await?;
+    nodes.cluster().ready().await?;
+    let elected = format!("elected leader in term {}", nodes.cluster().status(0).await?.term);
+    let reports = async || {
+        let events = client.events(&[], 100).await.ok()?.events;
+        Some(events.iter().filter(|it| it.message.ends_with(&elected)).count()).filter(|count| *count > 0)
+    };
+    assert_eq!(nodes.cluster().wait_until("the election", reports).await?, 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_user_sees_the_history_findings_and_events_of_its_own_only() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    cli(
+        &nodes,
+        "queue declare own
+         queue declare other
+         publish own --count 2 --size 1
+         publish other --count 5 --size 1",
+    )?;
+    nodes.amqp.channel(0).await?.0.close(200, "".into()).await?;
+    let anonymous = nodes.cluster().client().await?;
+    let login = async |user, role| -> Result<Client> {
+        anonymous.add_user(user, Some("secret"), role).await?;
+        let builder = Client::builder().password(user, "secret");
+        Ok(builder.endpoints(nodes.cluster().endpoints()).connect().await?)
+    };
+    let (root, shop) = (
+        login("root", Role::Admin).await?,
+        login("shop", Role::User).await?,
+    );
+    let permissions = Permissions {
+        configure: String::new(),
+        write: String::new(),
+        read: "^own$".to_owned(),
+    };
+    root.set_permissions("shop", "/", Some(permissions)).await?;
+    root.set_auth_enabled(true).await?;
+
+    let depth = async |client: &Client, queue, range| {
+        Some(client.history(queue, range).await.ok()?.samples.last()?.ready)
+    };
+    let is_sampled = async || depth(&root, None, Range::Hour).await.filter(|ready| *ready == 7);
+    nodes.cluster().wait_until("a sample", is_sampled).await?;
+    assert_eq!(depth(&shop, None, Range::TenMinutes).await, Some(2));
+    assert_eq!(depth(&shop, Some("own"), Range::Day).await, Some(2));
+    assert_eq!(depth(&shop, Some("other"), Range::Day).await, None);
+    assert_eq!(findings(&shop).await?, ["no-consumer own"]);
+    assert!(shop.queue_activity(None).await?.into_keys().eq(["own"]));
+    let ended = ["connection-ended".to_owned()];
+    assert!(!root.events(&ended, 1).await?.events.is_empty());
+    assert!(shop.events(&ended, 1).await?.events.is_empty());
+    Ok(())
+}
