@@ -62,7 +62,9 @@ def test_a_queue_shows_its_bindings_and_removes_only_one(cluster: Cluster, page:
 
 def test_passwords_roles_and_tokens_are_managed(cluster: Cluster, page: Dashboard) -> None:
     def status(user: str, secret: str) -> int:
-        return requests.get(f"{cluster.nodes[0].web_url}/api/v1/users", auth=(user, secret), timeout=30).status_code
+        return requests.get(
+            f"{cluster.nodes[0].web_url}/api/v1/users", auth=(user, secret), timeout=30
+        ).status_code
 
     cluster.cli("user", "add", "root", "--role=admin", "--password=old")
     cluster.cli("user", "add", "robot", "--no-password")

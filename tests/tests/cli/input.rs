@@ -104,7 +104,7 @@ async fn a_value_may_start_with_a_hyphen_but_an_option_is_never_a_value() -> Res
     let cluster = Cluster::start(1).await?;
     one(&cluster, "queue declare -jobs")?;
     for (rest, code) in [
-        ("-5 --group -a --header -b=-c", DONE),
+        ("-5 --dedup-id -a --header -b=-c", DONE),
         ("--body -x", DONE),
         ("--body =", DONE),
         ("--json ---", DONE),
