@@ -2,6 +2,10 @@
 
 import sys
 from pathlib import Path
+from typing import Any
+
+import pika
+import schemathesis
 
 from harness.broker import HOST
 from harness.cluster import Cluster
@@ -10,6 +14,28 @@ from harness.process import Process
 # These dial a given address, lock the caller out, end a node, or wait by design.
 LEFT_OUT = ("add_node", "set_auth", "remove_node", "transfer_leader", "events", "websocket", "lease")
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
+
+
+class Api:
+    """Calls that must succeed with an answer in the schema. A name in a path is `x` unless it is given."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._schema = schemathesis.openapi.from_url(f"{cluster.nodes[0].web_url}/openapi.json")
+        self.uncalled: dict[str, str] = {
+            operation["operationId"]: method
+            for methods in self._schema.raw_schema["paths"].values()
+            for method, operation in methods.items()
+        }
+
+    def __call__(self, operation_id: str, body: object = None, **values: str) -> dict[str, Any]:
+        operation = self._schema.find_operation_by_id(operation_id)
+        path = {it.name: values.pop(it.name, "x") for it in operation.path_parameters}
+        content: dict[str, Any] = {} if body is None else {"body": body}
+        response = operation.Case(path_parameters=path, query=values, **content).call()
+        assert response.status_code in (200, 201), f"{operation_id}: {response.text}"
+        operation.validate_response(response)
+        self.uncalled.pop(operation_id, None)
+        return dict(response.json())
 
 
 def test_schemathesis(cluster: Cluster, logs: Path) -> None:
@@ -21,3 +47,60 @@ def test_schemathesis(cluster: Cluster, logs: Path) -> None:
     ]
     with Process(command, logs / "schemathesis.log", cwd=logs) as process:
         assert process.wait(550) == 0, process.output()[-8000:]
+
+
+def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
+    """Random names are mostly refused, so these calls build up the state that fills each answer."""
+    api = Api(cluster)
+    declare_everything(api)
+    use_messages(api)
+    with pika.BlockingConnection(pika.ConnectionParameters(HOST, cluster.nodes[0].amqp_port)) as amqp:
+        amqp.channel().basic_consume("x", lambda *_: None)
+        api("list_connections", details="true")
+        for name, method in list(api.uncalled.items()):
+            if method == "get" and name not in LEFT_OUT:
+                api(name)
+    api("import_definitions", api("export_definitions"), dry_run="true")
+    api("unbind", {"queue": "x", "headers": {"present": ["n"]}})
+    for name in (
+        *("pause_queue", "resume_queue", "purge_queue", "delete_queue", "delete_exchange", "clear_policy"),
+        *("revoke_token", "clear_topic_permissions", "clear_permissions", "delete_user", "delete_vhost"),
+        *("close_connection", "snapshot", "transfer_leader"),
+    ):
+        api(name)
+    api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
+    assert set(api.uncalled) == {"add_node", "backup", "events", "websocket"}
+
+
+def declare_everything(api: Api) -> None:
+    for name in ("add_vhost", "add_user", "set_permissions", "set_topic_permissions", "create_token"):
+        api(name)
+    api("change_user", {"role": "monitor"})
+    api("set_auth", {"enabled": False})
+    api("set_user_quota", {"queues": 5})
+    api("set_vhost_quota", {"queues": 5})
+    api("set_policy", {"pattern": "x", "definition": {"max-length": 100}})
+    api("declare_queue")
+    api("declare_queue", {"dead_letter_queue": "x"}, queue="origin")
+    api("update_queue", {"max_ready": 200})
+    api("declare_exchange", {"kind": "headers"})
+    api("update_exchange", {"dedup_window_ms": 1000})
+    api("bind", {"queue": "x", "headers": {"present": ["n"]}})
+
+
+def use_messages(api: Api) -> None:
+    message = {"body_base64": "/w==", "properties": {"correlation_id": "c", "headers": {"n": 1}}}
+    ids = api("publish", {"queue": "origin", "messages": [message] * 9})["message_ids"]
+    tokens = [it["token"] for it in api("lease", {"max": 6}, queue="origin")["deliveries"]]
+    api("transact", {"ack": tokens[:1], "publish": [{"exchange": "x", "body": "", "dedup_id": "d"}] * 2})
+    for name, token in zip(("dead_letter", "ack", "nack", "release", "extend"), tokens[1:], strict=True):
+        api(name, {"tokens": [token, tokens[0]]})
+    api("undo_redrive", {"redrive": api("redrive")["redrive"]}, queue="origin")
+    api("delete_messages", {"message_ids": [ids[6], ids[0]]}, queue="origin")
+    api("move_messages", {"message_ids": ids[7:], "to": "x"}, queue="origin")
+    api("reschedule_messages", {"message_ids": ids[8:], "delay_ms": 60_000})
+    api("dead_letter", {"token": tokens[5], "reason": "broken"})
+    api("dead_letter", {"token": api("lease", {"max": 3})["deliveries"][0]["token"]})
+    api("to_topic", b"text")
+    api("get_message", message_id=ids[5])
+    api("trace", message_id=ids[1])
