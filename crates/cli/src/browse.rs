@@ -1,7 +1,9 @@
 //! `quorate browse` and `quorate schedule`: list messages without changing their state.
 
+mod dead_letters;
+
 use clap::{Args, Subcommand};
-use quorate_client::{Browse, GetMessage, MessageFilter, MessageInfo, MessageState};
+use quorate_client::{Browse, GetMessage, MessageDetails, MessageFilter, MessageState};
 
 use crate::exit::Failure;
 use crate::filter::FilterArgs;
@@ -15,7 +17,7 @@ use crate::values::{States, client_address, messages, states};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  quorate browse jobs --state dead --older-than 5m\n  \
-    quorate browse jobs --header tenant=acme --body"
+    quorate browse jobs --header tenant=acme --body\n  quorate browse failed --by-error"
 )]
 pub struct BrowseArgs {
     #[command(flatten)]
@@ -26,7 +28,10 @@ pub struct BrowseArgs {
     #[arg(long, value_name = "STATE,…", value_parser = states(&["ready", "delayed", "leased", "dead"]),
         help_heading = "Which messages")]
     state: Vec<States>,
-    /// Also show headers and body
+    /// Count all dead letters by origin queue, reason and error instead of listing messages
+    #[arg(long, conflicts_with = "body")]
+    by_error: bool,
+    /// Also show properties, headers and body
     #[arg(long)]
     body: bool,
     #[command(flatten)]
@@ -89,7 +94,7 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 
 /// Some messages of a queue.
 struct Part {
-    messages: Vec<MessageInfo>,
+    messages: Vec<MessageDetails>,
     /// The position of the next page, if there is one.
     next: Option<u64>,
     read_index: u64,
@@ -106,6 +111,14 @@ pub(crate) async fn run(args: BrowseArgs, context: &Context) -> Result<(), Failu
     let mut browse = args
         .view
         .browse(context.client.browse(&args.queue).filter(filter));
+    if args.by_error {
+        let found = browse.from(args.part.from).dead_letter_groups().await;
+        return dead_letters::show(
+            &found.map_err(Failure::of_queue(&args.queue))?,
+            args.part.limit,
+            context,
+        );
+    }
     if args.body {
         browse = browse.with_content();
     }
@@ -123,7 +136,7 @@ pub(crate) async fn schedule(args: ScheduleArgs, context: &Context) -> Result<()
     let browse = context.client.browse(&queue).filter(filter);
     let (part, later) = soonest(browse, limit).await.map_err(Failure::of_queue(&queue))?;
     show(&part, &queue, context)?;
-    if later > 0 && !context.output.is_json() {
+    if later > 0 {
         note!("{} more due later: a higher --limit shows them", messages(later));
     }
     Ok(())
@@ -140,7 +153,12 @@ async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_clie
     };
     let mut later = 0;
     while let Some(from) = part.next {
-        let page = browse.clone().page_size(PAGE_SIZE_MAX).from(from).page().await?;
+        let page = browse
+            .clone()
+            .page_size(PAGE_SIZE_MAX)
+            .from(from)
+            .detailed_page()
+            .await?;
         later += keep_soonest(&mut part.messages, page.messages, limit) as u64;
         part.next = page.next;
         part.read_index = page.read_index;
@@ -149,9 +167,9 @@ async fn soonest(browse: Browse, limit: u64) -> Result<(Part, u64), quorate_clie
 }
 
 /// Merges `more` into `kept` by delivery time, truncates to `limit`, and returns the number dropped.
-fn keep_soonest(kept: &mut Vec<MessageInfo>, more: Vec<MessageInfo>, limit: usize) -> usize {
+fn keep_soonest(kept: &mut Vec<MessageDetails>, more: Vec<MessageDetails>, limit: usize) -> usize {
     kept.extend(more);
-    kept.sort_by_key(|message| message.ready_at_ms);
+    kept.sort_by_key(|message| message.info.ready_at_ms);
     let dropped = kept.len().saturating_sub(limit);
     kept.truncate(limit);
     dropped
@@ -189,7 +207,7 @@ impl PartArgs {
                 break;
             }
             let size = u32::try_from(left).map_or(PAGE_SIZE_MAX, |left| left.min(PAGE_SIZE_MAX));
-            let page = browse.clone().page_size(size).from(from).page().await?;
+            let page = browse.clone().page_size(size).from(from).detailed_page().await?;
             part.messages.extend(page.messages);
             part.next = page.next;
             part.read_index = page.read_index;
@@ -201,7 +219,7 @@ impl PartArgs {
 fn show(part: &Part, queue: &str, context: &Context) -> Result<(), Failure> {
     if context.output.is_json() {
         for message in &part.messages {
-            let mut value = json::message(message);
+            let mut value = serde_json::json!(json::Message::from(message));
             value["read_index"] = part.read_index.into();
             value["next"] = part.next.into();
             context.output.line(&value)?;
@@ -216,7 +234,7 @@ fn show(part: &Part, queue: &str, context: &Context) -> Result<(), Failure> {
 }
 
 fn part_text(part: &Part, now_ms: u64) -> String {
-    let with_content = part.messages.iter().any(|message| message.body.is_some());
+    let with_content = part.messages.iter().any(|message| message.info.body.is_some());
     let mut text = match with_content {
         true => {
             let shown = part.messages.iter().map(|message| message_text(message, now_ms));
@@ -237,14 +255,16 @@ mod tests {
 
     #[test]
     fn a_schedule_begins_with_what_is_due_first_wherever_it_stands() {
-        let due = |at_ms| MessageInfo {
-            ready_at_ms: Some(at_ms),
-            ..message(MessageState::Delayed)
+        let due = |at_ms| {
+            MessageDetails::from(quorate_client::MessageInfo {
+                ready_at_ms: Some(at_ms),
+                ..message(MessageState::Delayed)
+            })
         };
         let mut kept = Vec::new();
         assert_eq!(keep_soonest(&mut kept, vec![due(9), due(4), due(7)], 2), 1);
         assert_eq!(keep_soonest(&mut kept, vec![due(8), due(1)], 2), 2);
-        let times: Vec<_> = kept.iter().map(|message| message.ready_at_ms).collect();
+        let times: Vec<_> = kept.iter().map(|message| message.info.ready_at_ms).collect();
         assert_eq!(times, [Some(1), Some(4)]);
     }
 

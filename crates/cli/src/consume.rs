@@ -108,6 +108,9 @@ async fn open(args: &ConsumeArgs, context: &Context) -> Result<Consumer, Failure
     let consume = context.client.consume(&args.queue).prefetch(prefetch).name(name);
     // No bound: a command or a reader may take any time, and the leases end with this process.
     let mut consume = consume.auto_extend(Duration::MAX);
+    if context.output.is_json() || args.exec.is_some() {
+        consume = consume.with_properties();
+    }
     if let Some(lease) = args.lease {
         consume = consume.lease(lease);
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use quorate_client::MessageFilter;
 
 use crate::json::millis;
@@ -23,15 +24,21 @@ pub(crate) struct FilterArgs {
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Vec<(String, String)>,
     /// Only messages of this group
-    #[arg(long)]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
     /// Only messages with this dedup id
-    #[arg(long, value_name = "DEDUP_ID")]
+    #[arg(long, value_name = "DEDUP_ID", value_parser = NonEmptyStringValueParser::new())]
     dedup_id: Option<String>,
     /// Only messages that were dead-lettered for this reason
     #[arg(long, value_parser = ["rejected", "max-deliveries", "expired", "dropped-by-limit"])]
     reason: Option<String>,
-    /// Only the message with this id; may be repeated
+    /// Only dead letters that failed in this queue
+    #[arg(long, value_name = "QUEUE", alias = "origin-queue")]
+    origin: Option<String>,
+    /// Only dead letters with this error, whatever its numbers are; '' for those without an error
+    #[arg(long, value_name = "TEXT")]
+    error: Option<String>,
+    /// Only the message with this id, or its copy ID@POSITION; may be repeated
     #[arg(long, value_name = "MESSAGE_ID")]
     id: Vec<String>,
 }
@@ -59,6 +66,12 @@ impl FilterArgs {
         }
         if let Some(reason) = &self.reason {
             filter = filter.reason(reason.to_lowercase());
+        }
+        if let Some(origin) = &self.origin {
+            filter = filter.origin_queue(origin);
+        }
+        if let Some(error) = &self.error {
+            filter = filter.error(error);
         }
         filter
     }

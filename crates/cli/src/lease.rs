@@ -8,6 +8,7 @@ use quorate_client::Delivery;
 use crate::body::{escaped, escaped_line};
 use crate::exit::Failure;
 use crate::json;
+use crate::message_text::property_lines;
 use crate::options::{Context, Options};
 use crate::values::{duration, positive_duration};
 
@@ -31,7 +32,7 @@ pub struct LeaseArgs {
 }
 
 pub(crate) async fn run(args: LeaseArgs, context: &Context) -> Result<(), Failure> {
-    let mut call = context.client.lease(&args.queue).max(args.max);
+    let mut call = context.client.lease(&args.queue).max(args.max).with_properties();
     if let Some(wait) = args.wait {
         call = call.wait(wait);
     }
@@ -70,6 +71,9 @@ fn text(delivery: &Delivery) -> String {
         if let Some(value) = value {
             text.push_str(&format!("\n  {name}: {}", escaped_line(value)));
         }
+    }
+    for (label, pair) in property_lines(delivery.properties_json(), delivery.headers()) {
+        text.push_str(&format!("\n  {label}: {pair}"));
     }
     if let Some(error) = delivery.last_error() {
         text.push_str(&format!("\n  last error: {}", escaped_line(error)));

@@ -24,7 +24,7 @@ pub struct MessageArgs {
 
 #[derive(Debug, Subcommand)]
 enum MessageCommand {
-    /// Show a message with its state, headers and body
+    /// Show a message with its state, properties, headers and body
     #[command(
         override_usage = "quorate message get [OPTIONS] <QUEUE> <MESSAGE_ID|--dedup-id <DEDUP_ID>>",
         group = ArgGroup::new("which").required(true).args(["message_id", "dedup_id"]),
@@ -33,7 +33,7 @@ enum MessageCommand {
     Get {
         /// Queue that holds the message
         queue: String,
-        /// Id of the message
+        /// Id of the message, or ID@POSITION for one of several copies, as `browse` shows it
         message_id: Option<String>,
         /// Select the message by its dedup id instead
         #[arg(long)]
@@ -98,7 +98,7 @@ enum MessageCommand {
 struct ChosenArgs {
     /// Queue that holds the messages
     queue: String,
-    /// Ids of the messages
+    /// Ids of the messages, or ID@POSITION for one of several copies, as `browse` shows it
     message_id: Vec<String>,
     /// Select a message by its dedup id; may be repeated
     #[arg(long)]
@@ -141,10 +141,11 @@ pub(crate) async fn run(args: MessageArgs, context: &Context) -> Result<(), Fail
 
 async fn get(queue: &str, selector: Selector, view: &ViewArgs, context: &Context) -> Result<(), Failure> {
     let call = view.get(context.client.get_message(queue, selector).with_content());
-    let message = call.send().await.map_err(Failure::of_queue(queue))?;
-    context
-        .output
-        .show(|| json::message(&message), || message_text(&message, now_ms()))
+    let message = call.details().await.map_err(Failure::of_queue(queue))?;
+    context.output.show(
+        || json::Message::from(&message),
+        || message_text(&message, now_ms()),
+    )
 }
 
 async fn reschedule(chosen: &ChosenArgs, schedule: Schedule, context: &Context) -> Result<(), Failure> {
@@ -189,7 +190,7 @@ fn tell(
 ) -> Result<(), Failure> {
     let name = named(selector, &result.message_id);
     match &result.result {
-        _ if context.output.is_json() => context.output.line(&json::operated(result, done)),
+        _ if context.output.is_json() => context.output.line(&json::Operated::new(result, done)),
         Ok(()) => context.output.text(&format!("{done} {name}\n")),
         Err(_) if count == 1 => Ok(()),
         Err(error) => {

@@ -1,8 +1,10 @@
 //! Formats a message as a table row or in full detail.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_client::MessageInfo;
+use quorate_client::{MessageDetails, MessageInfo};
+use serde_json::{Map, Value};
 
 use crate::body::{escaped, escaped_line};
 use crate::table::{Align, indented, pairs, table};
@@ -10,7 +12,7 @@ use crate::timestamp::{ago, ahead, lease_end_text, rough, timestamp_text};
 use crate::values::bytes;
 
 /// One row for each message.
-pub(crate) fn list_text(messages: &[MessageInfo], now_ms: u64) -> String {
+pub(crate) fn list_text(messages: &[MessageDetails], now_ms: u64) -> String {
     let columns = [
         ("MESSAGE", Align::Left),
         ("STATE", Align::Left),
@@ -22,10 +24,11 @@ pub(crate) fn list_text(messages: &[MessageInfo], now_ms: u64) -> String {
     ];
     let rows: Vec<_> = messages
         .iter()
-        .map(|message| {
+        .map(|details| {
+            let message = &details.info;
             let age = Duration::from_millis(now_ms.saturating_sub(message.published_at_ms));
             [
-                message.message_id.clone(),
+                shown_id(details),
                 message.state.to_string(),
                 rough(age),
                 bytes(message.content_bytes),
@@ -36,6 +39,14 @@ pub(crate) fn list_text(messages: &[MessageInfo], now_ms: u64) -> String {
         })
         .collect();
     table(columns, &rows)
+}
+
+/// The shortest id that selects exactly this message.
+fn shown_id(details: &MessageDetails) -> String {
+    match details.has_copies {
+        true => details.info.copy_id(),
+        false => details.info.message_id.clone(),
+    }
 }
 
 /// The ABOUT column: details of the state, the last error, the group and the dedup id.
@@ -82,9 +93,10 @@ fn about_text(message: &MessageInfo, now_ms: u64) -> String {
 }
 
 /// All fields of a message, one per line, followed by its body.
-pub(crate) fn message_text(message: &MessageInfo, now_ms: u64) -> String {
+pub(crate) fn message_text(details: &MessageDetails, now_ms: u64) -> String {
+    let message = &details.info;
     let mut lines = vec![
-        ("message", message.message_id.clone()),
+        ("message", shown_id(details)),
         ("queue", message.queue.clone()),
         ("state", state_text(message, now_ms)),
         ("published", at(message.published_at_ms, now_ms)),
@@ -123,8 +135,37 @@ pub(crate) fn message_text(message: &MessageInfo, now_ms: u64) -> String {
         let header = format!("{name}={value}");
         add("header", Some(escaped_line(&header)));
     }
+    lines.extend(property_lines(
+        details.properties_json.as_deref(),
+        &message.headers,
+    ));
     let body = message.body.as_ref().map(|body| indented(&escaped(body)));
     pairs(&lines) + &body.unwrap_or_default()
+}
+
+/// The headers that the broker has added, such as `x-death`, and the AMQP properties, each as a label and `name=value`.
+pub(crate) fn property_lines(
+    json: Option<&str>,
+    own_headers: &BTreeMap<String, String>,
+) -> Vec<(&'static str, String)> {
+    let mut properties: Map<String, Value> = json
+        .and_then(|json| serde_json::from_str(json).ok())
+        .unwrap_or_default();
+    let headers = properties.remove("headers").unwrap_or_default();
+    let added = headers
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| name.contains("-death") || !own_headers.contains_key(*name));
+    let pair = |(name, value): (&String, &Value)| match value {
+        Value::String(text) => escaped_line(&format!("{name}={text}")),
+        other => escaped_line(&format!("{name}={other}")),
+    };
+    let properties = properties.iter().map(|property| ("property", pair(property)));
+    added
+        .map(|header| ("header", pair(header)))
+        .chain(properties)
+        .collect()
 }
 
 fn state_text(message: &MessageInfo, now_ms: u64) -> String {
@@ -239,7 +280,8 @@ MESSAGE  STATE    AGE  SIZE  PRIORITY  ATTEMPTS  ABOUT
 17-0     leased    1m  12 B         0         0  until 1970-01-01T00:01:30.000Z, group=tenant-a
 17-0     dead      1m  12 B         0         5  max-deliveries, waits for its dead-letter target, \"no\\nsuch picture\"
 ";
-        assert_eq!(list_text(&every_state(), 61_000), expected);
+        let messages: Vec<_> = every_state().into_iter().map(MessageDetails::from).collect();
+        assert_eq!(list_text(&messages, 61_000), expected);
     }
 
     #[test]
@@ -277,7 +319,7 @@ header            trace=a1b2
   resize 17.png
   now
 ";
-        assert_eq!(message_text(&message, 2_000), expected);
+        assert_eq!(message_text(&message.into(), 2_000), expected);
     }
 
     #[test]
@@ -300,7 +342,9 @@ header            trace=a1b2
         let [ready, .., dead] = &every_state()[..] else {
             unreachable!("there are four")
         };
-        let value = json::message(dead);
+        let json =
+            |message: MessageInfo| serde_json::json!(json::Message::from(&MessageDetails::from(message)));
+        let value = json(dead.clone());
         assert_eq!(
             (&value["state"], &value["dead"]["backlog"]),
             (&"dead".into(), &true.into())
@@ -313,6 +357,6 @@ header            trace=a1b2
             body: Some(b"\xff".as_slice().into()),
             ..ready.clone()
         };
-        assert_eq!(json::message(&full)["body_base64"], "/w==");
+        assert_eq!(json(full)["body_base64"], "/w==");
     }
 }

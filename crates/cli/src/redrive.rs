@@ -194,12 +194,16 @@ fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
     if tally.interrupted {
         return Err(Failure::Interrupted);
     }
-    if tally.refused == 0 {
+    check_refused(tally.refused)
+}
+
+fn check_refused(refused: u64) -> Result<(), Failure> {
+    if refused == 0 {
         return Ok(());
     }
     Err(Failure::Partly {
         class: Class::Refused,
-        message: match tally.refused {
+        message: match refused {
             1 => "1 message was refused and not moved".to_owned(),
             count => format!("{count} messages were refused and not moved"),
         },
@@ -207,15 +211,11 @@ fn tell(tally: Tally, queue: &str, context: &Context) -> Result<(), Failure> {
 }
 
 fn tally_json(tally: &Tally, queue: &str) -> Value {
-    let refusals = tally
-        .refusals
-        .iter()
-        .map(|refusal| json::operated(refusal, "redriven"));
     json!({
         "queue": queue,
         "redriven": tally.redriven,
         "refused": tally.refused,
-        "refusals": refusals.collect::<Vec<_>>(),
+        "refusals": json::Operated::all(&tally.refusals, "redriven"),
         "redrive": tally.redrive,
         "queues": tally.queues,
         "undo": tally.undo(),
@@ -224,34 +224,45 @@ fn tally_json(tally: &Tally, queue: &str) -> Value {
 
 fn tally_text(tally: &Tally, queue: &str) -> String {
     let mut text = format!("{} redriven from queue {queue}\n", messages(tally.redriven));
-    if tally.refused > 0 {
-        text.push_str(&format!("{} refused:\n", messages(tally.refused)));
-    }
-    for refusal in tally.refusals.iter().take(REFUSALS_SHOWN) {
-        if let Err(error) = &refusal.result {
-            text.push_str(&format!("  {}: {error}\n", refusal.message_id));
-        }
-    }
-    let unseen = tally.refused.saturating_sub(REFUSALS_SHOWN as u64);
-    if unseen > 0 {
-        text.push_str(&format!("  and {unseen} more\n"));
-    }
+    text.push_str(&refusals_text(tally.refused, &tally.refusals));
     for command in tally.undo() {
         text.push_str(&format!("to undo it: {command}\n"));
     }
     text
 }
 
+fn refusals_text(refused: u64, refusals: &[OperateResult]) -> String {
+    let mut text = String::new();
+    if refused > 0 {
+        text.push_str(&format!("{} refused:\n", messages(refused)));
+    }
+    for refusal in refusals.iter().take(REFUSALS_SHOWN) {
+        if let Err(error) = &refusal.result {
+            text.push_str(&format!("  {}: {error}\n", refusal.message_id));
+        }
+    }
+    let unseen = refused.saturating_sub(REFUSALS_SHOWN as u64);
+    if unseen > 0 {
+        text.push_str(&format!("  and {unseen} more\n"));
+    }
+    text
+}
+
 async fn undo(queue: &str, redrive: u64, context: &Context) -> Result<(), Failure> {
-    let undone = context.client.undo_redrive(queue, redrive).await;
-    let undone = undone.map_err(Failure::of_queue(queue))?;
-    context.output.show(
-        || {
-            let undone_json = json!({ "queue": queue, "redrive": redrive, "undone": undone.count });
-            json::with_commit(undone_json, &undone.commit)
-        },
-        || format!("redrive undone for {} in queue {queue}\n", messages(undone.count)),
-    )
+    let report = context.client.undo_redrive_with_report(queue, redrive).await;
+    let report = report.map_err(Failure::of_queue(queue))?;
+    let text = || {
+        let undone = messages(report.undone.count);
+        format!("redrive undone for {undone} in queue {queue}\n")
+            + &refusals_text(report.refused, &report.refusals)
+    };
+    context
+        .output
+        .show(|| json::Undone::new(queue, redrive, &report), text)?;
+    match report.stopped {
+        Some(error) => Err(Failure::of_queue(queue)(error)),
+        None => check_refused(report.refused),
+    }
 }
 
 #[cfg(test)]

@@ -18,46 +18,55 @@ use crate::values::header;
 /// Arguments of `trace`.
 #[derive(Debug, Args)]
 #[command(
-    group = ArgGroup::new("which").required(true).args(["message_id", "dedup_id", "header"]),
+    group = ArgGroup::new("which").required(true).args(["id", "dedup_id", "header", "message_id", "correlation_id"]),
     after_help = "Examples:\n  quorate trace 17-0\n  quorate trace --dedup-id order-9\n  quorate trace --header order=9"
 )]
 pub struct TraceArgs {
     #[command(flatten)]
     pub(crate) options: Options,
-    /// Id of the message
-    message_id: Option<String>,
+    /// Message id, dedup id, AMQP message id or correlation id, a header's value, or NAME=VALUE
+    id: Option<String>,
     /// Trace every message that was published with this dedup id
     #[arg(long)]
     dedup_id: Option<String>,
-    /// Trace every message that is still in a queue and has this header
+    /// Trace every message with this header that is in a queue or in the recent log
     #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
     header: Option<(String, String)>,
+    /// As --header, for the AMQP message id
+    #[arg(long)]
+    message_id: Option<String>,
+    /// As --header, for the AMQP correlation id
+    #[arg(long)]
+    correlation_id: Option<String>,
 }
 
 pub(crate) async fn run(args: TraceArgs, context: &Context) -> Result<(), Failure> {
-    let (traced, name) = args.traced();
-    let trace = context.client.trace(traced).await?;
+    let client = &context.client;
+    let property = |name: &str, value: Option<String>| Some((name.to_owned(), value?));
+    let header = args
+        .header
+        .or(property("message_id", args.message_id))
+        .or(property("correlation_id", args.correlation_id));
+    let (name, trace) = if let Some(id) = args.dedup_id {
+        (
+            format!("a message with dedup id {id}"),
+            client.trace(TraceQuery::DedupId(id)).await?,
+        )
+    } else if let Some((name, value)) = header {
+        (
+            format!("a message with {name}={value}"),
+            client.trace(TraceQuery::Header { name, value }).await?,
+        )
+    } else {
+        let id = args.id.unwrap_or_default();
+        (format!("message {id}"), client.search_trace(&id).await?)
+    };
     if trace.events.is_empty() {
         return Err(nothing(&trace, &name));
     }
-    context.output.show(|| json::trace(&trace), || trace_text(&trace))
-}
-
-impl TraceArgs {
-    /// The trace query, and its description for error messages.
-    fn traced(self) -> (TraceQuery, String) {
-        if let Some(dedup_id) = self.dedup_id {
-            let name = format!("a message with dedup id {dedup_id}");
-            return (TraceQuery::DedupId(dedup_id), name);
-        }
-        if let Some((name, value)) = self.header {
-            let told = format!("a message with header {name}={value} that is in a queue");
-            return (TraceQuery::Header { name, value }, told);
-        }
-        let message_id = self.message_id.unwrap_or_default();
-        let name = format!("message {message_id}");
-        (TraceQuery::MessageId(message_id), name)
-    }
+    context
+        .output
+        .show(|| json::Trace::from(&trace), || trace_text(&trace))
 }
 
 /// The failure for a trace that found no events.
@@ -70,9 +79,16 @@ fn nothing(trace: &Trace, name: &str) -> Failure {
         true => "",
         false => " Nodes that did not answer may know more: see `quorate cluster status`.",
     };
+    let limit = match trace.truncated {
+        true => " The search stopped at its time limit.",
+        false => "",
+    };
     Failure::NotFound {
         message: format!("no journal has events of {name}{reach}"),
-        advice: format!("`quorate browse QUEUE` lists the messages of a queue.{silent}"),
+        advice: format!(
+            "`quorate browse QUEUE` lists the messages of a queue. Headers and AMQP ids are found only in queues \
+            and in the recent log.{limit}{silent}"
+        ),
     }
 }
 
@@ -162,7 +178,7 @@ fn about_text(event: &TraceEvent, addresses: &Addresses<'_>) -> String {
     }
     parts.extend(event.took_ms.map(|ms| match event.change.as_str() {
         "acked" => format!("{} after the lease began", rough(Duration::from_millis(ms))),
-        _ => format!("{} after the publish", rough(Duration::from_millis(ms))),
+        _ => format!("{} after it was due", rough(Duration::from_millis(ms))),
     }));
     parts.extend(
         event
@@ -323,7 +339,7 @@ message 99-0
 message 100-0
   TIME                          AFTER  INDEX  WHAT           QUEUE   ATTEMPT  ABOUT
   1970-01-01T00:00:01.000Z               100  published      jobs             exchange orders, dedup-id=order-9
-  1970-01-01T00:00:01.250Z     +250ms    101  leased         jobs          1  by consumer 1 (worker) of session 7 at node h:1, 250ms after the publish, until 1970-01-01T00:00:31.000Z
+  1970-01-01T00:00:01.250Z     +250ms    101  leased         jobs          1  by consumer 1 (worker) of session 7 at node h:1, 250ms after it was due, until 1970-01-01T00:00:31.000Z
   1970-01-01T00:00:04.000Z  +2s 750ms    102  nacked         jobs             \"no\\nsuch picture\", ready from 1970-01-01T00:00:04.000Z
   1970-01-01T00:00:04.000Z        +0s    102  dead-lettered  jobs             max-deliveries, \"no\\nsuch picture\", to failed
   1970-01-01T00:00:04.000Z        +0s    102  arrived        failed           from jobs
@@ -347,7 +363,7 @@ h:2 does not answer: connection refused
 
     #[test]
     fn a_trace_in_json_has_every_fact() {
-        let value = json::trace(&trace());
+        let value = serde_json::json!(json::Trace::from(&trace()));
         assert_eq!(
             value["events"][1]["session"], "7",
             "it has more digits than JSON keeps"

@@ -81,8 +81,16 @@ fn spawn(command: &str, delivery: &Delivery, vhost: Option<&str>) -> io::Result<
     shell.spawn()
 }
 
-fn environment(delivery: &Delivery) -> [(&'static str, String); 15] {
+fn environment(delivery: &Delivery) -> [(&'static str, String); 16] {
     let headers = serde_json::to_string(delivery.headers()).unwrap_or_default();
+    let mut properties = delivery
+        .properties_json()
+        .and_then(json::Properties::parse)
+        .unwrap_or_default();
+    // The message's own headers have their variable, and would count twice against the size limit of the environment.
+    if let Some(headers) = &mut properties.headers {
+        headers.retain(|name, _| name.contains("-death"));
+    }
     // A variable ends at the first zero byte.
     let text = |text: Option<&str>| text.unwrap_or_default().replace('\0', "");
     [
@@ -96,6 +104,10 @@ fn environment(delivery: &Delivery) -> [(&'static str, String); 15] {
         ("QUORATE_LEASED_UNTIL_MS", delivery.leased_until_ms().to_string()),
         ("QUORATE_LAST_ERROR", text(delivery.last_error())),
         ("QUORATE_HEADERS", headers),
+        (
+            "QUORATE_PROPERTIES",
+            serde_json::to_string(&properties).unwrap_or_default(),
+        ),
         ("QUORATE_EXCHANGE", text(delivery.exchange())),
         ("QUORATE_ROUTING_KEY", text(delivery.routing_key())),
         ("QUORATE_PRIORITY", delivery.priority().to_string()),

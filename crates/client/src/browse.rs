@@ -1,5 +1,7 @@
 //! Read-only inspection of queued messages.
 
+mod groups;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -7,6 +9,7 @@ use futures_util::Stream;
 use quorate_proto::v1;
 use quorate_proto::v1::message_selector::Selector as WireSelector;
 
+pub use self::groups::{DeadLetterGroup, DeadLetterGroups};
 use crate::client::Client;
 use crate::config::bare;
 use crate::delivery::DeadLetterInfo;
@@ -55,6 +58,32 @@ pub struct Page {
     pub next: Option<u64>,
     /// The response reflects all log entries up to this index.
     pub read_index: u64,
+}
+
+/// A [`Page`] with the details of each message.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DetailedPage {
+    /// See [`Page::messages`].
+    pub messages: Vec<MessageDetails>,
+    /// See [`Page::next`].
+    pub next: Option<u64>,
+    /// See [`Page::read_index`].
+    pub read_index: u64,
+}
+
+/// A [`MessageInfo`] and the fields that were added in later releases.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MessageDetails {
+    /// The message's state and content.
+    pub info: MessageInfo,
+    /// The properties that an AMQP consumer would get, as the JSON object of RabbitMQ's management API. Its `headers`
+    /// include `x-death`. Set only if content was requested, and the message is a dead letter from another queue or was
+    /// published with properties.
+    pub properties_json: Option<String>,
+    /// Whether the queue holds another message with this id; see [`MessageInfo::copy_id`].
+    pub has_copies: bool,
 }
 
 /// A message in a queue, as returned by a browse.
@@ -141,7 +170,8 @@ pub struct DeadInfo {
 /// Identifies a message in a queue. A string converts to a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Selector {
-    /// Selects by message id. If the queue holds several copies, selects the one enqueued last.
+    /// Selects by message id or [copy id](MessageInfo::copy_id). If the queue holds several copies, a message id selects
+    /// the one enqueued last.
     MessageId(String),
     /// Selects by the dedup id that the message was published with.
     DedupId(String),
@@ -254,12 +284,26 @@ impl Browse {
     /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `INVALID_ARGUMENT`.
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn page(self) -> Result<Page> {
+        let page = self.detailed_page().await?;
+        Ok(Page {
+            messages: page.messages.into_iter().map(|message| message.info).collect(),
+            next: page.next,
+            read_index: page.read_index,
+        })
+    }
+
+    /// Fetches one page with the details of each message.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`page`](Self::page).
+    pub async fn detailed_page(self) -> Result<DetailedPage> {
         let with_content = self.request.with_content;
         let answer = self.client.look(&self.view, self.request).await?;
         let messages = answer.messages.into_iter();
-        Ok(Page {
+        Ok(DetailedPage {
             messages: messages
-                .map(|message| MessageInfo::new(message, with_content))
+                .map(|message| MessageDetails::new(message, with_content))
                 .collect(),
             next: nonzero(answer.next),
             read_index: answer.read_index,
@@ -294,9 +338,21 @@ impl GetMessage {
     /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND` or `MESSAGE_NOT_FOUND`.
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives.
     pub async fn send(self) -> Result<MessageInfo> {
+        Ok(self.details().await?.info)
+    }
+
+    /// Sends the request, and returns the message with its details.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`send`](Self::send).
+    pub async fn details(self) -> Result<MessageDetails> {
         let with_content = self.request.with_content;
         let answer = self.client.look(&self.view, self.request).await?;
-        Ok(MessageInfo::new(answer.message.unwrap_or_default(), with_content))
+        Ok(MessageDetails::new(
+            answer.message.unwrap_or_default(),
+            with_content,
+        ))
     }
 }
 
@@ -342,7 +398,34 @@ impl From<Selector> for v1::MessageSelector {
     }
 }
 
+impl MessageDetails {
+    fn new(mut wire: v1::MessageInfo, with_content: bool) -> Self {
+        Self {
+            properties_json: given(std::mem::take(&mut wire.properties_json)),
+            has_copies: wire.has_copies,
+            info: MessageInfo::new(wire, with_content),
+        }
+    }
+}
+
+impl From<MessageInfo> for MessageDetails {
+    fn from(info: MessageInfo) -> Self {
+        Self {
+            info,
+            properties_json: None,
+            has_copies: false,
+        }
+    }
+}
+
 impl MessageInfo {
+    /// The message id with the position, such as `17-0@5`. In place of a message id it selects exactly this copy, also
+    /// in a dead-letter queue that has received the message from several queues. Nodes before release 0.3.0 refuse it.
+    #[must_use]
+    pub fn copy_id(&self) -> String {
+        format!("{}@{}", self.message_id, self.position)
+    }
+
     fn new(wire: v1::MessageInfo, with_content: bool) -> Self {
         let dead = given(wire.dead_reason).map(|reason| DeadInfo {
             reason,

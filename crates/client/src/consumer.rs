@@ -134,6 +134,12 @@ impl Consume {
         self
     }
 
+    /// Includes the [AMQP properties](Delivery::properties_json) in each delivery.
+    pub fn with_properties(mut self) -> Self {
+        self.open.with_properties = true;
+        self
+    }
+
     /// Sets the name shown in consumer listings, up to 255 bytes.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.open.name = name.into();

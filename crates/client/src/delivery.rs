@@ -123,6 +123,14 @@ impl Delivery {
         &self.wire.message_id
     }
 
+    /// The AMQP properties, as in [`MessageDetails`](crate::MessageDetails::properties_json). `None` unless they were
+    /// requested by [`Lease::with_properties`](crate::Lease::with_properties) or
+    /// [`Consume::with_properties`](crate::Consume::with_properties).
+    #[must_use]
+    pub fn properties_json(&self) -> Option<&str> {
+        given(self.wire.properties_json.as_str())
+    }
+
     /// Name of the queue.
     #[must_use]
     pub fn queue(&self) -> &str {

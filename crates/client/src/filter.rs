@@ -84,7 +84,32 @@ impl MessageFilter {
         self
     }
 
-    /// Adds a message id. A message must have one of the added ids.
+    /// Matches the messages in the dead set, and those that arrived as dead letters. Nodes before release 0.3.0 refuse
+    /// this condition.
+    #[must_use]
+    pub fn dead_letters(mut self) -> Self {
+        self.wire.push_states(v1::MessageState::DeadLettered);
+        self
+    }
+
+    /// Matches [dead letters](Self::dead_letters) from this queue. The origin of a message in the dead set is its own
+    /// queue.
+    #[must_use]
+    pub fn origin_queue(mut self, queue: impl Into<String>) -> Self {
+        self.wire.origin_queue = Some(queue.into());
+        self.dead_letters()
+    }
+
+    /// Matches [dead letters](Self::dead_letters) whose error differs from this one at most in its numbers. An empty
+    /// text matches those without an error.
+    #[must_use]
+    pub fn error(mut self, error: impl Into<String>) -> Self {
+        self.wire.error = Some(error.into());
+        self.dead_letters()
+    }
+
+    /// Adds a message id, which matches all copies of the message, or a [copy id](crate::MessageInfo::copy_id). A
+    /// message must have one of the added ids.
     #[must_use]
     pub fn message_id(self, id: impl Into<String>) -> Self {
         self.message_ids([id])

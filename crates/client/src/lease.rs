@@ -63,6 +63,12 @@ impl Lease {
         self
     }
 
+    /// Includes the [AMQP properties](Delivery::properties_json) in each delivery.
+    pub fn with_properties(mut self) -> Self {
+        self.request.with_properties = true;
+        self
+    }
+
     /// Sends the request. Returns an empty list if no message became available in time.
     ///
     /// Dropping this future may leave messages leased. They are redelivered when their leases expire.

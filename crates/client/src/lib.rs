@@ -107,6 +107,7 @@ mod lease;
 mod lease_timer;
 mod message;
 mod method;
+pub mod monitoring;
 mod operate;
 mod pages;
 mod pipeline;
@@ -136,7 +137,10 @@ mod vhosts;
 pub use access::{Access, Permissions, Quota, QuotaOwner, Role, TokenInfo, TopicPermissions, UserInfo};
 pub use backup::{Backup, BackupPart};
 pub use binding::{Binding, Destination, HeaderMatch};
-pub use browse::{Browse, DeadInfo, GetMessage, LeaseInfo, MessageInfo, Page, Selector};
+pub use browse::{
+    Browse, DeadInfo, DeadLetterGroup, DeadLetterGroups, DetailedPage, GetMessage, LeaseInfo, MessageDetails,
+    MessageInfo, Page, Selector,
+};
 pub use client::Client;
 pub use cluster::{Cluster, DiskUse, Member, NodeAddress, NodeDetails, NodeStatus, Usage};
 pub use config::Builder;
@@ -162,7 +166,7 @@ pub use queue::{
 };
 pub use queue_settings::{Overflow, QUEUE_SETTINGS, QueueSettings};
 pub use reason::{Reason, ReasonClass};
-pub use redrive::{Redrive, RedriveBatch, Redriven, Undone};
+pub use redrive::{Redrive, RedriveBatch, Redriven, UndoReport, Undone};
 pub use request_id::RequestId;
 pub use resources::{ListenerInfo, NodeResources};
 pub use setting::{Setting, SettingKind, SettingValue, SettingValues};

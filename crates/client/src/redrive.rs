@@ -74,6 +74,20 @@ pub struct Undone {
     pub count: u64,
 }
 
+/// The result of [`Client::undo_redrive_with_report`].
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct UndoReport {
+    /// The messages that were restored.
+    pub undone: Undone,
+    /// The number of messages that were refused and left in place.
+    pub refused: u64,
+    /// The first 1,000 refusals, each with its reason: the former queue is full or missing.
+    pub refusals: Vec<OperateResult>,
+    /// As [`Redriven::stopped`].
+    pub stopped: Option<Error>,
+}
+
 impl Client {
     /// Requeues dead letters and resets their attempts. Messages in the queue's dead set become ready at
     /// their original position. Messages that were dead-lettered into the queue return to their origin queue.
@@ -113,8 +127,22 @@ impl Client {
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. With more than 4,096 messages, a
     /// failed call may have restored some of them; call again to finish.
     pub async fn undo_redrive(&self, queue: impl Into<String>, redrive: u64) -> Result<Undone> {
+        let report = self.undo_redrive_with_report(queue, redrive).await?;
+        report.stopped.map_or(Ok(report.undone), Err)
+    }
+
+    /// As [`undo_redrive`](Self::undo_redrive), but also reports refused messages, and the progress before an error.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if the first batch fails. A later batch's error is reported in [`UndoReport::stopped`].
+    pub async fn undo_redrive_with_report(
+        &self,
+        queue: impl Into<String>,
+        redrive: u64,
+    ) -> Result<UndoReport> {
         let queue = queue.into();
-        let mut undone = Undone::default();
+        let mut report = UndoReport::default();
         let mut next = Some(0);
         while let Some(from) = next {
             let request = v1::UndoRedriveRequest {
@@ -123,14 +151,26 @@ impl Client {
                 redrive,
                 from,
             };
-            let answer = self.call(request).await?;
-            undone.count += answer.undone;
+            let answer = match self.call(request).await {
+                Ok(answer) => answer,
+                Err(error) if from == 0 => return Err(error),
+                Err(error) => {
+                    report.stopped = Some(error);
+                    break;
+                }
+            };
+            report.undone.count += answer.undone;
+            report.refused += answer.refused.len() as u64;
+            report
+                .refusals
+                .extend(answer.refused.into_iter().map(OperateResult::from));
+            report.refusals.truncate(REFUSALS_KEPT);
             if answer.commit.is_some() {
-                undone.commit = commit(answer.commit);
+                report.undone.commit = commit(answer.commit);
             }
             next = nonzero(answer.next);
         }
-        Ok(undone)
+        Ok(report)
     }
 }
 

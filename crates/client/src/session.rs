@@ -118,6 +118,7 @@ impl Session {
 
     /// Opens or resumes the session on the leader.
     pub(crate) async fn connect(&mut self, deadline: Instant) -> Result<Link> {
+        let mut last_cause = "no leader was found in time".to_owned();
         loop {
             let link = timeout_at(deadline, self.client.caller.pool.leader_for_stream()).await;
             let (pause, cause) = match link {
@@ -139,11 +140,12 @@ impl Session {
                     }
                 }
                 Ok(Err(cause)) => (self.retry_policy.pause(), cause),
-                Err(_) => (Duration::ZERO, "no leader was found in time".to_owned()),
+                Err(_) => (Duration::ZERO, last_cause),
             };
             if Instant::now() + pause >= deadline {
                 return Err(Error::no_leader(cause));
             }
+            last_cause = cause;
             sleep(pause).await;
         }
     }

@@ -9,6 +9,7 @@ use quorate_proto::v1::trace_request::Message as WireTraced;
 use crate::client::Client;
 use crate::error::{CallTarget, Error, Result};
 use crate::message::{given, nonzero};
+use crate::reason::Reason;
 
 /// Selects the messages to trace. A string converts to a message id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -17,7 +18,8 @@ pub enum TraceQuery {
     MessageId(String),
     /// Every message that was published with this dedup id.
     DedupId(String),
-    /// Every message that is in a queue now and has this header.
+    /// Every message with this header that is in a queue or in the recent log. The names `message_id` and
+    /// `correlation_id` also match the AMQP properties.
     Header {
         /// The header name.
         name: String,
@@ -98,7 +100,7 @@ pub struct TraceEvent {
     pub node_id: Option<u64>,
     /// For a pulled lease: the client id.
     pub client: Option<u64>,
-    /// For the first lease in a queue, milliseconds since the publish. For an ack, milliseconds since the
+    /// For the first lease in a queue, milliseconds since it was due. For an ack, milliseconds since the
     /// lease.
     pub took_ms: Option<u64>,
     /// Why the message became dead or left the queue, if applicable.
@@ -139,15 +141,37 @@ impl Client {
     /// Fails with the first node's error if no node returns a trace: [`Refused`](crate::Error::Refused) with
     /// `INVALID_ARGUMENT`, or [`Unreachable`](crate::Error::Unreachable).
     pub async fn trace(&self, traced: impl Into<TraceQuery>) -> Result<Trace> {
-        self.trace_everywhere(traced.into()).await
+        self.trace_everywhere(traced.into().into_wire()).await
+    }
+
+    /// Traces the messages that a text identifies. Tries it as a message id, then as a dedup id, and then as a
+    /// [header](TraceQuery::Header), written `name=value` or as the value alone. Returns the first trace with events.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`trace`](Self::trace).
+    pub async fn search_trace(&self, text: &str) -> Result<Trace> {
+        let text = text.trim();
+        let mut empty = None;
+        for query in
+            [WireTraced::MessageId, WireTraced::DedupId, WireTraced::Text].map(|kind| kind(text.to_owned()))
+        {
+            match self.trace_everywhere(query).await {
+                Ok(trace) if trace.events.is_empty() => empty = Some(trace),
+                // The text is not of this kind, or the nodes are too old for it.
+                Err(error) if error.reason() == Some(Reason::InvalidArgument) => {}
+                result => return result,
+            }
+        }
+        empty.ok_or_else(|| Error::Invalid("give an id or a header of the message to trace".to_owned()))
     }
 
     #[inline(never)]
-    fn trace_everywhere(&self, traced: TraceQuery) -> BoxFuture<'_, Result<Trace>> {
+    fn trace_everywhere(&self, traced: WireTraced) -> BoxFuture<'_, Result<Trace>> {
         Box::pin(async move {
             let (addresses, mut failed) = self.nodes_apart().await;
             let asking = addresses.into_iter().map(|address| {
-                let request = traced.request();
+                let request = traced.clone();
                 async move {
                     let answer = self.trace_at(&address, request).await;
                     (address, answer)
@@ -168,7 +192,7 @@ impl Client {
                     request_id: None,
                 }));
             }
-            if !matches!(traced, TraceQuery::MessageId(_)) {
+            if !matches!(traced, WireTraced::MessageId(_)) {
                 self.ask_by_id(&mut node_traces, &mut failed).await;
             }
             Ok(merge(node_traces, failed))
@@ -198,7 +222,7 @@ impl Client {
             async move {
                 let known: BTreeSet<String> = node_trace.messages().collect();
                 for id in found.difference(&known) {
-                    let request = TraceQuery::MessageId(id.clone()).request();
+                    let request = WireTraced::MessageId(id.clone());
                     let answer = self.trace_at(&node_trace.address, request).await;
                     let answer = answer.map_err(|error| (node_trace.address.clone(), error))?;
                     node_trace.answer.events.extend(answer.events);
@@ -211,7 +235,10 @@ impl Client {
         failed.extend(results.into_iter().filter_map(Result::err));
     }
 
-    async fn trace_at(&self, address: &str, request: v1::TraceRequest) -> Result<v1::TraceResponse> {
+    async fn trace_at(&self, address: &str, traced: WireTraced) -> Result<v1::TraceResponse> {
+        let request = v1::TraceRequest {
+            message: Some(traced),
+        };
         self.caller.call_node(address, request, self.timeout()).await
     }
 }
@@ -301,7 +328,7 @@ impl TraceQuery {
         Self::DedupId(id.into())
     }
 
-    /// Selects by header. Only finds messages that are still in a queue.
+    /// Selects by [header](Self::Header).
     pub fn header(name: impl Into<String>, value: impl Into<String>) -> Self {
         Self::Header {
             name: name.into(),
@@ -309,14 +336,11 @@ impl TraceQuery {
         }
     }
 
-    fn request(&self) -> v1::TraceRequest {
-        let message = match self.clone() {
+    fn into_wire(self) -> WireTraced {
+        match self {
             Self::MessageId(id) => WireTraced::MessageId(id),
             Self::DedupId(id) => WireTraced::DedupId(id),
             Self::Header { name, value } => WireTraced::Header(v1::Header { name, value }),
-        };
-        v1::TraceRequest {
-            message: Some(message),
         }
     }
 }

@@ -3,10 +3,13 @@
 //! A browse scans a bounded number of messages and returns the position to continue from, so the caller holds the
 //! broker only briefly.
 
+mod cause;
+
 use std::collections::BTreeSet;
 
+pub use self::cause::{Cause, ErrorPattern};
 use crate::broker::Broker;
-use crate::command::Selector;
+use crate::command::{CopyId, Selector};
 use crate::effect::{DeadLetter, DeadReason};
 use crate::event::LeasedBy;
 use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp};
@@ -87,8 +90,14 @@ pub struct Filter {
     pub dedup_id: Option<String>,
     /// Dead, or come as a dead letter, for this reason.
     pub reason: Option<DeadReason>,
-    /// One of these; empty = any.
+    /// A dead letter with this [origin](Cause::origin).
+    pub origin: Option<QueueName>,
+    /// A dead letter whose [error](Cause::error) has this pattern.
+    pub error: Option<ErrorPattern>,
+    /// Any copy of one of these messages, or one of `copies`. Both empty = any.
     pub messages: Vec<MessageId>,
+    /// See `messages`.
+    pub copies: Vec<CopyId>,
     /// Redriven by the redrive that began with this entry.
     pub redrive: Option<u64>,
     /// Only messages that can be redriven: in the dead set, or dead-lettered into this queue.
@@ -221,7 +230,9 @@ impl Broker {
                 break Some(position);
             }
             scanned += 1;
-            if filter.passes(record) && group.is_none_or(|group| group == Some(record.group)) {
+            if filter.passes(&queue.head.name, record)
+                && group.is_none_or(|group| group == Some(record.group))
+            {
                 messages.push(self.message_view(queue, position, record));
             }
         };
@@ -235,6 +246,13 @@ impl Broker {
         let position = queue.find(selector)?;
         let record = queue.records.get(position)?;
         Some(self.message_view(queue, position, record))
+    }
+
+    /// The copies of a message in a queue, by position.
+    pub fn copies(&self, queue: &QueueName, message: MessageId) -> impl Iterator<Item = CopyId> {
+        let queue = self.names.get(queue).map(|queue| self.held(*queue));
+        let positions = queue.into_iter().flat_map(move |queue| queue.with_id(message));
+        positions.map(move |position| CopyId { message, position })
     }
 
     fn message_view(&self, queue: &Queue, position: u64, record: &Record) -> MessageView {
@@ -291,24 +309,45 @@ impl Broker {
     }
 }
 
+impl MessageView {
+    /// Identifies it among the copies of its message.
+    #[must_use]
+    pub fn copy_id(&self) -> CopyId {
+        CopyId {
+            message: self.id,
+            position: self.position,
+        }
+    }
+}
+
 impl Filter {
+    /// Narrows the filter to the messages that a redrive takes: dead letters, by default without the leased ones.
+    #[must_use]
+    pub fn for_redrive(mut self) -> Self {
+        self.dead_letters_only = true;
+        if self.states.is_empty() {
+            self.states = vec![MessageState::Ready, MessageState::Delayed, MessageState::Dead];
+        }
+        self
+    }
+
     /// The candidate positions, if an index can narrow them down.
     fn candidates(&self, queue: &Queue) -> Option<BTreeSet<u64>> {
-        if !self.messages.is_empty() {
-            let ids = self.messages.iter();
-            return Some(ids.flat_map(|id| queue.with_id(*id)).collect());
+        if !self.messages.is_empty() || !self.copies.is_empty() {
+            let by_id = self.messages.iter().flat_map(|id| queue.with_id(*id));
+            let copies = self
+                .copies
+                .iter()
+                .filter_map(|copy| queue.find(&Selector::Copy(*copy)));
+            return Some(by_id.chain(copies).collect());
         }
         let dedup_id = self.dedup_id.as_ref()?;
         Some(queue.with_dedup_id(dedup_id).collect())
     }
 
-    fn passes(&self, record: &Record) -> bool {
-        let dead_letter = record.dead_letter();
-        let dead = match record.state {
-            State::Dead { reason, .. } => Some(reason),
-            _ => None,
-        };
-        let reason = dead.or(dead_letter.map(|letter| letter.reason));
+    /// Whether one of the [candidates](Self::candidates) matches.
+    fn passes(&self, queue: &QueueName, record: &Record) -> bool {
+        let cause = record.cause(queue);
         (self.states.is_empty() || self.states.contains(&MessageState::of(&record.state)))
             && self.published_before.is_none_or(|at| record.published_at < at)
             && self.published_from.is_none_or(|at| record.published_at >= at)
@@ -316,10 +355,11 @@ impl Filter {
                 .dedup_id
                 .as_ref()
                 .is_none_or(|id| record.dedup_id().is_some_and(|is| **is == **id))
-            && (self.reason.is_none() || self.reason == reason)
-            && (self.messages.is_empty() || self.messages.contains(&record.id))
+            && (self.reason.is_none() || self.reason == cause.map(|cause| cause.reason))
             && (self.redrive.is_none() || self.redrive == record.redrive().map(|redrive| redrive.began))
-            && (!self.dead_letters_only || reason.is_some())
+            && (!self.dead_letters_only || cause.is_some())
+            && (self.origin.is_none() || self.origin.as_ref() == cause.map(|cause| cause.origin))
+            && (self.error.is_none() || self.error == cause.map(|cause| ErrorPattern::of(cause.error)))
     }
 }
 

@@ -543,6 +543,23 @@ pub enum Selector {
     Message(MessageId),
     /// By dedup id: the message in the queue that was published with it last.
     DedupId(String),
+    /// By id and position: one of several copies.
+    Copy(CopyId),
+}
+
+/// One copy of a message in a queue, written `17-0@5`. A queue never reuses a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct CopyId {
+    /// The id that all copies have.
+    pub message: MessageId,
+    /// This copy's position in the queue.
+    pub position: u64,
+}
+
+impl fmt::Display for CopyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.message, self.position)
+    }
 }
 
 /// As it is said of a message: `message 17-0`, `message with dedup id order-9`.
@@ -550,6 +567,7 @@ impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Message(id) => id.fmt(f),
+            Self::Copy(copy) => copy.fmt(f),
             Self::DedupId(dedup_id) => write!(f, "with dedup id {dedup_id}"),
         }
     }

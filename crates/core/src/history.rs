@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::Broker;
-use crate::command::{DEFAULT_EXCHANGE, Settings};
+use crate::command::{CopyId, DEFAULT_EXCHANGE, Selector, Settings};
 use crate::effect::DeadReason;
 use crate::exchange::NO_HEADERS;
-use crate::ids::{ExchangeName, QueueName, Timestamp, Token};
+use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp, Token};
 use crate::limits::DEATHS_MAX;
 use crate::queue::Record;
 use crate::version::MachineVersion;
@@ -72,12 +72,23 @@ impl Broker {
     #[must_use]
     pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
         let (queue, position) = self.current(token).ok()?;
+        Some(self.details_at(queue, position))
+    }
+
+    /// The same details of a message in any state. None if the queue does not hold it.
+    #[must_use]
+    pub fn message_details(&self, queue: &QueueName, copy: CopyId) -> Option<LeaseDetails> {
+        let queue = *self.names.get(queue)?;
+        Some(self.details_at(queue, self.held(queue).find(&Selector::Copy(copy))?))
+    }
+
+    fn details_at(&self, queue: QueueId, position: u64) -> LeaseDetails {
         let (record, settings) = (self.record(queue, position), &self.held(queue).head.settings);
-        Some(LeaseDetails {
+        LeaseDetails {
             deliveries: record.grants,
             is_durable: !settings.transient && settings.owner.is_none(),
             history: record.history().cloned(),
-        })
+        }
     }
 
     /// The headers by which a message is routed when it leaves a queue as a dead letter: its own, and the

@@ -175,6 +175,7 @@ impl Broker {
             }
             record.state = until.map_or(State::Ready, |until| State::Delayed { until });
         });
+        self.restart_age(queue, position);
         self.tell(queue, id, Change::Rescheduled { until });
         Ok(())
     }
@@ -226,6 +227,7 @@ impl Broker {
             record.failures = 0;
             record.extra_mut().start_again(found);
         });
+        self.restart_age(queue, position);
         self.tell(queue, id, Change::Redriven);
         Ok(())
     }

@@ -19,6 +19,7 @@
 //! | 3 | an unroutable message has an event | `publish` |
 //! | 3 | a queue with a single active consumer may serve gets | `single_active` |
 //! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
+//! | 3 | a queue keeps the times at which its messages became due | `due_times` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
 
@@ -28,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
 use crate::codec::v1;
-use crate::command::{Command, ExchangeKind, SettingsPatch};
+use crate::command::{Command, ExchangeKind, Selector, SettingsPatch};
 
 /// A version of the state machine. It is also the first byte of a batch and of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -123,6 +124,9 @@ impl Command {
                 v1_if(v1::has_exchange_settings(settings))
             }
             Self::ChangeAccess(change) if change.needs_v3() => MachineVersion::V3,
+            Self::Operate { messages, .. } if messages.iter().any(|it| matches!(it, Selector::Copy(_))) => {
+                MachineVersion::V3
+            }
             Self::Publish(publish) => v1_if(publish.target.extra_keys().is_none()),
             Self::Transact { publishes, .. } => v1_if(
                 publishes

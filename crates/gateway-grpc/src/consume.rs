@@ -104,6 +104,7 @@ async fn serve(
         )));
     };
     let queue = convert::queue_name(vhost, &open.queue).ok();
+    let with_properties = open.with_properties;
     let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
     let (id, mut has_moved) = (session.id(), false);
     let result = tokio::select! {
@@ -114,7 +115,7 @@ async fn serve(
             Err(End::Told(moved))
         }
         refused = broker.revoked(vhost, queue.as_ref()) => Err(End::Told(refused)),
-        result = deliver(broker, &mut session, &credit, answers) => result,
+        result = deliver(broker, &mut session, &credit, with_properties, answers) => result,
         result = take(broker, addresses, id, &credit, &mut requests, answers) => result,
     };
     let broke = match result {
@@ -222,6 +223,7 @@ async fn deliver(
     broker: &Broker,
     session: &mut Session,
     credit: &Credit,
+    with_properties: bool,
     answers: &Answers,
 ) -> Result<(), End> {
     let (mut deliveries, mut bytes) = (Vec::new(), 0);
@@ -248,7 +250,7 @@ async fn deliver(
                     content,
                     position,
                     ..
-                } => convert::delivery(broker, leased, content, position),
+                } => convert::delivery(broker, leased, content, position, with_properties),
                 Event::Cancelled { queue, .. } => {
                     return Err(End::Told(BrokerError::ConsumerCancelled(queue)));
                 }

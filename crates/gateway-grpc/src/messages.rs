@@ -34,7 +34,13 @@ pub(crate) async fn lease(
     let mut deliveries = Vec::with_capacity(leases.leased.len());
     for leased in leases.leased {
         if let Some(content) = broker.content(&leased).await {
-            deliveries.push(convert::delivery(&broker, leased, content, leases.granted));
+            deliveries.push(convert::delivery(
+                &broker,
+                leased,
+                content,
+                leases.granted,
+                request.with_properties,
+            ));
         }
     }
     Ok(v1::LeaseResponse {

@@ -1,6 +1,6 @@
 //! RPCs that browse, get, operate on and redrive individual messages.
 
-use quorate_node::broker::Redrive;
+use quorate_node::broker::{Browse, DeadLetterGroup, Redrive};
 use quorate_node::types::{MessageId, QueueName, Rejection, Selector, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -17,7 +17,11 @@ pub(crate) async fn browse(
     vhost: VhostName,
     request: v1::BrowseRequest,
 ) -> Answer<v1::BrowseResponse> {
+    let is_grouped = request.group_dead_letters;
     let browse = convert::browse(&vhost, request)?;
+    if is_grouped {
+        return dead_letter_groups(&broker, browse).await;
+    }
     let (read_index, page) = broker.browse(&browse).await?;
     let mut messages = page.messages.into_iter().map(convert::message_info).collect();
     let cut = answer_size::truncate(&mut messages);
@@ -25,6 +29,26 @@ pub(crate) async fn browse(
         messages,
         next: cut.map(|first| first.position).or(page.next).unwrap_or_default(),
         read_index,
+        groups: Vec::new(),
+    })
+}
+
+async fn dead_letter_groups(broker: &Broker, browse: Browse) -> Answer<v1::BrowseResponse> {
+    let (read_index, page) = broker.dead_letter_groups(browse).await?;
+    let group = |group: DeadLetterGroup| v1::DeadLetterGroup {
+        origin_queue: group.origin.to_string(),
+        reason: group.reason.name().to_owned(),
+        error_pattern: group.pattern.as_str().to_owned(),
+        common_error: group.common_error,
+        count: group.count,
+        latest_at_ms: group.latest_at.0,
+        examples: group.examples.iter().map(ToString::to_string).collect(),
+    };
+    Ok(v1::BrowseResponse {
+        messages: Vec::new(),
+        next: page.next.unwrap_or_default(),
+        read_index,
+        groups: page.groups.into_iter().map(group).collect(),
     })
 }
 
@@ -81,7 +105,7 @@ pub(crate) async fn redrive(
     let redrive = Redrive {
         queue: convert::queue_name(&vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
-        filter: convert::filter(wanted)?,
+        filter: convert::filter(&vhost, wanted)?,
         count_max: match request.max_messages {
             0 => REDRIVE_DEFAULT,
             count => count as usize,
@@ -91,14 +115,10 @@ pub(crate) async fn redrive(
         continues: convert::log_index(request.continues),
     };
     let redriven = broker.redrive(id, redrive).await?;
-    let refusals = redriven
-        .refused
-        .into_iter()
-        .map(|(message, why)| refused(message, why));
     Ok(v1::RedriveResponse {
         commit: redriven.position.map(convert::commit),
         redriven: redriven.count,
-        refused: answer_size::shorten(refusals.collect()),
+        refused: refusals(redriven.refused),
         next: redriven.next.unwrap_or_default(),
         redrive: redriven.redrive.unwrap_or_default(),
         queues: redriven.queues.iter().map(QueueName::to_string).collect(),
@@ -121,6 +141,7 @@ pub(crate) async fn undo_redrive(
     Ok(v1::UndoRedriveResponse {
         commit: undone.position.map(convert::commit),
         undone: undone.count,
+        refused: refusals(undone.refused),
         next: undone.next.unwrap_or_default(),
     })
 }
@@ -128,8 +149,17 @@ pub(crate) async fn undo_redrive(
 fn named_by_id(selector: &Selector) -> Option<MessageId> {
     match selector {
         Selector::Message(id) => Some(*id),
+        Selector::Copy(copy) => Some(copy.message),
         Selector::DedupId(_) => None,
     }
+}
+
+fn refusals(all: Vec<(Option<MessageId>, Rejection)>) -> Vec<v1::OperateResult> {
+    answer_size::shorten(
+        all.into_iter()
+            .map(|(message, why)| refused(message, why))
+            .collect(),
+    )
 }
 
 /// Without an id if it is not known.

@@ -239,6 +239,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
             pair("queue", queue),
             match message {
                 Selector::Message(id) => pair("message", id),
+                Selector::Copy(copy) => pair("message", copy),
                 Selector::DedupId(dedup_id) => pair("dedup_id", dedup_id),
             },
         ],

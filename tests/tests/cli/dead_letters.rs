@@ -7,7 +7,7 @@ use quorate_test_cluster::Cluster;
 use quorate_tests::program::{self, run};
 use serde_json::{Value, json};
 
-use super::{DONE, REFUSED, done, ids, many, one, publish, text};
+use super::{DONE, REFUSED, done, ids, many, one, publish, refused, shown, text};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_set_is_redriven_and_that_is_undone() -> Result<()> {
@@ -182,5 +182,103 @@ async fn a_redrive_that_is_interrupted_tells_what_it_did() -> Result<()> {
     ensure!(undo.len() == 1, "one command undoes all of it: {output}");
     let undone = one(&cluster, undo[0])?;
     ensure!(undone["undone"] == redriven, "{undone}");
+    Ok(())
+}
+
+/// Dead-letters two messages into `failed`, each first from `pay` and then from `mail`.
+fn fail_in_two_queues(cluster: &Cluster) -> Result<()> {
+    one(cluster, "queue declare failed")?;
+    one(cluster, "exchange declare events --kind fanout")?;
+    for queue in ["pay", "mail"] {
+        one(
+            cluster,
+            &format!("queue declare {queue} --dead-letter failed --max-deliveries 1"),
+        )?;
+        one(cluster, &format!("bind events {queue}"))?;
+    }
+    for order in [9, 10] {
+        publish(cluster, "--exchange events --body a")?;
+        for queue in ["pay", "mail"] {
+            let leased = one(cluster, &format!("lease {queue} --wait 5s"))?;
+            one(
+                cluster,
+                &format!("nack {} --reason order-{order}", text(&leased["token"])?),
+            )?;
+        }
+    }
+    Ok(())
+}
+
+fn origins(cluster: &Cluster, arguments: &str) -> Result<Value> {
+    let messages = many(cluster, &format!("browse {arguments}"))?;
+    Ok(messages
+        .iter()
+        .map(|message| message["dead_letter"]["origin_queue"].clone())
+        .collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operation_changes_only_the_chosen_copy() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    fail_in_two_queues(&cluster)?;
+    let of_pay = many(&cluster, "browse failed --origin pay")?;
+    let (first, second) = (text(&of_pay[0]["copy_id"])?, text(&of_pay[1]["copy_id"])?);
+    assert!(shown(&cluster, "browse failed")?.contains(first));
+    let got = one(&cluster, &format!("message get failed {first}"))?;
+    assert_eq!(got["properties"]["headers"]["x-death"][0]["queue"], "pay");
+
+    one(&cluster, &format!("message reschedule failed {first} --delay 1h"))?;
+    assert_eq!(origins(&cluster, "failed --state delayed")?, json!(["pay"]));
+    one(&cluster, &format!("message delete failed {first}"))?;
+    refused(&cluster, &format!("message get failed {first}"))?;
+    one(&cluster, &format!("message move failed {second} --to pay"))?;
+    assert_eq!(origins(&cluster, "failed")?, json!(["mail", "mail"]));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_is_redriven_and_undone_without_other_copies() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    fail_in_two_queues(&cluster)?;
+    let group = one(&cluster, "browse failed --by-error --origin pay")?;
+    assert_eq!(
+        json!([group["error_pattern"], group["count"]]),
+        json!(["order-#", 2])
+    );
+    assert_eq!(one(&cluster, "redrive failed --error order")?["redriven"], 0);
+    let redriven = one(&cluster, "redrive failed --origin pay --error order-#")?;
+    assert_eq!(origins(&cluster, "failed")?, json!(["mail", "mail"]));
+
+    one(&cluster, "redrive failed --to pay")?;
+    one(&cluster, "queue update failed --max-length 1")?;
+    let undo = [
+        "redrive",
+        "undo",
+        "pay",
+        &redriven["redrive"].to_string(),
+        "--json",
+    ];
+    let undone = &run(&cluster, &undo)?.exits(REFUSED)?.json()?[0];
+    assert_eq!(json!([undone["undone"], undone["refused"]]), json!([1, 1]));
+    assert_eq!(origins(&cluster, "failed")?, json!(["pay"]));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn machine_version_2_refuses_a_copy_that_it_cannot_name() -> Result<()> {
+    let cluster = Cluster::builder(1)
+        .setting_of(0, "machine-version-max", "2")
+        .start()
+        .await?;
+    fail_in_two_queues(&cluster)?;
+    assert_eq!(
+        refused(&cluster, "redrive failed --origin pay")?["reason"],
+        "UPGRADE_PENDING"
+    );
+    assert_eq!(
+        one(&cluster, "redrive failed --origin mail --max 1")?["queues"],
+        json!(["mail"])
+    );
+    assert_eq!(one(&cluster, "redrive failed")?["redriven"], 3);
     Ok(())
 }

@@ -215,7 +215,14 @@ async fn a_message_is_traced_after_it_left() -> Result<()> {
     let leased = many(&cluster, "lease jobs --wait 5s")?;
     one(&cluster, &format!("ack {}", text(&leased[0]["token"])?))?;
 
-    for which in [id.as_str(), "--dedup-id order-9"] {
+    for which in [
+        id.as_str(),
+        "--dedup-id order-9",
+        "order-9",
+        "--header order=9",
+        "order=9",
+        "9",
+    ] {
         let trace = one(&cluster, &format!("trace {which}"))?;
         ensure!(
             changes(&trace, &id) == ["published", "leased", "nacked", "leased", "acked"],

@@ -21,6 +21,7 @@ fn page(positions: &[u64], next: u64) -> v1::BrowseResponse {
         messages: messages.collect(),
         next,
         read_index: 7,
+        groups: Vec::new(),
     }
 }
 
@@ -314,6 +315,7 @@ async fn an_undo_goes_on_until_there_are_no_more() {
         }),
         undone,
         next,
+        refused: Vec::new(),
     };
     node.will_answer(undone(50, 4_096, 5_000));
     node.will_answer(undone(51, 7, 9_000));

@@ -68,6 +68,9 @@ impl Queue {
         match selector {
             Selector::Message(id) => self.with_id(*id).last(),
             Selector::DedupId(dedup_id) => self.with_dedup_id(dedup_id).next_back(),
+            Selector::Copy(copy) => {
+                (self.records.get(copy.position)?.id == copy.message).then_some(copy.position)
+            }
         }
     }
 

@@ -143,7 +143,8 @@ fn compare_messages(broker: &Broker, model: &Model, queue: &model::Queue) -> Res
     prop_assert_eq!(&messages, &model.browse(queue));
     let ids = messages.iter().map(|message| Selector::Message(message.id));
     let dedup_ids = ["x", "y", "z"].map(|id| Selector::DedupId(id.to_owned()));
-    for selector in ids.chain(dedup_ids) {
+    let copies = messages.iter().map(|message| Selector::Copy(message.copy_id()));
+    for selector in ids.chain(copies).chain(dedup_ids) {
         let found = broker
             .find(&queue.name, &selector)
             .map(|message| message.position);

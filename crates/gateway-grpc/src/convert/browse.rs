@@ -1,13 +1,14 @@
 //! Converts browse requests, message details and operations on individual messages.
 
 use quorate_node::BrokerError;
-use quorate_node::broker::{Browse, BrowsedMessage};
+use quorate_node::broker::{Browse, BrowsedMessage, CopyId, ErrorPattern};
 use quorate_node::types::{
     DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName, Selector,
     Timestamp, VhostName,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
+use quorate_rabbitmq::message::json_of_browsed;
 
 use super::{at, at_ms, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
 use crate::error::invalid;
@@ -17,7 +18,7 @@ pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Br
     Ok(Browse {
         queue: queue_name(vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
-        filter: filter(wanted)?,
+        filter: filter(vhost, wanted)?,
         from: request.from,
         count_max: page_size(request.page_size)?,
         with_content: request.with_content,
@@ -26,10 +27,25 @@ pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Br
 }
 
 /// Converts a filter without its headers, which the state machine does not match.
-pub(crate) fn filter(wanted: v1::MessageFilter) -> Result<Filter, BrokerError> {
+pub(crate) fn filter(vhost: &VhostName, wanted: v1::MessageFilter) -> Result<Filter, BrokerError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
-    let states = wanted.states.into_iter().map(held_state);
-    let messages = wanted.message_ids.iter().map(|id| message_id(id));
+    let dead_lettered = i32::from(v1::MessageState::DeadLettered);
+    let states = wanted
+        .states
+        .iter()
+        .copied()
+        .filter(|state| *state != dead_lettered)
+        .map(held_state);
+    let (mut messages, mut copies) = (Vec::new(), Vec::new());
+    for id in &wanted.message_ids {
+        match message_or_copy(id)? {
+            (message, None) => messages.push(message),
+            (message, Some(position)) => copies.push(CopyId { message, position }),
+        }
+    }
+    let origin = wanted
+        .origin_queue
+        .map(|name| named("origin_queue", &name, |name| QueueName::in_vhost(vhost, name)));
     Ok(Filter {
         states: states.collect::<Result<_, _>>()?,
         published_before: at(wanted.published_before_ms),
@@ -37,9 +53,12 @@ pub(crate) fn filter(wanted: v1::MessageFilter) -> Result<Filter, BrokerError> {
         group: text(wanted.group),
         dedup_id: text(wanted.dedup_id),
         reason: optional(&wanted.reason, parse_dead_reason)?,
-        messages: messages.collect::<Result<_, _>>()?,
+        origin: origin.transpose()?,
+        error: wanted.error.as_deref().map(ErrorPattern::of),
+        messages,
+        copies,
         redrive: log_index(wanted.redrive),
-        dead_letters_only: false,
+        dead_letters_only: wanted.states.contains(&dead_lettered),
     })
 }
 
@@ -62,9 +81,14 @@ fn parse_dead_reason(text: &str) -> Result<DeadReason, BrokerError> {
     })
 }
 
-fn message_id(text: &str) -> Result<MessageId, BrokerError> {
-    text.parse()
-        .map_err(|error| invalid("message_id", format!("{error}")))
+/// Parses a message id, and the position that follows it in a copy id.
+pub(super) fn message_or_copy(text: &str) -> Result<(MessageId, Option<u64>), BrokerError> {
+    let (id, position) = text.split_once('@').unzip();
+    let (id, position) = (id.unwrap_or(text).parse(), position.map(str::parse).transpose());
+    Ok((
+        id.map_err(|error| invalid("message_id", format!("{error}")))?,
+        position.map_err(|_| invalid("message_id", "a position must follow the @, as in 17-0@5"))?,
+    ))
 }
 
 pub(crate) fn selectors(messages: Vec<v1::MessageSelector>) -> Result<Vec<Selector>, BrokerError> {
@@ -77,7 +101,10 @@ pub(crate) fn selectors(messages: Vec<v1::MessageSelector>) -> Result<Vec<Select
 pub(crate) fn selector(message: Option<v1::MessageSelector>) -> Result<Selector, BrokerError> {
     use v1::message_selector::Selector as Wire;
     match message.and_then(|message| message.selector) {
-        Some(Wire::MessageId(id)) => Ok(Selector::Message(message_id(&id)?)),
+        Some(Wire::MessageId(id)) => Ok(match message_or_copy(&id)? {
+            (message, None) => Selector::Message(message),
+            (message, Some(position)) => Selector::Copy(CopyId { message, position }),
+        }),
         Some(Wire::DedupId(id)) if !id.is_empty() => Ok(Selector::DedupId(id)),
         Some(Wire::DedupId(_)) | None => Err(invalid(
             "message",
@@ -112,7 +139,13 @@ pub(crate) fn target_queue(vhost: &VhostName, name: &str) -> Result<QueueName, B
 }
 
 pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
-    let BrowsedMessage { view, content } = browsed;
+    let properties_json = json_of_browsed(&browsed);
+    let BrowsedMessage {
+        view,
+        content,
+        has_copies,
+        ..
+    } = browsed;
     let content = content.unwrap_or_default();
     let (reason, since) = view.dead.unzip();
     v1::MessageInfo {
@@ -141,6 +174,8 @@ pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
         headers: content.headers,
         exchange: content.exchange,
         routing_key: content.routing_key,
+        properties_json,
+        has_copies,
     }
 }
 
@@ -168,12 +203,15 @@ mod tests {
     use super::*;
 
     fn problem(wanted: v1::MessageFilter) -> String {
-        filter(wanted).unwrap_err().to_string()
+        filter(&VhostName::default(), wanted).unwrap_err().to_string()
     }
 
     #[test]
     fn an_empty_filter_lets_everything_pass() {
-        assert_eq!(filter(v1::MessageFilter::default()).unwrap(), Filter::default());
+        assert_eq!(
+            filter(&VhostName::default(), v1::MessageFilter::default()).unwrap(),
+            Filter::default()
+        );
     }
 
     #[test]

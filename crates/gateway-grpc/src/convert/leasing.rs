@@ -5,6 +5,7 @@ use quorate_node::content::Content;
 use quorate_node::types::{Leased, Millis, Rejection, Settled, Settlement, Verdict};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
+use quorate_rabbitmq::message::json_of_delivery;
 
 use super::{at_ms, commit, dead_letter, nonzero};
 use crate::error::{self, invalid};
@@ -66,8 +67,14 @@ pub(crate) fn delivery(
     leased: Leased,
     content: Content,
     position: Position,
+    with_properties: bool,
 ) -> v1::Delivery {
     v1::Delivery {
+        properties_json: if with_properties {
+            json_of_delivery(broker, &leased, &content)
+        } else {
+            String::new()
+        },
         message_id: super::text(leased.message),
         queue: leased.queue.to_string(),
         token: broker.token_text(leased.token),

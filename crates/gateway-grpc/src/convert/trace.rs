@@ -4,21 +4,27 @@ use quorate_node::BrokerError;
 use quorate_node::journal::{TraceOf, Traced};
 use quorate_node::types::{Change, Event, LeasedBy, MessageState, QueueName, Timestamp};
 use quorate_proto::v1;
+use quorate_rabbitmq::message::has_field;
 
+use super::browse::message_or_copy;
 use super::dead_reason;
 use crate::error::invalid;
 
 pub(crate) fn trace_of(request: v1::TraceRequest) -> Result<TraceOf, BrokerError> {
     use v1::trace_request::Message as Wire;
     match request.message {
-        Some(Wire::MessageId(id)) => id
-            .parse()
-            .map(TraceOf::Message)
-            .map_err(|error| invalid("message_id", format!("{error}"))),
+        Some(Wire::MessageId(id)) => Ok(TraceOf::Message(message_or_copy(&id)?.0)),
         Some(Wire::DedupId(id)) if !id.is_empty() => Ok(TraceOf::DedupId(id)),
         Some(Wire::Header(v1::Header { name, value })) if !name.is_empty() => {
-            Ok(TraceOf::Header { name, value })
+            Ok(TraceOf::Content(Box::new(move |content| {
+                has_field(content, Some(&name), &value)
+            })))
         }
+        // A value can contain `=` itself, as base64 does.
+        Some(Wire::Text(text)) if !text.is_empty() => Ok(TraceOf::Content(Box::new(move |content| {
+            let has_pair = |(name, value): (&str, &str)| has_field(content, Some(name.trim()), value.trim());
+            has_field(content, None, &text) || text.split_once('=').is_some_and(has_pair)
+        }))),
         _ => Err(invalid(
             "message",
             "must be named by its message id, its dedup id, or a header",
@@ -215,9 +221,7 @@ mod tests {
             );
         }
         let id = MessageId { index: 17, number: 2 };
-        assert_eq!(
-            ask(Some(Wire::MessageId("17-2".to_owned()))).unwrap(),
-            TraceOf::Message(id)
-        );
+        let asked = ask(Some(Wire::MessageId("17-2".to_owned())));
+        assert!(matches!(asked, Ok(TraceOf::Message(asked)) if asked == id));
     }
 }

@@ -1,21 +1,26 @@
-//! Messages as an operator sees them: browse, change, redrive and trace.
+//! Messages as an operator sees them: browse, dead-letter groups and trace.
 
-use std::collections::BTreeMap;
+mod filter;
+mod operate;
+
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
-use quorate_client::{
-    Browse, GetMessage, MessageFilter, MessageState, OperateResponse, Redrive, Schedule, Selector, TraceQuery,
-};
-use serde::Deserialize;
-use serde_json::json;
+use quorate_client::{Browse, GetMessage, MessageFilter, MessageState, Selector, TraceQuery};
+use quorate_json::{DeadLetterGroup, Message, Trace};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::routes;
 
-use super::{Answer, Routes, changed, listed};
+use self::filter::Filter;
+use super::{Answer, Routes, routes};
 use crate::caller::Caller;
-use crate::input::{Input, Query, With as _, duration, header_pair};
+use crate::input::{Query, With as _, header_pair, header_pairs};
 use crate::problem::{Problem, Result};
+
+/// A browse skips empty pages for this long.
+const SEARCH_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -31,10 +36,16 @@ struct BrowseInput {
     message_id: Vec<String>,
     group: Option<String>,
     dedup_id: Option<String>,
-    /// Why they died, such as `max-deliveries`.
+    /// Why they were dead-lettered, such as `max-deliveries`.
     reason: Option<String>,
+    /// The queue in which they failed.
+    origin_queue: Option<String>,
+    /// Dead letters whose error differs from this at most in its numbers.
+    error: Option<String>,
     published_from_ms: Option<u64>,
     published_before_ms: Option<u64>,
+    /// Dead letters without an error.
+    without_error: Option<bool>,
     /// Those that this redrive has moved.
     redrive: Option<u64>,
     /// With headers and bodies.
@@ -55,73 +66,58 @@ struct View {
     local: Option<bool>,
 }
 
-/// Up to 4,096 messages.
-#[derive(Default, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-struct Chosen {
-    message_ids: Vec<String>,
-    dedup_ids: Vec<String>,
-    /// For `move`: the queue.
-    to: String,
-    /// For `reschedule`. Without this and `deliver_at_ms`, they are ready at once.
-    delay_ms: Option<u64>,
-    /// For `reschedule`.
-    deliver_at_ms: Option<u64>,
-}
-
-/// The messages that meet all conditions.
-#[derive(Default, Deserialize, ToSchema)]
-#[serde(default, deny_unknown_fields)]
-struct Filter {
-    headers: BTreeMap<String, String>,
-    message_ids: Vec<String>,
-    group: Option<String>,
-    dedup_id: Option<String>,
-    /// Why they died, such as `max-deliveries`.
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct GroupsInput {
+    /// The queue in which they failed.
+    origin_queue: Option<String>,
+    /// Why they were dead-lettered, such as `max-deliveries`.
     reason: Option<String>,
-    published_from_ms: Option<u64>,
-    published_before_ms: Option<u64>,
-}
-
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct RedriveInput {
-    filter: Option<Filter>,
-    /// The queue that each came from if not given.
-    to: Option<String>,
-    /// Most messages.
-    max: Option<u64>,
-    /// Messages per second.
-    rate: Option<u32>,
-}
-
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct Undo {
-    /// As the redrive has answered.
-    redrive: u64,
+    /// Most groups. Up to 10,000 if not given.
+    limit: Option<u32>,
 }
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct TraceInput {
+    /// Any id of the message, a header's value, or `name=value`.
+    search: Option<String>,
+    /// The broker's id, or else the AMQP property.
     message_id: Option<String>,
+    /// The AMQP property.
+    correlation_id: Option<String>,
     dedup_id: Option<String>,
     /// `name=value`
     header: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct MessagePage {
+    /// In queue order. A page can be short, or even empty, although more follow.
+    messages: Vec<Message>,
+    /// The `from` of the next page. Null on the last page.
+    next: Option<u64>,
+    /// The page reflects the log up to this index.
+    read_index: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeadLetterGroups {
+    /// Largest first.
+    groups: Vec<DeadLetterGroup>,
+    /// All matching dead letters, including those of groups beyond the limit.
+    total: u64,
 }
 
 pub(super) fn routes() -> Routes {
     Routes::new()
         .routes(routes!(browse))
         .routes(routes!(get_message))
-        .routes(routes!(delete_messages))
-        .routes(routes!(move_messages))
-        .routes(routes!(reschedule_messages))
-        .routes(routes!(redrive))
-        .routes(routes!(undo_redrive))
+        .routes(routes!(dead_letter_groups))
         .routes(routes!(trace))
+        .merge(operate::routes())
 }
 
 /// List a page of a queue's messages without leasing them.
@@ -130,20 +126,23 @@ async fn browse(
     Caller(client): Caller,
     Path(queue): Path<String>,
     Query(input): Query<BrowseInput>,
-) -> Answer {
+) -> Answer<MessagePage> {
     let states = input
         .state
         .iter()
         .flat_map(|states| states.split(','))
         .map(str::parse);
     let states: Vec<MessageState> = states.collect::<Result<_, _>>()?;
+    let error = match (input.error, input.without_error) {
+        (Some(_), Some(true)) => return Err(Problem::invalid("give either error or without_error")),
+        (None, Some(true)) => Some(String::new()),
+        (error, _) => error,
+    };
     let filter = MessageFilter::from(Filter {
-        headers: input
-            .header
-            .iter()
-            .map(|pair| header_pair(pair))
-            .collect::<Result<_>>()?,
-        message_ids: input.message_id,
+        headers: header_pairs(&input.header)?,
+        message_ids: Some(input.message_id),
+        origin_queue: input.origin_queue,
+        error,
         group: input.group,
         dedup_id: input.dedup_id,
         reason: input.reason,
@@ -157,161 +156,83 @@ async fn browse(
         .with_flag(input.local == Some(true), Browse::local)
         .with(input.limit, Browse::page_size)
         .with(input.from, Browse::from);
-    let page = browse.page().await?;
-    let messages: Vec<_> = page.messages.iter().map(quorate_json::message).collect();
-    Ok(Json(
-        json!({ "messages": messages, "next": page.next, "read_index": page.read_index }),
-    ))
+    let start = Instant::now();
+    let mut page = browse.clone().detailed_page().await?;
+    while let Some(next) = page.next
+        && page.messages.is_empty()
+        && start.elapsed() < SEARCH_WITHIN
+    {
+        page = browse.clone().from(next).detailed_page().await?;
+    }
+    Ok(Json(MessagePage {
+        messages: page.messages.iter().map(Message::from).collect(),
+        next: page.next,
+        read_index: page.read_index,
+    }))
 }
 
-/// Show one message, with its headers and its body.
+/// Show one message by its id or copy id, with its properties and its body.
 #[utoipa::path(get, path = "/api/v1/queues/{queue}/messages/{message_id}", params(View))]
 async fn get_message(
     Caller(client): Caller,
     Path((queue, id)): Path<(String, String)>,
     Query(view): Query<View>,
-) -> Answer {
+) -> Answer<Message> {
     let call = client
         .get_message(queue, Selector::MessageId(id))
         .with_content()
         .with_flag(view.local == Some(true), GetMessage::local);
-    Ok(Json(quorate_json::message(&call.send().await?)))
+    Ok(Json(Message::from(&call.details().await?)))
 }
 
-/// Delete messages that are not leased.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/delete-messages", request_body = Chosen)]
-async fn delete_messages(
+/// Group a queue's dead letters by origin, reason and error. Leased ones are left out, as in a redrive.
+#[utoipa::path(get, path = "/api/v1/queues/{queue}/dead-letters", params(GroupsInput))]
+async fn dead_letter_groups(
     Caller(client): Caller,
     Path(queue): Path<String>,
-    Input(chosen): Input<Chosen>,
-) -> Answer {
-    results(
-        &client.delete_messages(&queue, chosen.selectors()).await?,
-        "deleted",
-    )
+    Query(input): Query<GroupsInput>,
+) -> Answer<DeadLetterGroups> {
+    let filter = MessageFilter::new()
+        .with(input.origin_queue, MessageFilter::origin_queue)
+        .with(input.reason, MessageFilter::reason);
+    let found = client.browse(queue).filter(filter).dead_letter_groups().await?;
+    let limit = input.limit.map_or(usize::MAX, |limit| limit as usize);
+    Ok(Json(DeadLetterGroups {
+        groups: found.groups.iter().take(limit).map(Into::into).collect(),
+        total: found.total,
+    }))
 }
 
-/// Move messages that are not leased to another queue.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/move-messages", request_body = Chosen)]
-async fn move_messages(
-    Caller(client): Caller,
-    Path(queue): Path<String>,
-    Input(chosen): Input<Chosen>,
-) -> Answer {
-    results(
-        &client
-            .move_messages(&queue, chosen.selectors(), &chosen.to)
-            .await?,
-        "moved",
-    )
-}
-
-/// Change when messages are delivered.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/reschedule-messages", request_body = Chosen)]
-async fn reschedule_messages(
-    Caller(client): Caller,
-    Path(queue): Path<String>,
-    Input(chosen): Input<Chosen>,
-) -> Answer {
-    let schedule = match (duration(chosen.delay_ms), chosen.deliver_at_ms) {
-        (None, None) => Schedule::Now,
-        (Some(delay), None) => Schedule::After(delay),
-        (None, Some(at_ms)) => Schedule::AtMs(at_ms),
-        (Some(_), Some(_)) => return Err(Problem::invalid("give either delay_ms or deliver_at_ms")),
-    };
-    results(
-        &client
-            .reschedule_messages(&queue, chosen.selectors(), schedule)
-            .await?,
-        "rescheduled",
-    )
-}
-
-/// Make dead letters ready again. If it fails midway, `stopped` has the problem.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/redrive", request_body = RedriveInput)]
-async fn redrive(
-    Caller(client): Caller,
-    Path(queue): Path<String>,
-    Input(input): Input<RedriveInput>,
-) -> Answer {
-    let call = client
-        .redrive(&queue)
-        .filter(input.filter.unwrap_or_default().into())
-        .with(input.to, Redrive::to)
-        .with(input.max, Redrive::max)
-        .with(input.rate, Redrive::rate);
-    let done = call.send().await?;
-    let refusals: Vec<_> = done
-        .refusals
-        .iter()
-        .map(|refusal| quorate_json::operated(refusal, "redriven"))
-        .collect();
-    Ok(Json(json!({
-        "queue": queue,
-        "redriven": done.redriven,
-        "refused": done.refused,
-        "refusals": refusals,
-        "redrive": done.redrive,
-        "queues": done.queues,
-        "stopped": done.stopped.map(Problem::from),
-    })))
-}
-
-/// Undo a redrive for its messages that still wait in this queue.
-#[utoipa::path(post, path = "/api/v1/queues/{queue}/undo-redrive", request_body = Undo)]
-async fn undo_redrive(Caller(client): Caller, Path(queue): Path<String>, Input(undo): Input<Undo>) -> Answer {
-    let undone = client.undo_redrive(&queue, undo.redrive).await?;
-    changed(
-        json!({ "queue": queue, "redrive": undo.redrive, "undone": undone.count }),
-        &undone.commit,
-    )
-}
-
-/// Show the history of a message, found by one of its id, its dedup id or a header.
+/// Show the history of the messages that one parameter selects. Properties and headers are searched in the queues and
+/// in the recent log.
 #[utoipa::path(get, path = "/api/v1/trace", params(TraceInput))]
-async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer {
-    let traced = match (input.message_id, input.dedup_id, input.header) {
-        (Some(id), None, None) => TraceQuery::MessageId(id),
-        (None, Some(id), None) => TraceQuery::DedupId(id),
-        (None, None, Some(pair)) => {
-            header_pair(&pair).map(|(name, value)| TraceQuery::Header { name, value })?
-        }
-        _ => return Err(Problem::invalid("give one of message_id, dedup_id and header")),
+async fn trace(Caller(client): Caller, Query(input): Query<TraceInput>) -> Answer<Trace> {
+    let by_id = |id: String| match id
+        .split('@')
+        .next()
+        .is_some_and(|id| id.parse::<quorate_node::types::MessageId>().is_ok())
+    {
+        true => TraceQuery::MessageId(id),
+        false => TraceQuery::header("message_id", id),
     };
-    Ok(Json(quorate_json::trace(&client.trace(traced).await?)))
-}
-
-fn results(operated: &OperateResponse, done: &str) -> Answer {
-    listed(
-        "results",
-        operated
-            .results
-            .iter()
-            .map(|result| quorate_json::operated(result, done)),
-    )
-}
-
-impl Chosen {
-    fn selectors(&self) -> Vec<Selector> {
-        self.message_ids
-            .iter()
-            .map(Selector::message_id)
-            .chain(self.dedup_ids.iter().map(Selector::dedup_id))
-            .collect()
-    }
-}
-
-impl From<Filter> for MessageFilter {
-    fn from(input: Filter) -> Self {
+    let header = input.header.as_deref().map(header_pair).transpose()?;
+    let queries = [
+        input.message_id.map(by_id),
         input
-            .headers
-            .into_iter()
-            .fold(Self::new(), |filter, (name, value)| filter.header(name, value))
-            .message_ids(input.message_ids)
-            .with(input.group, Self::group)
-            .with(input.dedup_id, Self::dedup_id)
-            .with(input.reason, Self::reason)
-            .with(input.published_from_ms, Self::published_from_ms)
-            .with(input.published_before_ms, Self::published_before_ms)
-    }
+            .correlation_id
+            .map(|id| TraceQuery::header("correlation_id", id)),
+        input.dedup_id.map(TraceQuery::DedupId),
+        header.map(|(name, value)| TraceQuery::Header { name, value }),
+    ];
+    let mut queries = queries.into_iter().flatten();
+    let trace = match (input.search, queries.next(), queries.next()) {
+        (Some(text), None, _) => client.search_trace(&text).await?,
+        (None, Some(query), None) => client.trace(query).await?,
+        _ => {
+            return Err(Problem::invalid(
+                "give one of search, message_id, correlation_id, dedup_id and header",
+            ));
+        }
+    };
+    Ok(Json(Trace::from(&trace)))
 }

@@ -423,6 +423,7 @@ fn operated(asked: &Selector, result: Option<&Result<MessageId, Rejection>>) -> 
         .map(ToString::to_string);
     let (message, dedup_id) = match asked {
         Selector::Message(id) => (Some(id.to_string()), None),
+        Selector::Copy(copy) => (Some(copy.message.to_string()), None),
         Selector::DedupId(id) => (found, Some(id.clone())),
     };
     Operated {

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use futures_util::future::BoxFuture;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::Selector;
-use quorate_core::ids::{MessageId, QueueName};
+use quorate_core::history::LeaseDetails;
+use quorate_core::ids::{MessageId, QueueName, Token};
 use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 
@@ -61,13 +62,50 @@ pub struct BrowsedMessage {
     pub view: MessageView,
     /// Its content, if requested.
     pub content: Option<Content>,
+    /// Its dead-letter history and deliveries, if its content was requested.
+    pub details: LeaseDetails,
+    /// Whether the queue holds another copy of the message.
+    pub has_copies: bool,
+}
+
+/// A condition on contents, which may interpret a protocol's properties.
+pub type ContentFilter<'a> = &'a (dyn Fn(&Content) -> bool + Sync);
+
+impl BrowsedMessage {
+    fn new(view: MessageView, content: Option<Content>) -> Self {
+        Self {
+            view,
+            content,
+            details: LeaseDetails::default(),
+            has_copies: false,
+        }
+    }
+
+    /// Looks up the fields that only a reader needs, and a scan therefore leaves out.
+    fn complete(&mut self, state: &quorate_core::Broker) {
+        let view = &self.view;
+        self.has_copies = state
+            .copies(&view.queue, view.id)
+            .any(|copy| copy.position != view.position);
+        if self.content.is_some() {
+            self.details = state
+                .message_details(&view.queue, view.copy_id())
+                .unwrap_or_default();
+        }
+    }
 }
 
 impl Broker {
     /// Returns the read index and a page of a queue's messages.
     pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
         let (index, ()) = self.look(browse.local, |_, _| Ok(())).await?;
-        Ok((index, self.scan(browse).await?))
+        let mut page = self.scan(browse).await?;
+        self.consensus().with_state(|state| {
+            page.messages
+                .iter_mut()
+                .for_each(|message| message.complete(state))
+        });
+        Ok((index, page))
     }
 
     /// Returns the read index and one message of a queue.
@@ -94,27 +132,56 @@ impl Broker {
             message: selector.clone(),
         };
         let view = found?.ok_or_else(not_found)?;
-        let mut message = BrowsedMessage { view, content: None };
+        let mut message = BrowsedMessage::new(view, None);
         if with_content {
             // The message may have been removed since the lookup.
             message.content = Some(self.content_of(&message.view).await?.ok_or_else(not_found)?);
         }
+        self.consensus().with_state(|state| message.complete(state));
         Ok((index, message))
     }
 
+    /// The details of a message that was leased through this handle. None if the lease is not current.
+    #[must_use]
+    pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
+        self.consensus().with_state(|state| state.lease_details(token))
+    }
+
+    /// Whether any exchange routes by a header whose name has this prefix.
+    #[must_use]
+    pub fn routes_by_header(&self, prefix: &str) -> bool {
+        self.consensus()
+            .with_state(|state| state.routes_by_header(prefix))
+    }
+
     /// Reads a page from this node's state.
+    pub(super) async fn scan(&self, browse: &Browse) -> Result<Page, BrokerError> {
+        let has_headers = |content: &Content| {
+            let mut asked = browse.headers.iter();
+            asked.all(|(name, value)| content.headers.get(name) == Some(value))
+        };
+        let filter: ContentFilter<'_> = &has_headers;
+        self.scan_with(browse, (!browse.headers.is_empty()).then_some(filter))
+            .await
+    }
+
+    /// [`scan`](Self::scan) with a filter in place of the headers.
     #[inline(never)]
-    pub(super) fn scan<'a>(&'a self, browse: &'a Browse) -> BoxFuture<'a, Result<Page, BrokerError>> {
+    pub(crate) fn scan_with<'a>(
+        &'a self,
+        browse: &'a Browse,
+        filter: Option<ContentFilter<'a>>,
+    ) -> BoxFuture<'a, Result<Page, BrokerError>> {
         Box::pin(async move {
             self.rights()?.read(&browse.queue)?;
-            let reads = browse.with_content || !browse.headers.is_empty();
+            let reads = browse.with_content || filter.is_some();
             let mut page = Page::default();
             let mut budget = Budget::default();
             let mut from = browse.from;
             loop {
                 let missing = browse.count_max - page.messages.len();
-                // A header filter may reject most messages, so take a whole step.
-                let wanted = if browse.headers.is_empty() { missing } else { STEP };
+                // A content filter may reject most messages, so take a whole step.
+                let wanted = if filter.is_none() { missing } else { STEP };
                 let step = |state: &quorate_core::Broker| {
                     state.browse(&browse.queue, from, wanted, STEP, &browse.filter)
                 };
@@ -129,7 +196,14 @@ impl Broker {
                         page.next = Some(view.position);
                         return Ok(page);
                     }
-                    page.messages.extend(self.see(view, browse, reads).await?);
+                    if !reads {
+                        page.messages.push(BrowsedMessage::new(view, None));
+                    } else if let Some(content) = self.content_of(&view).await?
+                        && filter.is_none_or(|matches| matches(&content))
+                    {
+                        page.messages
+                            .push(BrowsedMessage::new(view, browse.with_content.then_some(content)));
+                    }
                 }
                 page.next = browsed.next;
                 match browsed.next {
@@ -141,27 +215,6 @@ impl Broker {
                 tokio::task::yield_now().await;
             }
         })
-    }
-
-    /// Returns the message if its headers match and it still exists.
-    async fn see(
-        &self,
-        view: MessageView,
-        browse: &Browse,
-        reads: bool,
-    ) -> Result<Option<BrowsedMessage>, BrokerError> {
-        if !reads {
-            return Ok(Some(BrowsedMessage { view, content: None }));
-        }
-        let content = self.content_of(&view).await?;
-        let wanted = content.filter(|content| {
-            let mut asked = browse.headers.iter();
-            asked.all(|(name, value)| content.headers.get(name) == Some(value))
-        });
-        Ok(wanted.map(|content| BrowsedMessage {
-            view,
-            content: browse.with_content.then_some(content),
-        }))
     }
 
     /// None if the message has been removed since it was scanned.

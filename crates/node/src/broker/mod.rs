@@ -12,6 +12,7 @@
 //! | `transact` | transactions of settlements and publishes |
 //! | `retries` | the check that a repeated request id has the same request |
 //! | `browse` | read-only access to messages and their contents |
+//! | `dead_letters` | groups dead letters by origin, reason and error |
 //! | `operate` | operator actions on individual messages; redrive and its undo |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `policies` | sets, clears and lists policies |
@@ -21,6 +22,7 @@ mod access;
 mod browse;
 mod builtin;
 mod cluster;
+mod dead_letters;
 mod exchanges;
 mod explain;
 mod leasing;
@@ -36,14 +38,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_core::Broker as State;
+pub use quorate_core::browse::ErrorPattern;
+pub use quorate_core::command::CopyId;
 use quorate_core::outcome::Reply;
 use quorate_raft::Consensus;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 pub use self::access::AccessView;
-pub use self::browse::{Browse, BrowsedMessage, Page};
+pub use self::browse::{Browse, BrowsedMessage, ContentFilter, Page};
 pub use self::cluster::MembershipChange;
+pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};

@@ -3,10 +3,11 @@
 //! A redrive selects messages in the leader's state and then proposes one command that lists them. A message
 //! that has changed in between is refused individually.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::MachineVersion;
 use quorate_core::browse::Filter;
-use quorate_core::command::{Command, Operation, Selector};
+use quorate_core::command::{Command, CopyId, Operation, Selector};
 use quorate_core::ids::{MessageId, QueueName, RequestId};
 use quorate_core::outcome::{MessageState, Rejection, Reply};
 
@@ -52,12 +53,14 @@ pub struct Redriven {
 }
 
 /// The result of undoing a redrive.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Undone {
     /// None if there was nothing to undo.
     pub position: Option<Position>,
     /// Number of messages put back.
     pub count: u64,
+    /// As [`Redriven::refused`].
+    pub refused: Vec<(Option<MessageId>, Rejection)>,
     /// The position to resume from, or None if there are no more messages.
     pub next: Option<u64>,
 }
@@ -73,29 +76,55 @@ impl Broker {
         operation: Operation,
     ) -> Answered<Vec<Result<MessageId, Rejection>>> {
         check_count("messages", messages.len())?;
-        let command = Command::Operate {
-            queue,
-            messages,
-            operation,
-        };
+        let command = self.operate_command(queue, messages, operation);
         match self.one(id, command).await? {
             (position, Reply::Operated { results, .. }) => Ok((position, results)),
             (_, other) => Err(unexpected(&other)),
         }
     }
 
+    /// Before machine version 3 a command can name only the last copy of a message. That is enough if all later copies
+    /// leave the queue too. Any other copy keeps its selector, so the command is refused until the upgrade.
+    fn operate_command(
+        &self,
+        queue: QueueName,
+        mut messages: Vec<Selector>,
+        operation: Operation,
+    ) -> Command {
+        if self.shard().machine_version() < MachineVersion::V3 {
+            let copy_of = |selector: &Selector| match selector {
+                Selector::Copy(copy) => Some(*copy),
+                _ => None,
+            };
+            let leaving: BTreeSet<CopyId> = match operation {
+                Operation::Reschedule { .. } => BTreeSet::new(),
+                _ => messages.iter().filter_map(copy_of).collect(),
+            };
+            self.consensus().with_state(|state| {
+                for selector in &mut messages {
+                    let Some(copy) = copy_of(selector) else { continue };
+                    let held: Vec<CopyId> = state.copies(&queue, copy.message).collect();
+                    let is_reached = held.contains(&copy)
+                        && held.iter().all(|other| *other <= copy || leaving.contains(other));
+                    if is_reached || held.is_empty() {
+                        *selector = Selector::Message(copy.message);
+                    }
+                }
+            });
+        }
+        Command::Operate {
+            queue,
+            messages,
+            operation,
+        }
+    }
+
     /// Redrives the dead letters of a queue that match a filter.
     pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
         check_count("max_messages", redrive.count_max)?;
-        let mut filter = redrive.filter;
-        filter.dead_letters_only = true;
-        if filter.states.is_empty() {
-            // Leased messages would be refused.
-            filter.states = vec![MessageState::Ready, MessageState::Delayed, MessageState::Dead];
-        }
         let choice = Browse {
             queue: redrive.queue.clone(),
-            filter,
+            filter: redrive.filter.for_redrive(),
             headers: redrive.headers,
             from: redrive.from,
             count_max: redrive.count_max,
@@ -105,8 +134,9 @@ impl Broker {
         if let Some(to) = &redrive.to {
             self.rights_on_leader()?.write_to_queue(to.vhost(), to.as_str())?;
         }
-        let (_, page) = self.browse(&choice).await?;
-        let chosen: Vec<MessageId> = page.messages.iter().map(|seen| seen.view.id).collect();
+        self.read_barrier().await?;
+        let page = self.scan(&choice).await?;
+        let chosen: Vec<CopyId> = page.messages.iter().map(|seen| seen.view.copy_id()).collect();
         let Redrive {
             queue,
             to,
@@ -155,10 +185,18 @@ impl Broker {
                 ..Undone::default()
             });
         };
+        let next = operated.next(from, next);
+        let Redriven {
+            position,
+            count,
+            refused,
+            ..
+        } = operated.redriven(&chosen, None, next);
         Ok(Undone {
-            position: Some(operated.position),
-            count: operated.results.iter().filter(|result| result.is_ok()).count() as u64,
-            next: operated.next(from, next),
+            position,
+            count,
+            refused,
+            next,
         })
     }
 
@@ -168,7 +206,7 @@ impl Broker {
         queue: &QueueName,
         redrive: u64,
         from: u64,
-    ) -> Result<(Vec<MessageId>, Option<u64>), BrokerError> {
+    ) -> Result<(Vec<CopyId>, Option<u64>), BrokerError> {
         let mut choice = Browse {
             queue: queue.clone(),
             filter: Filter {
@@ -186,7 +224,7 @@ impl Broker {
         self.read_barrier().await?;
         loop {
             let page = self.scan(&choice).await?;
-            chosen.extend(page.messages.iter().map(|seen| seen.view.id));
+            chosen.extend(page.messages.iter().map(|seen| seen.view.copy_id()));
             choice.count_max = MESSAGES_PER_REQUEST_MAX - chosen.len();
             match page.next {
                 Some(next) if choice.count_max > 0 => choice.from = next,
@@ -201,7 +239,7 @@ impl Broker {
         &self,
         id: Option<RequestId>,
         queue: QueueName,
-        chosen: &[MessageId],
+        chosen: &[CopyId],
         operation: Operation,
     ) -> Result<Option<Operated>, BrokerError> {
         let command = match (chosen, id) {
@@ -209,11 +247,11 @@ impl Broker {
             // The first attempt may have left nothing to select, so a retry proposes a `Tick` to get its
             // stored outcome.
             ([], Some(_)) => Command::Tick,
-            _ => Command::Operate {
+            _ => self.operate_command(
                 queue,
-                messages: chosen.iter().copied().map(Selector::Message).collect(),
+                chosen.iter().copied().map(Selector::Copy).collect(),
                 operation,
-            },
+            ),
         };
         let (position, repeated, reply) = self.propose(id, command, Vec::new()).await?;
         match reply {
@@ -245,7 +283,7 @@ impl Operated {
         if self.repeated { Some(from.max(1)) } else { to }
     }
 
-    fn redriven(self, chosen: &[MessageId], continues: Option<u64>, next: Option<u64>) -> Redriven {
+    fn redriven(self, chosen: &[CopyId], continues: Option<u64>, next: Option<u64>) -> Redriven {
         let chosen = if self.repeated { &[] } else { chosen };
         let mut redriven = Redriven {
             position: Some(self.position),
@@ -257,7 +295,9 @@ impl Operated {
         for (place, result) in self.results.into_iter().enumerate() {
             match result {
                 Ok(_) => redriven.count += 1,
-                Err(why) => redriven.refused.push((chosen.get(place).copied(), why)),
+                Err(why) => redriven
+                    .refused
+                    .push((chosen.get(place).map(|copy| copy.message), why)),
             }
         }
         redriven

@@ -13,6 +13,7 @@
 //! `docs/adr/0013-the-journal-is-derived.md`.
 
 mod codec;
+mod contents;
 #[cfg(test)]
 mod tests;
 mod trace;

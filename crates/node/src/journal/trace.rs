@@ -1,44 +1,35 @@
 //! Message tracing: searches the journal for the events of messages.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::browse::Filter;
 use quorate_core::event::{Change, Event};
-use quorate_core::ids::{MessageId, NodeId, QueueName, Timestamp, VhostName};
-use quorate_core::outcome::Rejection;
+use quorate_core::ids::{MessageId, NodeId, Timestamp, VhostName};
 use quorate_raft::{Coverage, Journal as Chunks};
 use tokio::time::Instant;
 
 use super::codec::{Malformed, Reader, Recorded};
 use super::{Journal, View};
 use crate::access::Action;
-use crate::broker::{Broker, Browse};
+use crate::broker::Broker;
+use crate::content::Content;
 use crate::error::BrokerError;
 
 /// Maximum events in one trace.
 const EVENTS_MAX: usize = 10_000;
 /// Maximum messages in one trace.
-const MESSAGES_MAX: usize = 1_000;
-/// Queues that are listed under one lock of the state.
-const QUEUES_PAGE: usize = 64;
+pub(super) const MESSAGES_MAX: usize = 1_000;
 
 /// What to look for.
-#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TraceOf {
     /// One message.
     Message(MessageId),
     /// Every message that was published with this dedup id.
     DedupId(String),
-    /// Every message that is in a queue now and has this header.
-    Header {
-        /// Its name.
-        name: String,
-        /// Its value.
-        value: String,
-    },
+    /// Every message whose content matches, and is in a queue or in the recent log.
+    Content(Box<dyn Fn(&Content) -> bool + Send + Sync>),
 }
 
 /// The recorded history of the matching messages.
@@ -99,8 +90,8 @@ impl Broker {
         let search = match of {
             TraceOf::Message(id) => Search::of(vhost, BTreeSet::from([id]), None),
             TraceOf::DedupId(id) => Search::of(vhost, BTreeSet::new(), Some(id)),
-            TraceOf::Header { name, value } => {
-                let (messages, truncated) = self.messages_with(vhost, name, value).await?;
+            TraceOf::Content(filter) => {
+                let (messages, truncated) = self.find_contents(vhost, &*filter).await?;
                 Search {
                     truncated,
                     ..Search::of(vhost, messages, None)
@@ -148,58 +139,6 @@ impl Broker {
         let until = Instant::now() + self.limits().request_timeout;
         while !self.journal().has_reached(index) && Instant::now() < until {
             tokio::time::sleep(LOOK_EVERY).await;
-        }
-    }
-
-    /// Finds the stored messages with a header, searching all queues of the vhost until the request timeout.
-    /// The flag is true if there may be more.
-    async fn messages_with(
-        &self,
-        vhost: &VhostName,
-        name: String,
-        value: String,
-    ) -> Result<(BTreeSet<MessageId>, bool), BrokerError> {
-        let until = Instant::now() + self.limits().request_timeout;
-        let headers = BTreeMap::from([(name, value)]);
-        let mut found = BTreeSet::new();
-        let mut after: Option<QueueName> = None;
-        loop {
-            let names = self.consensus().with_state(|state| {
-                let names = state.queue_names_in(vhost, after.as_ref());
-                names.take(QUEUES_PAGE).cloned().collect::<Vec<_>>()
-            });
-            let Some(last) = names.last() else {
-                return Ok((found, false));
-            };
-            after = Some(last.clone());
-            for queue in names {
-                let mut from = Some(0);
-                while let Some(position) = from {
-                    if found.len() >= MESSAGES_MAX || Instant::now() > until {
-                        return Ok((found, true));
-                    }
-                    let browse = Browse {
-                        queue: queue.clone(),
-                        filter: Filter::default(),
-                        headers: headers.clone(),
-                        from: position,
-                        count_max: MESSAGES_MAX - found.len(),
-                        with_content: false,
-                        local: true,
-                    };
-                    let page = match self.browse(&browse).await {
-                        Ok((_, page)) => page,
-                        // It was deleted meanwhile, or the caller may not read it.
-                        Err(
-                            BrokerError::Rejected(Rejection::QueueNotFound(_) | Rejection::QueueLocked(_))
-                            | BrokerError::AccessRefused(_),
-                        ) => break,
-                        Err(error) => return Err(error),
-                    };
-                    found.extend(page.messages.iter().map(|seen| seen.view.id));
-                    from = page.next;
-                }
-            }
         }
     }
 }

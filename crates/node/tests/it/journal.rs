@@ -342,10 +342,7 @@ async fn messages_are_found_by_dedup_id_and_by_header() {
     assert_eq!(kinds(&found), ["published"]);
     assert_eq!(found.events[0].event.message, first);
     let by_header = || async {
-        let of = TraceOf::Header {
-            name: "order".to_owned(),
-            value: "7".to_owned(),
-        };
+        let of = TraceOf::Content(Box::new(|content| content.headers["order"] == "7"));
         let found = broker.trace(&VhostName::default(), of).await.unwrap();
         assert!(!found.truncated);
         found
@@ -358,8 +355,8 @@ async fn messages_are_found_by_dedup_id_and_by_header() {
     cluster.work_one().await;
     assert_eq!(
         by_header().await,
-        [second],
-        "only messages that are in a queue are found by a header"
+        [first, first, first, second],
+        "an acked message is found in the log, with its publish, lease and ack"
     );
     drop(broker);
     cluster.stop().await;

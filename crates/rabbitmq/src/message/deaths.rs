@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 
 use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
-use quorate_node::types::{Death, History, LeaseDetails, Leased, Route};
+use quorate_node::types::{DeadLetter, Death, History, LeaseDetails, Route};
 
 use super::Result;
 use super::properties::keys;
@@ -34,9 +34,9 @@ impl<'a> Published<'a> {
 }
 
 /// A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
-pub(super) fn history(leased: &Leased, details: &LeaseDetails) -> History {
+pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> History {
     let mut history = details.history.clone().unwrap_or_default();
-    if let Some(letter) = leased.dead_letter.as_ref().filter(|_| history.deaths.is_empty()) {
+    if let Some(letter) = dead_letter.filter(|_| history.deaths.is_empty()) {
         history.deaths.push(Death {
             queue: letter.origin.clone(),
             reason: letter.reason,

@@ -1,4 +1,4 @@
-//! The AMQP properties of messages, for the AMQP gateway and the management API.
+//! The AMQP properties of messages.
 //!
 //! | file | content |
 //! | --- | --- |
@@ -6,15 +6,18 @@
 //! | `properties` | their effects on a publish, and their changes on a delivery |
 //! | `deaths` | the `x-death` headers |
 //! | `json` | their JSON in the management API |
+//! | `native` | reading, setting and searching them over gRPC and the HTTP API |
 
 mod deaths;
 mod json;
+mod native;
 mod properties;
 mod property_list;
 
 use std::fmt;
 
 pub use self::json::{from_json, to_json};
+pub use self::native::{has_field, json_of_browsed, json_of_delivery, set_content_type, set_properties};
 pub use self::properties::{Inbound, Outbound, inbound, outbound};
 pub use self::property_list::{PropertyList, table as parse_table};
 

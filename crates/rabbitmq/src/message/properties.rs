@@ -10,7 +10,9 @@ use bytes::Bytes;
 use quorate_node::access::REPLY_TO;
 use quorate_node::broker::Publication;
 use quorate_node::content::Content;
-use quorate_node::types::{LeaseDetails, Leased, Millis, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName};
+use quorate_node::types::{
+    DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName,
+};
 
 use super::property_list::{Property, PropertyList};
 use super::{Error, Result, deaths};
@@ -173,10 +175,31 @@ pub(super) fn keys(headers: &FieldTable, name: &str) -> Result<Vec<String>> {
 
 /// `details` are needed of a message that was redelivered or dead-lettered.
 pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Outbound {
-    let published_to = leased
-        .dead_letter
-        .as_ref()
-        .map_or(&leased.queue, |letter| &letter.origin);
+    let (exchange, routing_key, properties) = outbound_from(
+        &leased.queue,
+        leased.dead_letter.as_ref(),
+        leased.redelivered,
+        &content,
+        details,
+    );
+    Outbound {
+        exchange,
+        routing_key,
+        properties,
+        body: content.body,
+    }
+}
+
+/// The exchange, routing key and properties of a message that need not be leased.
+#[inline]
+pub(super) fn outbound_from(
+    queue: &QueueName,
+    dead_letter: Option<&DeadLetter>,
+    redelivered: bool,
+    content: &Content,
+    details: &LeaseDetails,
+) -> (ShortString, ShortString, Bytes) {
+    let published_to = dead_letter.map_or(queue, |letter| &letter.origin);
     let published = deaths::Published {
         exchange: shown(&content.exchange),
         // A native publish to a queue is one through the default exchange.
@@ -185,13 +208,13 @@ pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Ou
             (_, key) => key,
         },
     };
-    let history = deaths::history(leased, details);
+    let history = deaths::history(dead_letter, details);
     let (exchange, routing_key) = published.after(&history.route);
-    let counts_deliveries = leased.redelivered && details.is_durable;
+    let counts_deliveries = redelivered && details.is_durable;
     let is_native = content.amqp_properties.is_empty();
     let changed = || -> Result<Bytes> {
         let mut properties = if is_native {
-            of_native(&content)?
+            of_native(content)?
         } else {
             PropertyList::parse(&content.amqp_properties)?
         };
@@ -209,16 +232,11 @@ pub fn outbound(leased: &Leased, content: Content, details: &LeaseDetails) -> Ou
         .then(changed)
         .and_then(Result::ok)
         .unwrap_or_else(|| content.amqp_properties.clone());
-    Outbound {
-        exchange: short(exchange),
-        routing_key: short(routing_key),
-        properties,
-        body: content.body,
-    }
+    (short(exchange), short(routing_key), properties)
 }
 
 /// The properties of a message that another protocol published.
-fn of_native(content: &Content) -> Result<PropertyList<'static>> {
+pub(super) fn of_native(content: &Content) -> Result<PropertyList<'static>> {
     let labels = [(GROUP, &content.group), (DEDUP_ID, &content.dedup_id)]
         .into_iter()
         .filter(|(_, value)| !value.is_empty());
@@ -242,7 +260,7 @@ fn of_native(content: &Content) -> Result<PropertyList<'static>> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_node::types::{DeadLetter, DeadReason, QueueName, Timestamp};
+    use quorate_node::types::{DeadReason, Timestamp};
 
     use super::*;
 

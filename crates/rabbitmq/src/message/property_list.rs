@@ -16,6 +16,8 @@ use crate::table::short;
 /// The properties that the broker reads or writes, by their places in the list.
 #[derive(Clone, Copy)]
 pub(super) enum Property {
+    ContentType = 0,
+    ContentEncoding = 1,
     Headers = 2,
     DeliveryMode = 3,
     Priority = 4,

@@ -61,6 +61,10 @@ impl Model {
         let (id, dedup_id) = match selector {
             Selector::Message(id) => (Some(*id), ""),
             Selector::DedupId(dedup_id) => (None, &**dedup_id),
+            Selector::Copy(copy) => {
+                let mut all = self.messages.iter();
+                return all.position(|m| (m.queue, m.id, m.position) == (queue, copy.message, copy.position));
+            }
         };
         let named = |m: &Message| m.queue == queue && id.map_or(m.dedup_id == dedup_id, |id| m.id == id);
         let all = self.messages.iter().enumerate().filter(|(_, m)| named(m));

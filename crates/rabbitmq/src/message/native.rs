@@ -1,0 +1,171 @@
+//! AMQP properties in the gRPC and HTTP APIs, which use the JSON of the management API for them.
+
+use std::mem::take;
+
+use quorate_node::Broker;
+use quorate_node::broker::{BrowsedMessage, Publication};
+use quorate_node::content::Content;
+use quorate_node::types::{DeadLetter, LeaseDetails, Leased, QueueName, UserName};
+use serde_json::{Map, Value};
+
+use super::properties::{of_native, outbound_from};
+use super::property_list::{Property, PropertyList};
+use super::{Error, Inbound, Result, from_json, inbound, to_json};
+use crate::arguments::PROPERTY_PREFIX;
+
+/// The properties that identify a message.
+const IDS: [(&str, Property); 2] = [
+    ("message_id", Property::MessageId),
+    ("correlation_id", Property::CorrelationId),
+];
+
+/// The properties that an AMQP consumer would get, as JSON text. Empty for a message that has no properties of its own
+/// and is not a dead letter.
+pub fn json_of_delivery(broker: &Broker, leased: &Leased, content: &Content) -> String {
+    let dead_letter = leased.dead_letter.as_ref();
+    let needs_details = dead_letter.is_some() || (leased.redelivered && !content.amqp_properties.is_empty());
+    let details = needs_details
+        .then(|| broker.lease_details(leased.token))
+        .flatten();
+    json(
+        &leased.queue,
+        dead_letter,
+        leased.redelivered,
+        content,
+        &details.unwrap_or_default(),
+    )
+}
+
+/// As [`json_of_delivery`], but without `x-delivery-count`. Empty if the content was not read.
+pub fn json_of_browsed(message: &BrowsedMessage) -> String {
+    let view = &message.view;
+    let of_content = |content| {
+        json(
+            &view.queue,
+            view.dead_letter.as_ref(),
+            false,
+            content,
+            &message.details,
+        )
+    };
+    message.content.as_ref().map(of_content).unwrap_or_default()
+}
+
+fn json(
+    queue: &QueueName,
+    dead_letter: Option<&DeadLetter>,
+    redelivered: bool,
+    content: &Content,
+    details: &LeaseDetails,
+) -> String {
+    if content.amqp_properties.is_empty() && dead_letter.is_none() {
+        return String::new();
+    }
+    let (_, _, properties) = outbound_from(queue, dead_letter, redelivered, content, details);
+    to_json(&properties).map_or_else(
+        |_| String::new(),
+        |properties| Value::from(properties).to_string(),
+    )
+}
+
+/// Whether a header, the `message_id` or the `correlation_id` has this value, and this name if one is given.
+pub fn has_field(content: &Content, name: Option<&str>, value: &str) -> bool {
+    let is_named = |own: &str| name.is_none_or(|name| name == own);
+    let has_id = |list: PropertyList<'_>| {
+        IDS.into_iter()
+            .any(|(name, id)| is_named(name) && list.get(id) == Some(value.as_bytes()))
+    };
+    content
+        .headers
+        .iter()
+        .any(|(name, own)| own == value && is_named(name))
+        || PropertyList::parse(&content.amqp_properties).is_ok_and(has_id)
+}
+
+/// Adds properties to a message, with the effects that they have in an AMQP publish. Refuses those that contradict the
+/// message's own fields. Returns the routing keys of the headers `CC` and `BCC`.
+pub fn set_properties(
+    broker: &Broker,
+    message: &mut Publication,
+    mut properties: Map<String, Value>,
+) -> Result<Vec<String>> {
+    let content = &mut message.content;
+    if content.headers.keys().any(|name| name.len() > u8::MAX.into()) {
+        return Err(Error::Invalid(
+            "with properties, a header name has at most 255 bytes".to_owned(),
+        ));
+    }
+    let mut own = to_json(&of_native(content)?.encode())?;
+    if properties.contains_key("delivery_mode") {
+        own.remove("delivery_mode");
+    }
+    merge(&mut properties, own)?;
+    let user = broker
+        .user()
+        .cloned()
+        .unwrap_or_else(|| UserName::new("guest").expect("it is a valid name"));
+    let Inbound {
+        publication,
+        extra_keys,
+    } = inbound(
+        &from_json(&properties)?,
+        take(&mut content.body),
+        take(&mut content.routing_key),
+        &user,
+        || broker.own_user(),
+        None,
+        || broker.routes_by_header(PROPERTY_PREFIX),
+    )?;
+    *message = Publication {
+        delay: either("the delay", message.delay, publication.delay)?,
+        ttl: either("the TTL", message.ttl, publication.ttl)?,
+        deliver_at: message.deliver_at,
+        ..publication
+    };
+    Ok(extra_keys)
+}
+
+/// Gives a message without properties a content type and an encoding. Its headers get no AMQP meaning.
+pub fn set_content_type(
+    content: &mut Content,
+    content_type: Option<&[u8]>,
+    encoding: Option<&[u8]>,
+) -> Result<()> {
+    let mut properties = of_native(content)?;
+    for (property, value) in [
+        (Property::ContentType, content_type),
+        (Property::ContentEncoding, encoding),
+    ] {
+        if value.is_some_and(|value| value.len() > u8::MAX.into()) {
+            return Err(Error::Invalid(
+                "a content type or encoding has at most 255 bytes".to_owned(),
+            ));
+        }
+        properties.set(property, value.map(<[u8]>::to_vec));
+    }
+    content.amqp_properties = properties.encode();
+    Ok(())
+}
+
+fn merge(into: &mut Map<String, Value>, from: Map<String, Value>) -> Result<()> {
+    for (name, value) in from {
+        match (into.entry(&name).or_insert(Value::Null), value) {
+            (Value::Object(into), Value::Object(from)) => merge(into, from)?,
+            (given, value) => *given = either(&name, given.take(), value)?,
+        }
+    }
+    Ok(())
+}
+
+/// The one of two values that is set.
+fn either<T: Default + PartialEq>(name: &str, one: T, other: T) -> Result<T> {
+    if one == T::default() {
+        Ok(other)
+    } else if other == T::default() || other == one {
+        Ok(one)
+    } else {
+        Err(Error::Invalid(format!(
+            "{name} has different values inside and outside the properties; give it once"
+        )))
+    }
+}
