@@ -9,7 +9,7 @@ import { browse } from "./messages.js";
 
 /**
  * @typedef {import("../dom.js").Child} Child
- * @typedef {import("../types.js").Message} Message
+ * @typedef {import("./messages.js").Message} Message
  *
  * @typedef {object} Consumer
  * @property {string | null} name
@@ -67,8 +67,8 @@ function held(queue, { session, consumer, in_flight }, leased) {
   const own = leased.filter(({ lease }) => lease?.session === session && lease.consumer === consumer);
   const links = own
     .slice(0, LEASES_SHOWN_MAX)
-    .map(({ message_id, lease }) =>
-      h("span", {}, link(message_id, ["queues", queue, "messages", message_id]), ` (${age(lease?.since_ms ?? null)}) `),
+    .map(({ message_id, copy_id, lease }) =>
+      h("span", {}, link(message_id, ["queues", queue, "messages", copy_id]), ` (${age(lease?.since_ms ?? null)}) `),
     );
   return [...links, links.length > 0 && in_flight > links.length && `and ${number(in_flight - links.length)} more`];
 }

@@ -1,40 +1,32 @@
-// The dead letters of a queue, grouped by their last error, with redrive and undo.
+// The dead letters of a queue, grouped by origin, reason and error, with redrive and undo.
 
-import { ask, perform, sentence } from "../actions.js";
-import { request } from "../api.js";
+import { ask, errorText, perform, sentence } from "../actions.js";
+import { get, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number, shortened } from "../format.js";
-import { vhost } from "../route.js";
-import { button, link, note, table } from "../widgets.js";
-import { browse } from "./messages.js";
+import { params, vhost, withParams } from "../route.js";
+import { button, filters, link, note, table } from "../widgets.js";
+import { copyIds, deleteButton } from "./messages.js";
 
 /**
- * @typedef {import("../types.js").Message} Message
- * @typedef {{ error: string, reason: string, ids: string[], latestMs: number }} Group
+ * @typedef {{ origin_queue: string, reason: string, error_pattern: string, common_error: string | null, count: number,
+ *   latest_at_ms: number, examples: string[] }} Group
+ * @typedef {{ refused: number, refusals: { message: string }[], stopped: { detail: string } | null }} Report
+ * @typedef {Report & { redriven: number, redrive: number, queues: string[] }} Redriven
  */
 
-/** Of the dead set, and of the dead letters from other queues. Together they fit one redrive by id. */
-const READ_MAX = 2_000;
-const PROBE_SIZE = 100;
 const GROUPS_SHOWN_MAX = 100;
-const EXAMPLES_MAX = 3;
 
 /**
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<import("../dom.js").Child[]>}
  */
 export async function deadLettersTab({ name, counts, settings }) {
-  const [dead, arrived] = await Promise.all([
-    counts.dead ? browse(name, { state: "dead" }, READ_MAX) : { messages: [], next: null },
-    fromOtherQueues(name),
-  ]);
-  const messages = [...dead.messages, ...arrived.messages];
-  const total = counts.dead + arrived.messages.length;
-  const groups = grouped(messages);
+  const origin_queue = params().get("origin_queue");
+  /** @type {{ groups: Group[], total: number }} */
+  const { groups, total } = await get(["queues", name, "dead-letters"], { origin_queue, limit: GROUPS_SHOWN_MAX });
+  const others = groups.reduce((rest, group) => rest - group.count, total);
   const [toQueue, toExchange] = [settings.dead_letter_queue, settings.dead_letter_exchange];
-  /** @param {Group} group */
-  const examples = ({ ids }) =>
-    ids.slice(0, EXAMPLES_MAX).flatMap((id) => [link(id, ["queues", name, "messages", id]), " "]);
   return [
     h(
       "section",
@@ -43,10 +35,16 @@ export async function deadLettersTab({ name, counts, settings }) {
         "div",
         { class: "row" },
         h("h2", {}, "Dead letters by last error"),
-        total > 0 && button("Redrive all", () => redrive(name, total)),
+        total > 0 && button("Redrive all", () => redrive(name, total, { origin_queue })),
       ),
       typeof toQueue === "string" &&
-        h("p", {}, "This queue sends its dead letters to ", link(toQueue, ["queues", toQueue, "dead-letters"]), "."),
+        h(
+          "p",
+          {},
+          "This queue sends its dead letters to ",
+          link(toQueue, ["queues", toQueue, "dead-letters"], { origin_queue: name }),
+          ".",
+        ),
       typeof toExchange === "string" &&
         h(
           "p",
@@ -55,33 +53,63 @@ export async function deadLettersTab({ name, counts, settings }) {
           link(toExchange, ["routing"], { exchange: toExchange }),
           ".",
         ),
+      Boolean(total || origin_queue) &&
+        filters([{ name: "origin_queue", label: "Origin queue", value: origin_queue }], "Filter"),
       table(
-        groups.slice(0, GROUPS_SHOWN_MAX),
-        (group) => `${group.reason}/${group.error}`,
-        "The queue holds no dead letters.",
-        [
-          ["Last error", ({ error }) => (error ? h("code", {}, shortened(error, 300)) : "none was reported"), "text"],
-          ["Reason", ({ reason }) => reason],
-          ["Messages", ({ ids }) => number(ids.length), "number"],
-          ["Latest", ({ latestMs }) => `${age(latestMs)} ago`, "number"],
-          ["Examples", examples],
-          ["", ({ ids }) => button("Redrive", () => redrive(name, ids.length, ids))],
-        ],
+        groups,
+        (group) => JSON.stringify(filterOf(group)),
+        `The queue holds no dead letters${origin_queue ? ` from ${origin_queue}` : ""}.`,
+        columns(name),
       ),
-      Boolean(dead.next || arrived.next) &&
-        note(`The groups cover the first ${count(messages.length, "dead letter")}.`),
-      groups.length > GROUPS_SHOWN_MAX &&
-        note(`The largest ${GROUPS_SHOWN_MAX} of ${count(groups.length, "group")} are shown.`),
+      others > 0 && note(`Further groups hold ${count(others, "dead letter")}. Redrive all includes them.`),
+      counts.leased > 0 && note("Leased messages are not counted or redriven."),
     ),
   ];
 }
 
 /**
  * @param {string} queue
- * @param {number} max
- * @param {string[]} [ids] All dead letters if not given.
+ * @returns {import("../widgets.js").Column<Group>[]}
  */
-export function redrive(queue, max, ids = []) {
+function columns(queue) {
+  const messages = ["queues", queue, "messages"];
+  /** @param {Group} group */
+  const queryOf = (group) => ({ ...filterOf(group), without_error: !group.error_pattern });
+  /** @param {Group} group */
+  const actions = (group) => [
+    button("Redrive", () => redrive(queue, group.count, filterOf(group))),
+    deleteButton(queue, () => copyIds(queue, { ...queryOf(group), state: "ready,delayed,dead" }, group.count)),
+  ];
+  return [
+    [
+      "Last error",
+      ({ common_error, error_pattern }) =>
+        error_pattern ? h("code", {}, shortened(common_error ?? error_pattern, 300)) : "none was reported",
+      "text",
+    ],
+    ["Origin", ({ origin_queue }) => h("a", { href: withParams({ origin_queue }) }, origin_queue), "text"],
+    ["Reason", ({ reason }) => reason],
+    ["Messages", (group) => link(number(group.count), messages, queryOf(group)), "number"],
+    ["Latest", ({ latest_at_ms }) => `${age(latest_at_ms)} ago`, "number"],
+    ["Examples", ({ examples }) => examples.flatMap((id) => [link(id.split("@")[0], [...messages, id]), " "]), "text"],
+    ["", actions, "actions"],
+  ];
+}
+
+/**
+ * @param {Group} group
+ * @returns {Record<string, string>}
+ */
+function filterOf({ origin_queue, reason, error_pattern }) {
+  return { origin_queue, reason, error: error_pattern };
+}
+
+/**
+ * @param {string} queue
+ * @param {number} max The number that the user confirms. It also ends the redrive of messages that keep coming back.
+ * @param {Record<string, unknown>} filter
+ */
+export function redrive(queue, max, filter) {
   const inVhost = { vhost: vhost() };
   ask({
     title: `Redrive ${count(max, "message")}?`,
@@ -89,56 +117,50 @@ export function redrive(queue, max, ids = []) {
     fields: [{ name: "to", label: "To queue", hint: "the queue that each came from" }],
     submit: "Redrive",
     run: async ({ to }) => {
-      const body = { filter: { message_ids: ids }, max, to: to.trim() || null };
-      /**
-       * @type {{ redriven: number, refused: number, refusals: { message: string }[], redrive: number, queues: string[],
-       *   stopped: { detail: string } | null }}
-       */
-      const done = await request("POST", ["queues", queue, "redrive"], inVhost, body);
-      const undo = async () => {
-        let undone = 0;
-        for (const target of done.queues) {
-          /** @type {{ undone: number }} */
-          const answer = await request("POST", ["queues", target, "undo-redrive"], inVhost, { redrive: done.redrive });
-          undone += answer.undone;
-        }
-        return [`Undid the redrive for ${number(undone)} of ${count(done.redriven, "message")}.`];
-      };
+      /** @type {Redriven} */
+      const done = await request("POST", ["queues", queue, "redrive"], inVhost, { filter, max, to: to.trim() || null });
       return [
         `Redrove ${count(done.redriven, "message")}. `,
-        done.refused > 0 && `${number(done.refused)} were refused. ${sentence(done.refusals[0].message)} `,
-        done.stopped && `The redrive stopped early. ${sentence(done.stopped.detail)} `,
-        done.redriven > 0 && button("Undo", () => perform(undo)),
+        ...problems(done),
+        done.redriven > 0 && button("Undo", () => perform(() => undo(done, inVhost))),
       ];
     },
   });
 }
 
 /**
- * A dead-letter queue holds them as ready messages. Only a queue with one near its head is read further.
- * @param {string} queue
- * @returns {Promise<{ messages: Message[], next: number | null }>}
+ * @param {Redriven} done
+ * @param {{ vhost: string }} inVhost
+ * @returns {Promise<import("../dom.js").Child[]>}
  */
-async function fromOtherQueues(queue) {
-  const head = await browse(queue, { state: "ready" }, PROBE_SIZE);
-  if (!head.messages.some((message) => message.dead_letter)) return { messages: [], next: null };
-  const { messages, next } = await browse(queue, { state: "ready" }, READ_MAX);
-  return { messages: messages.filter((message) => message.dead_letter), next };
+async function undo(done, inVhost) {
+  const failures = [];
+  let undone = 0;
+  for (const queue of done.queues) {
+    try {
+      /** @type {Report & { undone: number }} */
+      const answer = await request("POST", ["queues", queue, "undo-redrive"], inVhost, { redrive: done.redrive });
+      undone += answer.undone;
+      failures.push(...problems(answer));
+    } catch (error) {
+      failures.push(`It failed in ${queue}. ${errorText(error)} `);
+    }
+  }
+  const rest = { ...done, redriven: done.redriven - undone };
+  return [
+    `Undid the redrive for ${number(undone)} of ${count(done.redriven, "message")}. `,
+    ...failures,
+    failures.length > 0 && button("Try again", () => perform(() => undo(rest, inVhost))),
+  ];
 }
 
 /**
- * @param {Message[]} messages
- * @returns {Group[]} Largest first.
+ * @param {Report} report
+ * @returns {string[]}
  */
-function grouped(messages) {
-  /** @type {Map<string, Group>} */
-  const groups = new Map();
-  for (const { message_id, last_error, dead, dead_letter } of messages) {
-    const [error, reason] = [last_error ?? dead_letter?.last_error ?? "", (dead ?? dead_letter)?.reason ?? ""];
-    const group = groups.get(`${reason}/${error}`) ?? { error, reason, ids: [], latestMs: 0 };
-    group.ids.push(message_id);
-    group.latestMs = Math.max(group.latestMs, dead?.since_ms ?? dead_letter?.at_ms ?? 0);
-    groups.set(`${reason}/${error}`, group);
-  }
-  return [...groups.values()].sort((one, other) => other.ids.length - one.ids.length);
+function problems({ refused, refusals, stopped }) {
+  return [
+    refused ? `It failed for ${number(refused)}. ${sentence(refusals[0].message)} ` : [],
+    stopped ? `It stopped early. ${sentence(stopped.detail)} ` : [],
+  ].flat();
 }

@@ -1,16 +1,17 @@
-// One message with its headers and its body.
+// One message with its properties, its headers and its body.
 
 import { ApiError, get } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, time } from "../format.js";
-import { params, withParams } from "../route.js";
+import { params, url, withParams } from "../route.js";
 import { alert, badge, button, link, note, pairs, section, tabs } from "../widgets.js";
 import { redrive } from "./dead-letters.js";
-import { operations } from "./messages.js";
+import { browse, operations, shownId } from "./messages.js";
 
-/** @typedef {import("../types.js").Message} Message */
+/** @typedef {import("./messages.js").Message} Message */
 
 const SHOWN_BYTES_MAX = 64 * 1024;
+const COPIES_SHOWN_MAX = 20;
 
 /**
  * @param {import("../types.js").Queue} queue
@@ -25,17 +26,28 @@ export async function messageTab({ name }, id) {
   });
   if (!message)
     return [alert("info", `Message ${id} is not in this queue. `, link("See its trace", ["trace"], { id }), ".")];
-  const { dead, dead_letter: origin, headers = {} } = message;
+  const { dead, dead_letter: origin, message_id, copy_id } = message;
+  const { headers = message.headers ?? {}, ...properties } = message.properties ?? {};
+  const copies = message.has_copies ? (await browse(name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
   const isDeadLetter = Boolean(dead || origin);
   return [
     h(
       "div",
       { class: "row" },
-      h("h2", {}, `Message ${id} `, badge(message.state)),
-      link("See its trace", ["trace"], { id }),
-      isDeadLetter && button("Redrive", () => redrive(name, 1, [id])),
-      operations(name, () => [id]),
+      h("h2", {}, `Message ${shownId(message)} `, badge(message.state)),
+      link("See its trace", ["trace"], { id: message_id }),
+      isDeadLetter && button("Redrive", () => redrive(name, 1, { message_ids: [copy_id] })),
+      operations(name, async () => [copy_id]),
     ),
+    copies.length > 1 &&
+      tabs(
+        "Copies",
+        copies.map((copy) => [
+          copy.dead_letter ? `Copy from ${copy.dead_letter.origin_queue}` : `Copy ${copy.copy_id}`,
+          url(["queues", name, "messages", copy.copy_id]),
+          copy.copy_id === copy_id,
+        ]),
+      ),
     h(
       "div",
       { class: "columns" },
@@ -43,7 +55,7 @@ export async function messageTab({ name }, id) {
         "Properties",
         pairs([
           ["Published", time(message.published_at_ms)],
-          ["Ready at", message.ready_at_ms ? time(message.ready_at_ms) : null],
+          ["Due", message.ready_at_ms ? time(message.ready_at_ms) : null],
           ["Leased since", message.lease && time(message.lease.since_ms)],
           ["Expires", message.expires_at_ms ? time(message.expires_at_ms) : null],
           ["Failed attempts", message.attempts],
@@ -56,15 +68,28 @@ export async function messageTab({ name }, id) {
           ["Priority", message.priority],
           ["Group", message.group],
           ["Dedup id", message.dedup_id],
+          ...entries(properties),
         ]),
       ),
       section(
         "Headers",
-        Object.keys(headers).length ? pairs(Object.entries(headers)) : note("The message has no headers."),
+        Object.keys(headers).length ? pairs(entries(headers, message.headers)) : note("The message has no headers."),
       ),
     ),
     bodySection(message),
   ];
+}
+
+/**
+ * @param {Record<string, unknown>} fields
+ * @param {Record<string, string>} [texts] The fields as text, in which large integers are not rounded.
+ * @returns {[string, import("../dom.js").Child][]}
+ */
+function entries(fields, texts = {}) {
+  return Object.entries(fields).map(([name, value]) => {
+    if (value && typeof value === "object") return [name, h("pre", {}, JSON.stringify(value, null, 2))];
+    return [name, typeof value === "number" && Object.hasOwn(texts, name) ? texts[name] : String(value)];
+  });
 }
 
 /**

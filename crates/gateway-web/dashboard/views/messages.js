@@ -1,37 +1,69 @@
-// The messages of a queue: browsing, publishing, and moving, deleting or running those that are selected.
+// The messages of a queue: browsing, and moving, deleting or running those that are selected.
 
-import { ask, notify, sentence } from "../actions.js";
-import { get, request } from "../api.js";
+import { ask, errorText, notify, sentence } from "../actions.js";
+import { get, now, request } from "../api.js";
 import { h } from "../dom.js";
-import { age, bytes, count, parseCount, parseDuration, parsePairs, shortened } from "../format.js";
-import { params, withParams } from "../route.js";
+import { age, bytes, count, duration, number, shortened, time } from "../format.js";
+import { params, vhost, withParams } from "../route.js";
 import { badge, button, filters, link, table } from "../widgets.js";
 
-/** @typedef {import("../types.js").Message} Message */
+/**
+ * @typedef {import("../types.js").Message & { copy_id: string, has_copies: boolean,
+ *   properties?: { headers?: Record<string, unknown> } | null }} Message
+ * @typedef {{ messages: Message[], next: number | null }} Page `next` is null at the end of the queue.
+ * @typedef {import("../route.js").Params} Params
+ */
 
 const PAGE_SIZE = 25;
-/** The node scans a bounded part of a queue for each request, so a page can be empty although more messages match. */
-const REQUESTS_MAX = 10;
+/** A page with bodies ends early at this size. */
+const PAGE_BYTES_MAX = 2 * 1024 * 1024;
 const API_PAGE_SIZE_MAX = 1_000;
+const FILTERS = ["state", "header", "group", "origin_queue", "reason", "error", "without_error"];
 
 /**
  * @param {string} queue
- * @param {import("../route.js").Params} filter
+ * @param {Params} filter
  * @param {number} wanted
- * @returns {Promise<{ messages: Message[], next: number | null }>} `next` is null at the end of the queue.
+ * @returns {Promise<Page>}
  */
 export async function browse(queue, filter, wanted) {
-  /** @type {Message[]} */
-  const messages = [];
-  let from = filter.from;
-  for (let requests = 1; ; requests++) {
-    const limit = Math.min(wanted - messages.length, API_PAGE_SIZE_MAX);
-    /** @type {{ messages: Message[], next: number | null }} */
-    const page = await get(["queues", queue, "messages"], { ...filter, from, limit });
-    messages.push(...page.messages);
-    from = page.next;
-    const isFull = messages.length >= wanted || (filter.body && messages.length > 0);
-    if (!page.next || isFull || requests === REQUESTS_MAX) return { messages, next: page.next || null };
+  /** @type {Page} */
+  const found = { messages: [], next: null };
+  for await (const { messages, next } of pages(queue, filter, wanted)) {
+    found.messages.push(...messages);
+    found.next = next;
+    if (filter.body && found.messages.reduce((sum, message) => sum + message.content_bytes, 0) > PAGE_BYTES_MAX) break;
+  }
+  return found;
+}
+
+/**
+ * @param {string} queue
+ * @param {Params} filter
+ * @param {number} wanted
+ * @returns {Promise<string[]>} The copy ids of the first messages that match.
+ */
+export async function copyIds(queue, filter, wanted) {
+  const ids = [];
+  for await (const { messages } of pages(queue, filter, wanted)) ids.push(...messages.map(({ copy_id }) => copy_id));
+  return ids;
+}
+
+/**
+ * @param {string} queue
+ * @param {Params} filter
+ * @param {number} wanted
+ * @returns {AsyncGenerator<Page>}
+ */
+async function* pages(queue, filter, wanted) {
+  const values = { vhost: vhost(), ...filter };
+  for (let [from, left] = [filter.from, wanted]; left > 0; ) {
+    const limit = Math.min(left, API_PAGE_SIZE_MAX);
+    /** @type {Page} */
+    const page = await get(["queues", queue, "messages"], { ...values, from, limit });
+    yield page;
+    if (!page.next) return;
+    [from, left] = [page.next, left - page.messages.length];
   }
 }
 
@@ -39,51 +71,42 @@ export async function browse(queue, filter, wanted) {
  * @param {import("../types.js").Queue} queue
  * @returns {Promise<import("../dom.js").Child[]>}
  */
-export async function messagesTab({ name }) {
-  const [state, header, group, from] = ["state", "header", "group", "from"].map((key) => params().get(key));
+export async function messagesTab({ name, counts }) {
+  const filter = Object.fromEntries(FILTERS.map((key) => [key, params().get(key)]));
+  const { state, header, group, origin_queue, reason, error } = filter;
+  const from = params().get("from");
   const form = filters(
     [
       { name: "state", label: "State", value: state, options: ["", "ready", "delayed", "leased", "dead"] },
       { name: "header", label: "Header", value: header, hint: "name=value" },
       { name: "group", label: "Group", value: group },
+      { name: "origin_queue", label: "Dead letters from", value: origin_queue, hint: "queue" },
     ],
     "Filter",
   );
   if (header && !header.includes("=")) return [h("section", {}, form, h("p", {}, "Write the header as name=value."))];
-  const { messages, next } = await browse(name, { state, header, group, from, body: true }, PAGE_SIZE);
-  const selectAll = h("input", { type: "checkbox", "aria-label": "Select all", onchange: toggleAll });
-  const selected = () =>
-    checkboxes()
-      .filter((box) => box.checked)
-      .map((box) => box.value);
+  const { messages, next } = await browse(name, { ...filter, from, body: true }, PAGE_SIZE);
+  const hasPages = Boolean(from || next);
+  const selected = async () =>
+    hasPages && document.querySelector("#select-all:checked")
+      ? copyIds(name, filter, counts.ready + counts.delayed + counts.leased + counts.dead)
+      : checkboxes("tbody input:checked").map((box) => box.value);
+  const clear = h("a", { href: withParams({ reason: null, error: null, without_error: null, from: null }) }, "Clear");
   return [
     h(
       "section",
       {},
       form,
-      table(
-        messages,
-        (message) => message.message_id,
-        next ? "No match in this part of the queue." : "No messages match.",
-        [
-          [
-            selectAll,
-            ({ message_id }) =>
-              h("input", { type: "checkbox", value: message_id, "aria-label": `Select ${message_id}` }),
-          ],
-          ["Id", ({ message_id }) => link(message_id, ["queues", name, "messages", message_id])],
-          ["State", (message) => badge(message.state)],
-          ["Age", (message) => age(message.published_at_ms), "number"],
-          ["Failed attempts", (message) => message.attempts, "number"],
-          ["Group", (message) => shortened(message.group ?? "", 30)],
-          ["Size", (message) => bytes(message.content_bytes), "number"],
-          [
-            "Body",
-            ({ body }) => (body === undefined ? badge("binary", "") : h("code", {}, shortened(body, 100))),
-            "text",
-          ],
-        ],
-      ),
+      reason &&
+        h(
+          "p",
+          {},
+          `Only dead letters with the reason ${reason} and `,
+          error ? h("code", {}, error) : "no error",
+          ". ",
+          clear,
+        ),
+      table(messages, (message) => message.copy_id, "No messages match.", columns(name, messages)),
     ),
     h(
       "div",
@@ -91,95 +114,168 @@ export async function messagesTab({ name }) {
       messages.length > 0 && operations(name, selected),
       from && h("a", { href: withParams({ from: null }) }, "First page"),
       next && h("a", { href: withParams({ from: next }) }, "Next page"),
+      hasPages && h("span", { class: "muted" }, "Select all includes the other pages."),
     ),
   ];
 }
 
 /**
  * @param {string} queue
- * @param {() => string[]} chosen Returns the message ids.
- * @returns {HTMLElement[]} A button for each operation.
+ * @param {Message[]} messages
+ * @returns {import("../widgets.js").Column<Message>[]} Those in which any of the messages has a value.
  */
-export function operations(queue, chosen) {
-  /**
-   * @param {string} label
-   * @param {string} operation The last segment of its path.
-   * @param {(messages: string) => Omit<import("../actions.js").Action, "submit" | "run">} describe
-   * @returns {HTMLElement}
-   */
-  const offer = (label, operation, describe) => {
-    const open = () => {
-      const ids = chosen();
-      if (!ids.length) return notify("warning", ["Select messages first."]);
-      ask({
-        ...describe(count(ids.length, "message")),
-        submit: label,
-        run: async (values) =>
-          report(await request("POST", ["queues", queue, operation], {}, { ...values, message_ids: ids })),
-      });
-    };
-    return button(label, open, label === "Delete" ? "danger" : undefined);
-  };
-  return [
-    offer("Run now", "reschedule-messages", (messages) => ({
-      title: `Run ${messages} now?`,
-      text: "A delayed message becomes ready at once.",
-    })),
-    offer("Move", "move-messages", (messages) => ({
-      title: `Move ${messages}?`,
-      fields: [{ name: "to", label: "To queue", required: true }],
-    })),
-    offer("Delete", "delete-messages", (messages) => ({
-      title: `Delete ${messages}?`,
-      text: "This cannot be undone.",
-      isDestructive: true,
-    })),
-  ];
-}
-
-/** @param {string} queue */
-export function publish(queue) {
-  ask({
-    title: `Publish to ${queue}`,
-    fields: [
-      { name: "body", label: "Body", type: "lines" },
-      { name: "headers", label: "Headers, one name=value on each line", type: "lines" },
-      { name: "delay", label: "Delay", hint: "30s" },
-      { name: "priority", label: "Priority", hint: "0 to 9" },
-      { name: "group", label: "Group" },
-      { name: "dedup_id", label: "Dedup id" },
-    ],
-    submit: "Publish",
-    run: async ({ headers, delay, priority, ...texts }) => {
-      const parsed = { headers: parsePairs(headers), delay_ms: parseDuration(delay), priority: parseCount(priority) };
-      /** @type {{ message_id: string, duplicates: unknown[] }} */
-      const { message_id: id, duplicates } = await request("POST", ["publish"], {}, { queue, ...texts, ...parsed });
-      return [
-        duplicates.length ? "Not published: it is a duplicate of " : "Published ",
-        link(id, ["trace"], { id }),
-        ".",
-      ];
-    },
+function columns(queue, messages) {
+  const selectAll = h("input", {
+    type: "checkbox",
+    id: "select-all",
+    key: location.hash,
+    "aria-label": "Select all",
+    onchange: toggleAll,
   });
+  /** @type {import("../widgets.js").Column<Message>[]} */
+  const all = [
+    [
+      selectAll,
+      (message) =>
+        h("input", {
+          type: "checkbox",
+          value: message.copy_id,
+          "aria-label": `Select ${shownId(message)}`,
+          onchange: uncheckSelectAll,
+        }),
+    ],
+    ["Id", (message) => link(shownId(message), ["queues", queue, "messages", message.copy_id])],
+    ["State", (message) => badge(message.state)],
+    ["Published", (message) => `${age(message.published_at_ms)} ago`, "number"],
+    [
+      "Due",
+      ({ ready_at_ms: at }) => at && h("span", { title: time(at) }, `in ${duration(Math.max(at - now(), 0), 2)}`),
+    ],
+    [
+      "Origin",
+      ({ dead_letter: letter }) => letter && link(shortened(letter.origin_queue, 30), ["queues", letter.origin_queue]),
+    ],
+    ["Failed attempts", (message) => message.attempts || null, "number"],
+    ["Group", ({ group }) => group && shortened(group, 30)],
+    ["Size", (message) => bytes(message.content_bytes), "number"],
+    ["Last error", ({ last_error }) => last_error && h("code", {}, shortened(last_error, 100)), "text"],
+    ["Body", ({ body }) => (body === undefined ? badge("binary", "") : h("code", {}, shortened(body, 60))), "text"],
+  ];
+  return all.filter(([, cell]) => messages.some(cell));
 }
 
 /**
- * @param {{ results: { message?: string }[] }} answer A result with a message has failed.
- * @returns {string[]}
+ * @param {Message} message
+ * @returns {string}
  */
-function report({ results }) {
-  const failures = results.flatMap(({ message }) => message ?? []);
-  if (failures.length === results.length) throw new Error(failures[0]);
-  const done = `Done for ${count(results.length - failures.length, "message")}.`;
-  return failures.length ? [`${done} It failed for ${failures.length}. ${sentence(failures[0])}`] : [done];
+export function shownId(message) {
+  return message.has_copies ? message.copy_id : message.message_id;
 }
 
-/** @returns {HTMLInputElement[]} */
-function checkboxes() {
-  return [...document.querySelectorAll("tbody input")].filter((box) => box instanceof HTMLInputElement);
+/**
+ * @param {string} queue
+ * @param {() => Promise<string[]>} chosen Returns the copy ids.
+ * @returns {HTMLElement[]} A button for each operation.
+ */
+export function operations(queue, chosen) {
+  return [
+    operation(queue, chosen, "Run now", "reschedule-messages", (messages) => ({
+      title: `Run ${messages} now?`,
+      text: "A delayed message becomes ready at once.",
+    })),
+    operation(queue, chosen, "Move", "move-messages", (messages) => ({
+      title: `Move ${messages}?`,
+      fields: [{ name: "to", label: "To queue", required: true }],
+    })),
+    deleteButton(queue, chosen),
+  ];
+}
+
+/**
+ * @param {string} queue
+ * @param {() => Promise<string[]>} chosen
+ * @returns {HTMLElement}
+ */
+export function deleteButton(queue, chosen) {
+  return operation(queue, chosen, "Delete", "delete-messages", (messages) => ({
+    title: `Delete ${messages}?`,
+    text: "This cannot be undone.",
+    isDestructive: true,
+  }));
+}
+
+/**
+ * The messages are listed before the question, so that the operation applies to exactly those that it counts.
+ * @param {string} queue
+ * @param {() => Promise<string[]>} chosen
+ * @param {string} label
+ * @param {string} route The last segment of its path.
+ * @param {(messages: string) => Omit<import("../actions.js").Action, "submit" | "run">} describe
+ * @returns {HTMLElement}
+ */
+function operation(queue, chosen, label, route, describe) {
+  const open = async () => {
+    const view = location.hash;
+    const ids = await chosen();
+    if (view !== location.hash || document.querySelector("dialog")) return;
+    if (!ids.length) return notify("warning", ["Select messages first."]);
+    ask({
+      ...describe(count(ids.length, "message")),
+      submit: label,
+      run: (values) => inBatches(["queues", queue, route], ids, values),
+    });
+  };
+  return button(
+    label,
+    () => open().catch((error) => notify("danger", [errorText(error)])),
+    label === "Delete" ? "danger" : undefined,
+  );
+}
+
+/**
+ * @param {string[]} path
+ * @param {string[]} ids
+ * @param {Record<string, string>} values
+ * @returns {Promise<import("../dom.js").Child[]>} What was done, also if a later batch failed.
+ */
+async function inBatches(path, ids, values) {
+  const inVhost = { vhost: vhost() };
+  const failures = [];
+  let [sent, stopped] = [0, ""];
+  try {
+    while (sent < ids.length) {
+      const message_ids = ids.slice(sent, sent + API_PAGE_SIZE_MAX);
+      /** @type {{ results: { message?: string }[] }} A result with a message has failed. */
+      const { results } = await request("POST", path, inVhost, { ...values, message_ids });
+      failures.push(...results.flatMap(({ message }) => message ?? []));
+      sent += message_ids.length;
+    }
+  } catch (error) {
+    if (!sent) throw error;
+    stopped = ` It stopped with ${number(ids.length - sent)} left. ${errorText(error)}`;
+  }
+  if (failures.length === ids.length) throw new Error(failures[0]);
+  uncheckSelectAll();
+  return [
+    `Done for ${count(sent - failures.length, "message")}.`,
+    failures.length > 0 && ` It failed for ${number(failures.length)}. ${sentence(failures[0])}`,
+    stopped,
+  ];
+}
+
+/**
+ * @param {string} selector
+ * @returns {HTMLInputElement[]}
+ */
+function checkboxes(selector) {
+  return [...document.querySelectorAll(selector)].filter((box) => box instanceof HTMLInputElement);
 }
 
 /** @param {Event} event */
 function toggleAll({ target }) {
-  for (const box of checkboxes()) box.checked = /** @type {HTMLInputElement} */ (target).checked;
+  for (const box of checkboxes("tbody input")) box.checked = /** @type {HTMLInputElement} */ (target).checked;
+}
+
+function uncheckSelectAll() {
+  for (const box of checkboxes("#select-all")) box.checked = false;
 }

@@ -1,6 +1,6 @@
 // The history of a message as a timeline.
 
-import { get } from "../api.js";
+import { get, user } from "../api.js";
 import { h } from "../dom.js";
 import { duration, time } from "../format.js";
 import { params } from "../route.js";
@@ -39,23 +39,34 @@ const CHANGES = {
 const EVENTS_SHOWN_MAX = 2_000;
 /** A lease without a timeout is granted for ten years. */
 const YEAR_MS = 365 * 86_400_000;
+/** A result is reused for this many times the duration of its search. */
+const REUSE_FACTOR = 10;
+const HELP = "Paste a message id, a dedup id, an AMQP message_id or correlation_id, or a header's value or name=value.";
+const LIMITS = "AMQP ids and headers are found while the message is in a queue or in the recent log.";
+
+/** @type {{ key: string, trace: Trace, untilMs: number } | undefined} */
+let last;
 
 /** @returns {Promise<import("../dom.js").Child[]>} */
 export async function traceView() {
   const id = params().get("id")?.trim();
-  const form = filters([{ name: "id", label: "Message id or dedup id", value: id, required: true }], "Trace");
-  const results = id ? timelines(id, await find(id)) : [note("Paste an id to see what happened to the message.")];
+  const form = filters([{ name: "id", label: "Id or header", value: id, required: true }], "Trace");
+  const results = id ? timelines(id, await find(id)) : [note(`${HELP} ${LIMITS}`)];
   return [h("h1", {}, "Trace"), form, h("div", { id: "trace" }, results)];
 }
 
 /**
- * @param {string} id A dedup id can look like a message id.
+ * A search can read every message, so a slow one is not repeated with each refresh.
+ * @param {string} search
  * @returns {Promise<Trace>}
  */
-async function find(id) {
-  /** @type {Trace | null} */
-  const byMessageId = /^\d{1,18}-\d{1,9}$/.test(id) ? await get(["trace"], { message_id: id }) : null;
-  return byMessageId?.events.length ? byMessageId : get(["trace"], { dedup_id: id });
+async function find(search) {
+  const [key, startMs] = [`${user()} ${location.hash}`, performance.now()];
+  if (last?.key === key && startMs < last.untilMs) return last.trace;
+  /** @type {Trace} */
+  const trace = await get(["trace"], { search });
+  last = { key, trace, untilMs: startMs + (performance.now() - startMs) * REUSE_FACTOR };
+  return trace;
 }
 
 /**
@@ -81,9 +92,11 @@ function timelines(id, { events, gaps, truncated, nodes }) {
     );
   });
   return [
-    !events.length && alert("info", `No message with the id ${id} was found in this vhost. ${reach}`),
+    !events.length &&
+      alert("info", `No message with the id or header ${id} was found in this vhost. ${reach} ${LIMITS}`),
     gaps.length > 0 && alert("warning", "The journal has gaps, so events may be missing."),
-    (truncated || shown.length < events.length) && alert("warning", "There are more events than are shown."),
+    truncated && alert("warning", "The search reached a size or time limit, so there may be more."),
+    shown.length < events.length && alert("warning", "There are more events than are shown."),
     ...sections,
   ];
 }
