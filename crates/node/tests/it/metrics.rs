@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_node::access::Credentials;
 use quorate_node::broker::LeaseOptions;
 use quorate_node::metrics::{Kind, METRICS, Value};
 use quorate_node::session::{Leases, Subscription};
@@ -154,7 +155,9 @@ async fn pubsub_counts_messages_and_subscribers() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;
     let count = |name: &str| number(&broker, &format!("quorate_pubsub_{name}"), &[]);
-    let mut client = broker.connect_pubsub(VhostName::new("/").unwrap()).await.unwrap();
+    let socket = broker.admit(tokio::io::empty(), "redis", ([127, 0, 0, 1], 1).into());
+    let user = socket.broker().login(&Credentials::None).await.unwrap();
+    let mut client = user.connect_pubsub(VhostName::new("/").unwrap()).await.unwrap();
     for pattern in ["n*", "n*", "*s", "other"] {
         client
             .subscribe(pubsub::Kind::Pattern, pattern.as_bytes())
