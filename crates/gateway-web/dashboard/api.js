@@ -112,7 +112,11 @@ export async function request(method, segments, values = {}, body = undefined) {
       method,
       // With `X-Requested-With`, a 401 does not open the browser's own password dialog.
       // With `X-Quorate-Path`, the node refuses a path that a proxy has changed.
-      headers: { "X-Requested-With": "dashboard", "X-Quorate-Path": `/${path}`, ...(authorization && { authorization }) },
+      headers: {
+        "X-Requested-With": "dashboard",
+        "X-Quorate-Path": `/${path}`,
+        ...(authorization && { authorization }),
+      },
       body: body && JSON.stringify(body),
       signal: AbortSignal.timeout(isRead && !SLOW_READS.test(path) ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
