@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use quorate_core::access::{AccessChange, Secret, TopicPermissions};
 use quorate_core::batch::{self, Batch, BatchError};
 use quorate_core::command::{
-    Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
+    Binding, Command, CopyId, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
     HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
     SettingsPatch, Settlement, Target, Verdict,
 };
@@ -534,7 +534,17 @@ fn definitions_of_version_3() -> impl Iterator<Item = Command> {
     let changes = changes
         .into_iter()
         .map(|change| Command::ChangeAccess(Box::new(change)));
-    changes.chain([Command::ClearPolicy(id), Command::SetPolicy(Box::new(policy))])
+    let message = MessageId { index: 70, number: 3 };
+    let delete_copy = Command::Operate {
+        queue: QueueName::new("jobs").unwrap(),
+        messages: vec![Selector::Copy(CopyId { message, position: 5 })],
+        operation: Operation::Delete,
+    };
+    changes.chain([
+        delete_copy,
+        Command::ClearPolicy(id),
+        Command::SetPolicy(Box::new(policy)),
+    ])
 }
 
 #[test]
