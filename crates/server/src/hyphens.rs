@@ -26,7 +26,7 @@ pub(crate) fn mark_values(program: &Command, arguments: Vec<OsString>) -> Result
         } else if let Some(option) = options.awaiting_value(&text) {
             let value = words.next().ok_or_else(|| missing_value(&text, None))?;
             let shown = value.to_string_lossy();
-            if options.has(&shown) || is_long_option(&shown) && !option.is_allow_hyphen_values_set() {
+            if (options.has(&shown) || is_long_option(&shown)) && !option.is_allow_hyphen_values_set() {
                 return Err(missing_value(&text, Some(&shown)));
             }
             word.push("=");

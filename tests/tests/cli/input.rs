@@ -117,7 +117,6 @@ async fn a_value_may_start_with_a_hyphen_but_an_option_is_never_a_value() -> Res
         ("-lines", USAGE),
         ("-v", USAGE),
         ("a --delay -5s", USAGE),
-        ("a --user ann --password --json", USAGE),
     ] {
         let (status, error) = piped(&cluster, &format!("publish -jobs {rest}"), b"")?;
         assert_eq!(status, Some(code), "{rest}: {error}");

@@ -161,9 +161,14 @@ async fn redrive(
     Path(queue): Path<String>,
     Input(input): Input<RedriveInput>,
 ) -> Answer<RedriveResult> {
+    let mut filter = input.filter.unwrap_or_default();
+    // The dashboard of release 0.2.0 asks for all dead letters in this form.
+    filter
+        .message_ids
+        .take_if(|ids| ids.is_empty() && input.max.is_some());
     let call = client
         .redrive(&queue)
-        .filter(input.filter.unwrap_or_default().checked()?.into())
+        .filter(filter.checked()?.into())
         .with(input.to, Redrive::to)
         .with(input.max, Redrive::max)
         .with(input.rate, Redrive::rate);
