@@ -16,7 +16,7 @@ pub(crate) fn list_text(messages: &[MessageDetails], now_ms: u64) -> String {
     let columns = [
         ("MESSAGE", Align::Left),
         ("STATE", Align::Left),
-        ("AGE", Align::Right),
+        ("PUBLISHED", Align::Right),
         ("SIZE", Align::Right),
         ("PRIORITY", Align::Right),
         ("ATTEMPTS", Align::Right),
@@ -30,7 +30,7 @@ pub(crate) fn list_text(messages: &[MessageDetails], now_ms: u64) -> String {
             [
                 shown_id(details),
                 message.state.to_string(),
-                rough(age),
+                format!("{} ago", rough(age)),
                 bytes(message.content_bytes),
                 message.priority.to_string(),
                 message.attempts.to_string(),
@@ -274,11 +274,11 @@ pub(crate) mod tests {
     #[test]
     fn messages_are_listed_with_what_matters_in_their_state() {
         let expected = "\
-MESSAGE  STATE    AGE  SIZE  PRIORITY  ATTEMPTS  ABOUT
-17-0     ready     1m  12 B         0         0
-17-0     delayed   1m  12 B         0         0  ready in 1m, dedup-id=order-9
-17-0     leased    1m  12 B         0         0  until 1970-01-01T00:01:30.000Z, group=tenant-a
-17-0     dead      1m  12 B         0         5  max-deliveries, waits for its dead-letter target, \"no\\nsuch picture\"
+MESSAGE  STATE    PUBLISHED  SIZE  PRIORITY  ATTEMPTS  ABOUT
+17-0     ready       1m ago  12 B         0         0
+17-0     delayed     1m ago  12 B         0         0  ready in 1m, dedup-id=order-9
+17-0     leased      1m ago  12 B         0         0  until 1970-01-01T00:01:30.000Z, group=tenant-a
+17-0     dead        1m ago  12 B         0         5  max-deliveries, waits for its dead-letter target, \"no\\nsuch picture\"
 ";
         let messages: Vec<_> = every_state().into_iter().map(MessageDetails::from).collect();
         assert_eq!(list_text(&messages, 61_000), expected);

@@ -103,7 +103,7 @@ impl Broker {
         self.consensus().with_state(|state| {
             page.messages
                 .iter_mut()
-                .for_each(|message| message.complete(state))
+                .for_each(|message| message.complete(state));
         });
         Ok((index, page))
     }

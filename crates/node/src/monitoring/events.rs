@@ -170,7 +170,7 @@ impl Observed {
         use EventKind::{Alarm, Election, Member};
         match (&before.leader, &self.leader) {
             (old, Some((term, name))) if *old != self.leader => {
-                report(Election, format!("node {name} was elected leader in term {term}"))
+                report(Election, format!("node {name} was elected leader in term {term}"));
             }
             (Some((term, name)), None) => report(
                 Election,
