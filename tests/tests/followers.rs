@@ -136,3 +136,17 @@ async fn a_follower_needs_one_snapshot_although_the_leader_keeps_writing_new_one
     assert!((1..=2).contains(&installed), "{installed} snapshots");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_records_the_loss_of_the_majority_while_it_lasts() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let (client, leader) = (cluster.client().await?, cluster.leader().await?);
+    let reports = async || {
+        let events = client.events(&[], 100).await.ok()?.events;
+        let is_lost = events.first()?.message.ends_with("has no leader with a majority");
+        is_lost.then_some(())
+    };
+    cluster.kill((leader + 1) % 3).await?;
+    cluster.kill(leader).await?;
+    cluster.wait_until("the event", reports).await
+}

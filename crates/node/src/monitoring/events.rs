@@ -18,7 +18,7 @@ use crate::error::BrokerError;
 /// Events kept of each kind. With the longest names and reasons, all of them take about 1 MiB.
 const EVENTS_PER_KIND_MAX: usize = 250;
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// A leader reports a member that has not answered for this long.
+/// A leader reports a member that has not answered for this long, and a node that it has had no leader.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// What an event is about.
@@ -28,7 +28,7 @@ pub enum EventKind {
     Election,
     /// An alarm began or ended.
     Alarm,
-    /// A member started, joined, was promoted or removed, fell silent or returned.
+    /// A member started, joined, was promoted or removed, fell silent or returned, or lost or regained its leader.
     Member,
     /// The node closed a connection, for an operator or for a reason of its own.
     ConnectionClosed,
@@ -119,7 +119,20 @@ pub(crate) async fn watch_cluster(broker: Broker, name: String) {
     record(EventKind::Member, format!("node {name} started"));
     let (mut leadership, mut before) = (broker.leadership(), Observed::default());
     let (mut elected_at, mut silent) = (Instant::now(), BTreeSet::new());
+    let (mut led_at, mut was_leaderless) = (Instant::now(), false);
     loop {
+        // A node names its last leader until there is a new one, so a lost majority does not change its status.
+        if broker.consensus().hears_leader() {
+            led_at = Instant::now();
+        }
+        let is_leaderless = led_at.elapsed() > SILENT_AFTER;
+        if std::mem::replace(&mut was_leaderless, is_leaderless) != is_leaderless {
+            let change = match is_leaderless {
+                true => "has no leader with a majority",
+                false => "has a leader again",
+            };
+            record(EventKind::Member, format!("node {name} {change}"));
+        }
         let status = broker.status();
         let now = Observed::of(&status);
         if now.leader != before.leader {
