@@ -37,6 +37,9 @@ impl Call {
         let (head, body) = request.into_parts();
         let query: Vec<(String, String)> =
             serde_html_form::from_str(head.uri.query().unwrap_or_default()).map_err(Problem::invalid)?;
+        if head.method == Method::DELETE {
+            check_conditions(head.uri.path(), &query)?;
+        }
         let request = Request::from_parts(head.clone(), body);
         let (body, file): (Option<Object>, _) = match head.uri.path().starts_with("/api/definitions") {
             true => (None, Raw::from_request(request, &()).await?.0),
@@ -170,4 +173,26 @@ impl Call {
 
 pub(super) fn missing(name: &str) -> Problem {
     Problem::invalid(format_args!("the field '{name}' is missing"))
+}
+
+/// RabbitMQ ignores a misspelt condition, and then deletes more than was asked.
+fn check_conditions(path: &str, query: &[(String, String)]) -> Result<()> {
+    let known: &[&str] = match path.trim_matches('/').split('/').collect::<Vec<_>>()[..] {
+        [_, "queues", _, _] => &["if-empty", "if-unused"],
+        [_, "exchanges", _, _] => &["if-unused"],
+        _ => &[],
+    };
+    for (name, value) in query {
+        if !known.contains(&name.as_str()) {
+            return Err(Problem::invalid(format_args!(
+                "unknown parameter `{name}`; this operation takes {known:?}"
+            )));
+        }
+        if !matches!(value.as_str(), "true" | "false") {
+            return Err(Problem::invalid(format_args!(
+                "write {name}=true or {name}=false"
+            )));
+        }
+    }
+    Ok(())
 }

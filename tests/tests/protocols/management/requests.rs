@@ -26,6 +26,16 @@ async fn a_follower_answers_as_rabbitmq_4_2_does() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_delete_with_a_misspelt_condition_is_refused() -> Result<()> {
+    let script = "PUT queues/%2F/q => 201
+        DELETE queues/%2F/q?if_empty=true => 400
+        DELETE queues/%2F/q?if-empty=1 => 400
+        DELETE queues/%2F/q/contents?state=dead => 400
+        DELETE queues/%2F/q?if-empty=true&if-unused=false => 204";
+    Api::start().await?.run(GUEST, script).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn properties_reach_a_get_and_an_amqp_consumer_unchanged() -> Result<()> {
     let api = Api::start().await?;
     let properties = json!({
