@@ -107,6 +107,8 @@ fn missing_utf16_mark(sample: &[u8]) -> Option<[u8; 2]> {
     let line_end_bytes = sample.iter().filter(|byte| is_line_end(**byte)).count();
     let score = |unit: fn([u8; 2]) -> u16| {
         let units = sample.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
+        // From Greek to Arabic, the high byte of a letter is a control character.
+        let is_one_word = sample.len() >= 6 && units.clone().all(|unit| (0x370..0x700).contains(&unit));
         let ascii: Vec<u8> = units
             .filter_map(|unit| u8::try_from(unit).ok().filter(u8::is_ascii))
             .collect();
@@ -115,7 +117,7 @@ fn missing_utf16_mark(sample: &[u8]) -> Option<[u8; 2]> {
         let is_mostly_ascii = ascii.len() > sample.len() / 4;
         let is_other_script = spaces > 0 && (!may_be_utf8 || line_ends == line_end_bytes);
         let is_binary = ascii.iter().any(|byte| *byte < b'\t');
-        (!is_binary && (is_mostly_ascii || is_other_script)).then_some((spaces, ascii.len()))
+        (!is_binary && (is_mostly_ascii || is_other_script || is_one_word)).then_some((spaces, ascii.len()))
     };
     match (score(u16::from_le_bytes), score(u16::from_be_bytes)) {
         (None, None) => None,
@@ -178,6 +180,7 @@ mod tests {
             "",
             "a",
             "one\r\ntwo",
+            "привет",
             "привет мир",
             "你好\n",
             "一上\n注文\n",
