@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{ChannelInfo, ConnectionInfo, ConsumerInfo};
+use quorate_client::{ChannelInfo, ConnectionInfo, ConsumerInfo, Consumers};
 use serde_json::json;
 
 use crate::body::escaped_line;
@@ -173,12 +173,12 @@ pub(crate) async fn consumers(queue: &str, context: &Context) -> Result<(), Fail
         .map_err(Failure::of_queue(queue))?;
     context.output.show(
         || json::consumers(queue, &all),
-        || consumers_text(&all.consumers) + &omitted_text(all.omitted),
+        || consumers_text(&all, now_ms()) + &omitted_text(all.omitted),
     )
 }
 
-fn consumers_text(consumers: &[ConsumerInfo]) -> String {
-    if consumers.is_empty() {
+fn consumers_text(all: &Consumers, now_ms: u64) -> String {
+    if all.consumers.is_empty() && all.other_holders.is_empty() {
         return "no consumers\n".to_owned();
     }
     let columns = [
@@ -186,6 +186,7 @@ fn consumers_text(consumers: &[ConsumerInfo]) -> String {
         ("NODE", Align::Left),
         ("PREFETCH", Align::Right),
         ("LEASED", Align::Right),
+        ("HELD FOR", Align::Right),
         ("SESSION", Align::Left),
         ("LEASE", Align::Left),
         ("CONNECTION", Align::Left),
@@ -193,25 +194,39 @@ fn consumers_text(consumers: &[ConsumerInfo]) -> String {
         ("ADDRESS", Align::Left),
         ("CONNECTION NAME", Align::Left),
     ];
-    let row = |consumer: &ConsumerInfo| {
+    let row = |consumer: &ConsumerInfo, is_consumer: bool| {
+        let lease = consumer.lease.map_or_else(|| "no timeout".to_owned(), rough);
+        let (name, prefetch, lease) = match (is_consumer, consumer.consumer) {
+            (true, _) => (
+                consumer.name.as_deref().unwrap_or("-"),
+                consumer.credit.to_string(),
+                lease,
+            ),
+            (false, 0) => ("(basic.get)", "-".to_owned(), lease),
+            (false, _) => ("(cancelled)", "-".to_owned(), "-".to_owned()),
+        };
+        let held_for = |since| rough(Duration::from_secs(now_ms.saturating_sub(since) / 1000));
         let cell = |of: fn(&ConnectionInfo) -> &str| consumer.connection.as_ref().map_or("-", of).to_owned();
         [
-            consumer.name.clone().unwrap_or_else(|| "-".to_owned()),
+            name.to_owned(),
             node_text(
                 consumer.node_id,
                 consumer.node_name.as_deref().unwrap_or_default(),
             ),
-            consumer.credit.to_string(),
+            prefetch,
             consumer.in_flight.to_string(),
+            consumer.held_since_ms.map_or_else(|| "-".to_owned(), held_for),
             consumer.session.to_string(),
-            consumer.lease.map_or_else(|| "no timeout".to_owned(), rough),
+            lease,
             cell(|it| &it.id),
             cell(|it| &it.user),
             cell(|it| &it.address),
             cell(|it| it.name.as_deref().unwrap_or("-")),
         ]
     };
-    table(columns, &consumers.iter().map(row).collect::<Vec<_>>())
+    let consumers = all.consumers.iter().map(|it| row(it, true));
+    let others = all.other_holders.iter().map(|it| row(it, false));
+    table(columns, &consumers.chain(others).collect::<Vec<_>>())
 }
 
 fn node_text(node_id: u64, name: &str) -> String {

@@ -529,7 +529,7 @@ jobs       7        0       0     3  2.0 KiB          2   0.0    0.0  never  pau
         let text = show_text(&details, None, None, 91_000);
         for line in [
             "paused            no messages are delivered until `quorate queue resume`",
-            "lease             30s",
+            "lease             30s (not for AMQP, which has no timeout by default)",
             "max deliveries    unlimited",
             "dead letters to   this queue's dead set",
             "max bytes         1.0 GiB",

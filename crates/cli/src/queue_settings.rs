@@ -145,6 +145,11 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
     let settings = &QueueSettings::from(values.clone());
     let pairs = QUEUE_SETTINGS.iter().filter_map(|setting| {
         let (name, text) = match setting.flag {
+            "lease" => (
+                "lease",
+                value_text(setting.kind, values.get(setting))
+                    + " (not for AMQP, which has no timeout by default)",
+            ),
             "dead-letter" => ("dead letters to", dead_letter_text(settings)),
             "backoff-initial" => ("backoff", backoff_text(settings)),
             "priority-ageing" => ("priorities", priorities_text(settings)),

@@ -346,11 +346,11 @@ fn problem_text(
 
 /// Why a node did not answer.
 pub(crate) fn silence_text(address: &str, error: &Error) -> String {
-    let cause = match error {
-        Error::Unreachable { cause, .. } => cause.clone(),
-        error => error.to_string(),
-    };
-    format!("{address} does not answer: {cause}")
+    match error {
+        Error::Refused(_) => format!("{address} {error}"),
+        Error::Unreachable { cause, .. } => format!("{address} does not answer: {cause}"),
+        _ => format!("{address} does not answer: {error}"),
+    }
 }
 
 #[cfg(test)]

@@ -264,7 +264,11 @@ impl Cluster {
     pub async fn transfer_leader(&self, to: Option<u64>) -> Result<NodeAddress> {
         let request = v1::TransferLeaderRequest { to: to.unwrap_or(0) };
         let answer = self.client.call_slow(request).await?;
-        Ok(answer.leader.unwrap_or_default().into())
+        match answer.leader {
+            Some(leader) => Ok(leader.into()),
+            // Release 0.2.0 names no leader if it stays the same.
+            None => Ok(self.status().await?.leader.unwrap_or_default()),
+        }
     }
 
     /// Writes a snapshot on the node at `endpoint` (`host:port`), and returns

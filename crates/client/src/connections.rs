@@ -128,6 +128,9 @@ pub struct ChannelConsumer {
 pub struct Consumers {
     /// The consumers, sorted by session and number.
     pub consumers: Vec<ConsumerInfo>,
+    /// Sessions that hold leases without a consumer: from AMQP's `basic.get` (number 0), or of a cancelled consumer.
+    /// Their `name`, `credit` and `lease` are not set.
+    pub other_holders: Vec<ConsumerInfo>,
     /// The number of consumers left out because the response is limited to 4 MiB.
     pub omitted: u64,
     /// The response reflects all log entries up to this index.
@@ -153,6 +156,9 @@ pub struct ConsumerInfo {
     /// How long its leases last. `None` if they last until they are settled or the connection ends, or if the leader runs
     /// release 0.2.0.
     pub lease: Option<Duration>,
+    /// When its oldest lease began, in cluster time (milliseconds since the Unix epoch). `None` if it holds none, or if the
+    /// leader runs release 0.2.0.
+    pub held_since_ms: Option<u64>,
     /// The configured name of its node. `None` if no node reported it in time.
     pub node_name: Option<String>,
     /// Its connection. `None` if it is disconnected, if its node does not respond, or if it is another user's and the
@@ -313,7 +319,9 @@ impl Client {
         let answer = self
             .call(v1::ListConsumersRequest { queue: queue.into() })
             .await?;
-        let consumers = answer.consumers.into_iter().map(|wire| ConsumerInfo {
+        let count = answer.consumers.len();
+        let all = answer.consumers.into_iter().chain(answer.other_holders);
+        let consumers = all.map(|wire| ConsumerInfo {
             session: wire.session,
             consumer: wire.consumer,
             name: given(wire.name),
@@ -321,6 +329,7 @@ impl Client {
             credit: wire.credit,
             in_flight: wire.in_flight,
             lease: nonzero(wire.lease_ms).map(Duration::from_millis),
+            held_since_ms: nonzero(wire.held_since_ms),
             node_name: None,
             connection: None,
         });
@@ -329,6 +338,7 @@ impl Client {
             Box::pin(self.add_connections(&mut consumers)).await;
         }
         Ok(Consumers {
+            other_holders: consumers.split_off(count),
             consumers,
             omitted: answer.omitted,
             read_index: answer.read_index,

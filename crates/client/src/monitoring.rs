@@ -40,7 +40,7 @@ pub struct Finding {
     pub vhost: String,
     /// The queue's name.
     pub queue: String,
-    /// `full`, `stuck-consumer`, `paused`, `no-consumer` or `dead-letters`. Later releases may add kinds.
+    /// `full`, `stuck-consumer`, `paused`, `no-consumer`, `dead-letters` or `dropping`. Later releases may add kinds.
     pub kind: String,
     /// The number of messages affected.
     pub messages: u64,

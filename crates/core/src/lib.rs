@@ -147,4 +147,7 @@ pub use leadership::LeadershipStart;
 pub use probe::{OldestLease, QueueProbe};
 pub use snapshot::{RestoreError, Snapshot};
 pub use version::{MachineVersion, UnsupportedVersion};
-pub use view::{ConsumerView, Demand, ExchangeCounts, QueueCounts, QueueView, SessionView, Totals};
+pub use view::{
+    ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, QueueCounts, QueueView, SessionView,
+    Totals,
+};

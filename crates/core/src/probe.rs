@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use crate::broker::Broker;
-use crate::command::{Destination, Settings};
+use crate::command::{Destination, Overflow, Settings};
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp};
 use crate::queue::{Holder, Queue, Tally};
 use crate::view::QueueCounts;
@@ -95,12 +95,23 @@ impl<'a> QueueProbe<'a> {
     /// Whether it refuses a message of the average size of those that it holds. A byte limit is rarely met exactly.
     #[must_use]
     pub fn is_full(self) -> bool {
+        self.average_message()
+            .is_some_and(|more| self.0.limit_against(more, Tally::default()).is_some())
+    }
+
+    /// Whether it drops a message for a new one of the average size.
+    #[must_use]
+    pub fn is_dropping(self) -> bool {
+        let more = self.average_message().unwrap_or(Tally { count: 1, bytes: 0 });
+        let is_taken_at_once = self.0.tallies.ready.count == 0 && self.has_recipients() && !self.is_paused();
+        let passes_ready_limit = !is_taken_at_once && self.0.ready_limit_passed_by(more).is_some();
+        self.settings().overflow == Overflow::DropHead && (self.0.lacks_capacity(more) || passes_ready_limit)
+    }
+
+    fn average_message(self) -> Option<Tally> {
         let live = self.0.tallies.live();
-        let average = live
-            .bytes
-            .checked_div(live.count)
-            .map(|bytes| Tally { count: 1, bytes });
-        average.is_some_and(|more| self.0.limit_against(more, Tally::default()).is_some())
+        let bytes = live.bytes.checked_div(live.count)?;
+        Some(Tally { count: 1, bytes })
     }
 
     /// Whether its next message is a dead letter of another queue, and not one of its own that is back for a retry.

@@ -1,5 +1,6 @@
 //! Read-only views of the broker's state.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use crate::ids::{
 };
 use crate::limits::SESSION_LEASE;
 use crate::policy::{Policies, PolicyTable};
-use crate::queue::{Queue, Recipient};
+use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
 
 /// A queue.
@@ -166,6 +167,20 @@ pub struct ConsumerView {
     pub name: String,
 }
 
+/// The leases of one queue that a session holds under one consumer id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldLeases {
+    /// The node of the session.
+    pub node: NodeId,
+    /// How many they are.
+    pub count: u32,
+    /// When the oldest began.
+    pub since: Timestamp,
+}
+
+/// Who holds the leases of a queue. An id may be [`ConsumerId::GET`], or that of a cancelled consumer.
+pub type LeaseHolders = BTreeMap<(SessionId, ConsumerId), HeldLeases>;
+
 impl Broker {
     /// One queue.
     #[must_use]
@@ -259,6 +274,25 @@ impl Broker {
                 )
             });
         Some(consumers.collect())
+    }
+
+    /// The sessions that hold leases of one queue. Walks through its leases.
+    #[must_use]
+    pub fn lease_holders(&self, name: &QueueName) -> Option<LeaseHolders> {
+        let mut holders = LeaseHolders::new();
+        for lease in self.held(*self.names.get(name)?).leases() {
+            if let Holder::Consumer { session, consumer } = lease.holder
+                && let Some(owner) = self.sessions.by_id.get(&session)
+            {
+                let oldest = HeldLeases {
+                    node: owner.head.node,
+                    count: 0,
+                    since: lease.since,
+                };
+                holders.entry((session, consumer)).or_insert(oldest).count += 1;
+            }
+        }
+        Some(holders)
     }
 
     fn consumer_view(&self, id: ConsumerId, consumer: &Consumer) -> ConsumerView {

@@ -61,12 +61,28 @@ pub(crate) async fn list_consumers(
     request: v1::ListConsumersRequest,
 ) -> Answer<v1::ListConsumersResponse> {
     let name = convert::queue_name(&vhost, &request.queue)?;
-    let (read_index, consumers) = broker.consumers(&name).await?;
-    let mut consumers = consumers.into_iter().map(convert::consumer_info).collect();
-    let omitted = answer_size::split_off(&mut consumers).len() as u64;
+    let (read_index, (consumers, mut holders)) = broker.consumers_and_holders(&name).await?;
+    let (count, mut all) = (consumers.len(), Vec::new());
+    for (session, node, consumer) in consumers {
+        let held = holders.remove(&(session, consumer.id));
+        all.push(convert::consumer_info((session, node, consumer), held));
+    }
+    for ((session, consumer), held) in holders {
+        all.push(v1::ConsumerInfo {
+            session: session.0,
+            consumer: consumer.0,
+            node_id: held.node.0,
+            in_flight: held.count,
+            held_since_ms: held.since.0,
+            ..Default::default()
+        });
+    }
+    drop(answer_size::split_off(&mut all));
+    let other_holders = all.split_off(count.min(all.len()));
     Ok(v1::ListConsumersResponse {
-        consumers,
-        omitted,
+        omitted: (count - all.len()) as u64,
+        consumers: all,
+        other_holders,
         read_index,
     })
 }

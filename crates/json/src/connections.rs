@@ -123,6 +123,9 @@ pub struct ConsumerList {
     queue: String,
     /// Sorted by session and number.
     consumers: Vec<Consumer>,
+    /// Sessions that hold leases without a consumer: from AMQP's `basic.get` (number 0), or of a cancelled consumer.
+    /// Their `name`, `credit` and `lease_ms` are not set.
+    other_holders: Vec<Consumer>,
     /// The number of consumers left out.
     omitted: u64,
     /// The answer reflects all log entries up to this index.
@@ -144,6 +147,8 @@ struct Consumer {
     in_flight: u32,
     /// How long its leases last. Null: until they are settled or the connection ends.
     lease_ms: Option<u64>,
+    /// When its oldest lease began. Null if it holds none.
+    held_since_ms: Option<u64>,
     /// Its session.
     session: String,
     /// Its number within the session.
@@ -157,6 +162,7 @@ pub fn consumers(queue: &str, all: &Consumers) -> ConsumerList {
     ConsumerList {
         queue: queue.to_owned(),
         consumers: all.consumers.iter().map(Into::into).collect(),
+        other_holders: all.other_holders.iter().map(Into::into).collect(),
         omitted: all.omitted,
         read_index: all.read_index,
     }
@@ -247,6 +253,7 @@ impl From<&ConsumerInfo> for Consumer {
             credit: consumer.credit,
             in_flight: consumer.in_flight,
             lease_ms: consumer.lease.map(millis),
+            held_since_ms: consumer.held_since_ms,
             session: id(consumer.session),
             consumer: consumer.consumer,
             connection: consumer.connection.as_ref().map(Into::into),

@@ -139,6 +139,6 @@ pub mod types {
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
     pub use quorate_core::vhost::VhostInfo;
-    pub use quorate_core::{ConsumerView, MachineVersion, QueueCounts, QueueView};
+    pub use quorate_core::{ConsumerView, HeldLeases, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};
 }

@@ -7,7 +7,7 @@ use lapin::options::BasicRejectOptions;
 use quorate_client::monitoring::Range;
 use quorate_client::{Client, Permissions, Role};
 use quorate_tests::program::run;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::Nodes;
 use crate::amqp::{consume, next};
@@ -130,6 +130,56 @@ async fn a_stuck_consumer_is_found_and_closed_and_a_slow_one_is_not_flagged() ->
     };
     assert_eq!(nodes.cluster().wait_until("the election", reports).await?, 1);
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drop_head_queue_at_its_limit_is_dropping_and_not_full() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for (queue, limit) in [
+        ("ring", "length 2"),
+        ("ready", "ready 1"),
+        ("zero", "ready 0"),
+        ("below", "ready 3"),
+    ] {
+        cli(
+            &nodes,
+            &format!("queue declare {queue} --overflow drop-head --max-{limit}"),
+        )?;
+        cli(&nodes, &format!("publish {queue} --count 2 --size 1"))?;
+    }
+    let mut found = findings(&nodes.cluster().client().await?).await?;
+    found.retain(|finding| !finding.starts_with("no-consumer"));
+    assert_eq!(found, ["dropping ring", "dropping ready", "dropping zero"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leases_without_a_consumer_are_listed_with_their_connection() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    cli(&nodes, "queue declare jobs\npublish jobs --count 3 --size 1")?;
+    let (_connection, channel) = nodes.amqp.channel(0).await?;
+    for _ in 0..2 {
+        channel.basic_get("jobs".into(), Default::default()).await?;
+    }
+    let mut consumer = consume(&channel, "jobs").await?;
+    next(&mut consumer).await?;
+    assert!(cli(&nodes, "queue consumers jobs")?["consumers"][0]["held_since_ms"].is_u64());
+    channel.basic_cancel(consumer.tag(), Default::default()).await?;
+
+    let listed = nodes.http(0, "GET /api/v1/queues/jobs/consumers", "").await?.json;
+    let (getter, cancelled) = (&listed["other_holders"][0], &listed["other_holders"][1]);
+    assert_eq!(listed["consumers"], json!([]));
+    assert_eq!(getter["in_flight"], 2);
+    assert_eq!(cancelled["in_flight"], 1);
+
+    let id = getter["connection"]["id"].as_str().context("no connection")?;
+    cli(&nodes, &format!("connections close {id}"))?;
+    let client = nodes.cluster().client().await?;
+    let are_released = async || {
+        let all = client.list_consumers("jobs").await.ok()?;
+        all.other_holders.is_empty().then_some(())
+    };
+    nodes.cluster().wait_until("the release", are_released).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

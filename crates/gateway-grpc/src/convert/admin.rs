@@ -4,8 +4,8 @@ use quorate_node::BrokerError;
 use quorate_node::broker::AccessView;
 use quorate_node::connection::{Availability, ChannelInfo, ChannelMode, ConnectionInfo};
 use quorate_node::types::{
-    ApiToken, ConsumerView, NodeId, Permissions, Quota, QuotaOwner, Role, SessionId, User, UserName,
-    VhostName,
+    ApiToken, ConsumerView, HeldLeases, NodeId, Permissions, Quota, QuotaOwner, Role, SessionId, User,
+    UserName, VhostName,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::quota::Owner;
@@ -75,6 +75,7 @@ fn channel_info(channel: ChannelInfo) -> v1::ChannelInfo {
 
 pub(crate) fn consumer_info(
     (session, node, consumer): (SessionId, NodeId, ConsumerView),
+    held: Option<HeldLeases>,
 ) -> v1::ConsumerInfo {
     v1::ConsumerInfo {
         session: session.0,
@@ -84,6 +85,7 @@ pub(crate) fn consumer_info(
         credit: consumer.credit,
         in_flight: consumer.in_flight,
         lease_ms: consumer.lease.map_or(0, |lease| lease.0),
+        held_since_ms: at_ms(held.map(|held| held.since)),
     }
 }
 

@@ -31,15 +31,20 @@ const CONSUMERS_SHOWN_MAX = 200;
  * @returns {Promise<HTMLElement>}
  */
 export async function consumersSection({ name, counts }) {
-  /** @type {[{ consumers: Consumer[] }, { messages: Message[] } | null]} */
-  const [{ consumers }, leased] = await Promise.all([
+  /** @type {[{ consumers: Consumer[], other_holders: Consumer[] }, { messages: Message[] } | null]} */
+  const [{ consumers, other_holders }, leased] = await Promise.all([
     get(["queues", name, "consumers"]),
     counts.leased ? ifAllowed(browse(name, { state: "leased" }, LEASES_READ_MAX)) : null,
   ]);
   const shown = consumers.slice(0, CONSUMERS_SHOWN_MAX);
+  const others = other_holders
+    .slice(0, CONSUMERS_SHOWN_MAX)
+    .map((holder) => ({ ...holder, name: holder.consumer ? "(cancelled)" : "(basic.get)", isOther: true }));
+  /** @type {(Consumer & { isOther?: boolean })[]} */
+  const rows = [...shown, ...others];
   return section(
     shown.length < counts.consumers ? `Consumers (${shown.length} of ${number(counts.consumers)})` : "Consumers",
-    table(shown, (consumer) => `${consumer.session}/${consumer.consumer}`, "The queue has no consumers.", [
+    table(rows, (consumer) => `${consumer.session}/${consumer.consumer}`, "The queue has no consumers.", [
       ["Name", (consumer) => consumer.name || `session ${consumer.session}`, "text"],
       [
         "Connection",
@@ -48,8 +53,8 @@ export async function consumersSection({ name, counts }) {
       ],
       ["User", ({ connection }) => connection?.user ?? "–"],
       ["Node", ({ node_name }) => node_name ?? "–"],
-      ["Lease", ({ lease_ms }) => (lease_ms === null ? "no timeout" : duration(lease_ms))],
-      ["Prefetch", (consumer) => number(consumer.credit), "number"],
+      ["Lease", (it) => (it.isOther && it.consumer ? "–" : it.lease_ms ? duration(it.lease_ms) : "no timeout")],
+      ["Prefetch", (consumer) => (consumer.isOther ? "–" : number(consumer.credit)), "number"],
       ["Leased", (consumer) => number(consumer.in_flight), "number"],
       ["Holds, and for how long", (consumer) => held(name, consumer, leased?.messages ?? []), "text"],
       ["", ({ connection }) => connection && closeButton(connection), "actions"],

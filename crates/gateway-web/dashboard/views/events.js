@@ -9,7 +9,7 @@ import { alert, badge, filters, link, note, section } from "../widgets.js";
 
 /**
  * @typedef {{ at_ms: number, node_name: string, kind: string, message: string }} ClusterEvent
- * @typedef {{ events: ClusterEvent[], failed: { address: string }[] }} Events
+ * @typedef {{ events: ClusterEvent[], failed: { address: string, error: string }[] }} Events
  */
 
 /** @type {Record<string, string>} By kind. */
@@ -30,8 +30,7 @@ export async function eventsView() {
   const { events, failed } = await get(["events"], { kind, limit: SHOWN_MAX });
   return [
     h("h1", {}, "Events"),
-    failed.length > 0 &&
-      alert("warning", `The events of ${failed.map(({ address }) => address).join(", ")} are missing: no answer.`),
+    ...failed.map(({ address, error }) => alert("warning", `The events of ${address} are missing. ${sentence(error)}`)),
     h(
       "section",
       {},

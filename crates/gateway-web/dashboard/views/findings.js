@@ -37,6 +37,7 @@ function repairAction({ vhost, queue, kind }) {
   };
   return {
     full: link("Show its limits", ["queues", queue], { vhost }),
+    dropping: link("Show its limits", ["queues", queue], { vhost }),
     "stuck-consumer": link("Show its consumers", ["queues", queue], { vhost }),
     paused: button("Resume", () => perform(resume)),
     "dead-letters": link("Show them", ["queues", queue, kind], { vhost }),

@@ -67,8 +67,9 @@ async function summaryTab(queue) {
     consumersSection(queue),
     bindingsSection(name),
   ]);
+  const changeLimit = button("Change the limit", () => editSettings(queue));
   /** @type {Record<string, Child>} In place of the links to this page. */
-  const actions = { full: button("Change the limit", () => editSettings(queue)), "stuck-consumer": null };
+  const actions = { full: changeLimit, dropping: changeLimit, "stuck-consumer": null };
   // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
   const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
   const explanation = [

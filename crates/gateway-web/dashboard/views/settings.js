@@ -55,7 +55,7 @@ export function settingsSection(queue) {
   const { settings } = queue;
   /** @type {[string, import("../dom.js").Child][]} */
   const entries = fieldsOf(settings).map(([name, label, { show }]) => [
-    label,
+    name === "lease_ms" ? `${label} (not for AMQP)` : label,
     withSource(queue, name, show(settings[name]) || "none"),
   ]);
   entries.unshift(...policyPairs(queue).filter(([, name]) => name));

@@ -6,7 +6,7 @@ use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
 use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, Timestamp, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
-use quorate_core::{ConsumerView, QueueView};
+use quorate_core::{ConsumerView, LeaseHolders, QueueView};
 
 use super::{Answered, Broker, unexpected};
 use crate::access::{Action, Rights};
@@ -139,6 +139,17 @@ impl Broker {
     ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
         self.look(false, |state, rights| {
             inspect(name, rights, state.consumers(name))
+        })
+        .await
+    }
+
+    /// Like [`consumers`](Self::consumers), with the holders of the queue's leases at the same log index.
+    pub async fn consumers_and_holders(
+        &self,
+        name: &QueueName,
+    ) -> Result<(u64, (Vec<(SessionId, NodeId, ConsumerView)>, LeaseHolders)), BrokerError> {
+        self.look(false, |state, rights| {
+            inspect(name, rights, state.consumers(name).zip(state.lease_holders(name)))
         })
         .await
     }

@@ -29,6 +29,8 @@ pub enum FindingKind {
     NoConsumer,
     /// It has a dead set, or it is a dead-letter queue whose messages no worker takes.
     DeadLetters,
+    /// It is at a limit and drops its oldest messages, which a ring buffer does on purpose.
+    Dropping,
 }
 
 /// A queue that needs attention.
@@ -87,6 +89,7 @@ impl FindingKind {
             Self::Paused => "paused",
             Self::NoConsumer => "no-consumer",
             Self::DeadLetters => "dead-letters",
+            Self::Dropping => "dropping",
         }
     }
 
@@ -101,6 +104,7 @@ impl FindingKind {
             Self::Paused => "resume it",
             Self::NoConsumer => "start a consumer",
             Self::DeadLetters => "fix the cause, then redrive or delete them",
+            Self::Dropping => "unless that is intended, drain it or raise its limit",
         }
     }
 }
@@ -119,6 +123,10 @@ impl QueueFinding {
             FindingKind::Paused => format!("is paused with {}", messages("waiting message")),
             FindingKind::NoConsumer => format!("has {} and no consumer", messages("waiting message")),
             FindingKind::DeadLetters => format!("has {}", messages("dead letter")),
+            FindingKind::Dropping => format!(
+                "is full with {} and drops its oldest messages",
+                messages("message")
+            ),
         }
     }
 }
@@ -142,12 +150,11 @@ impl<'a> Survey<'a> {
             self.dead_letter_exchanges
                 .insert((exchange.clone(), settings.dead_letter_routing_key.clone()));
         }
+        let live = counts.ready + counts.delayed + counts.leased;
         if queue.is_full() {
-            self.report(
-                name,
-                FindingKind::Full,
-                counts.ready + counts.delayed + counts.leased,
-            );
+            self.report(name, FindingKind::Full, live);
+        } else if queue.is_dropping() {
+            self.report(name, FindingKind::Dropping, live);
         }
         if let Some(stalled_for) = self.stall(queue, &counts) {
             self.findings.push(QueueFinding {
@@ -237,7 +244,8 @@ impl<'a> Survey<'a> {
     }
 
     fn report(&mut self, queue: &QueueName, kind: FindingKind, messages: u64) {
-        if messages > 0 {
+        // A queue with a limit of 0 drops messages while it is empty.
+        if messages > 0 || kind == FindingKind::Dropping {
             self.findings.push(QueueFinding {
                 queue: queue.clone(),
                 kind,
