@@ -102,6 +102,8 @@ pub struct Filter {
     pub redrive: Option<u64>,
     /// Only messages that can be redriven: in the dead set, or dead-lettered into this queue.
     pub dead_letters_only: bool,
+    /// Came into the queue before the entry with this index.
+    pub entered_before: Option<u64>,
 }
 
 /// A page of messages.
@@ -226,6 +228,13 @@ impl Broker {
             let Some((position, record)) = records.next() else {
                 break None;
             };
+            // Records are in the order in which they entered, so no later one matches.
+            if filter
+                .entered_before
+                .is_some_and(|index| record.entered() >= index)
+            {
+                break None;
+            }
             if messages.len() >= count_max || scanned >= scan_max {
                 break Some(position);
             }

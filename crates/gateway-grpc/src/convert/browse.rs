@@ -59,6 +59,7 @@ pub(crate) fn filter(vhost: &VhostName, wanted: v1::MessageFilter) -> Result<Fil
         copies,
         redrive: log_index(wanted.redrive),
         dead_letters_only: wanted.states.contains(&dead_lettered),
+        entered_before: None,
     })
 }
 
@@ -69,7 +70,10 @@ fn held_state(state: i32) -> Result<MessageState, BrokerError> {
         Ok(v1::MessageState::Delayed) => Ok(MessageState::Delayed),
         Ok(v1::MessageState::Leased) => Ok(MessageState::Leased),
         Ok(v1::MessageState::Dead) => Ok(MessageState::Dead),
-        _ => Err(invalid("states", "each must be ready, delayed, leased or dead")),
+        _ => Err(invalid(
+            "states",
+            "a message in a queue is ready, delayed, leased or dead",
+        )),
     }
 }
 

@@ -119,12 +119,16 @@ impl Broker {
         }
     }
 
-    /// Redrives the dead letters of a queue that match a filter.
+    /// Redrives the dead letters of a queue that match a filter. It skips those that arrive after it began, so it ends
+    /// even if its messages keep failing.
     pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
         check_count("max_messages", redrive.count_max)?;
         let choice = Browse {
             queue: redrive.queue.clone(),
-            filter: redrive.filter.for_redrive(),
+            filter: Filter {
+                entered_before: redrive.continues,
+                ..redrive.filter.for_redrive()
+            },
             headers: redrive.headers,
             from: redrive.from,
             count_max: redrive.count_max,

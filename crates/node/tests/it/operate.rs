@@ -176,6 +176,29 @@ async fn a_redrive_of_several_parts_is_put_back_as_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_redrive_leaves_the_letters_that_arrive_after_it_began() {
+    let nodes = Nodes::start(1).await;
+    let broker = nodes.leader().await;
+    three_dead(&broker).await;
+    declare(&broker, "other").await;
+    let first = Redrive {
+        count_max: 1,
+        to: Some(queue("other")),
+        ..redrive()
+    };
+    let first = broker.redrive(None, first).await.unwrap();
+    let_die(&broker, "jobs", vec![message("d", &[])]).await;
+    let rest = Redrive {
+        from: first.next.unwrap(),
+        continues: first.redrive,
+        ..redrive()
+    };
+    let rest = broker.redrive(None, rest).await.unwrap();
+    assert_eq!((rest.count, rest.next), (2, None));
+    assert_eq!(in_state(&broker, MessageState::Dead).await, ["d"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redrive_that_has_not_begun_is_not_continued() {
     let nodes = Nodes::start(1).await;
     let broker = nodes.leader().await;
