@@ -69,7 +69,7 @@ impl Failure {
             .filter(|address| !address.is_empty());
         let refusal = Refusal {
             reason,
-            message: detail.message,
+            message: explain_older_release(detail.message),
             retryable: detail.retryable,
             retry_after: (!after.is_zero()).then_some(after),
             context: detail.context,
@@ -111,7 +111,12 @@ impl Failure {
                     Code::InvalidArgument | Code::OutOfRange => Reason::InvalidArgument,
                     _ => Reason::Other,
                 },
-                message: describe(status),
+                message: match code {
+                    Code::Unimplemented => {
+                        "the node runs an older release, which lacks this operation; upgrade it".to_owned()
+                    }
+                    _ => describe(status),
+                },
                 retryable: false,
                 retry_after: None,
                 context: Default::default(),
@@ -148,6 +153,16 @@ impl Failure {
             overload: None,
         })
     }
+}
+
+/// Releases up to 0.2.0 refuse the state that accompanies a filter by origin or error, with this text.
+fn explain_older_release(message: String) -> String {
+    if !message.ends_with("states: each must be ready, delayed, leased or dead") {
+        return message;
+    }
+    "the leader (or the node of a local read) runs an older release, which cannot select or group dead letters by \
+     origin or error; upgrade it, or transfer the leadership to an upgraded node"
+        .to_owned()
 }
 
 /// Builds a status in the format that nodes send.
