@@ -1,17 +1,20 @@
 //! Requeues dead letters by filter, in batches and with an optional rate limit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::time::Duration;
 
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::future::{BoxFuture, Shared};
+use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
 use quorate_proto::v1;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::filter::MessageFilter;
 use crate::message::{Commit, commit, nonzero};
 use crate::operate::OperateResult;
+use crate::reason::Reason;
 
 /// Maximum messages per command, to keep each command short.
 const BATCH_MAX: u64 = 1_000;
@@ -19,6 +22,8 @@ const BATCH_MAX: u64 = 1_000;
 const BATCHES_PER_SECOND: u64 = 10;
 /// Maximum number of individual refusals kept in [`Redriven`].
 const REFUSALS_KEPT: usize = 1_000;
+/// How long a shutdown waits for the response to a batch that was sent.
+const LAST_BATCH_WITHIN: Duration = Duration::from_secs(1);
 
 /// Builder for a redrive; see [`Client::redrive`].
 #[derive(Debug)]
@@ -30,6 +35,8 @@ pub struct Redrive {
     to: String,
     max: Option<u64>,
     rate: Option<u32>,
+    continues: Option<u64>,
+    from: u64,
 }
 
 /// The result of a redrive.
@@ -115,6 +122,8 @@ impl Client {
             to: String::new(),
             max: None,
             rate: None,
+            continues: None,
+            from: 0,
         }
     }
 
@@ -141,6 +150,21 @@ impl Client {
         queue: impl Into<String>,
         redrive: u64,
     ) -> Result<UndoReport> {
+        self.undo_redrive_until(queue, redrive, pending()).await
+    }
+
+    /// As [`undo_redrive_with_report`](Self::undo_redrive_with_report), but stops as [`Redrive::send_until`] does.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if the first batch fails.
+    pub async fn undo_redrive_until(
+        &self,
+        queue: impl Into<String>,
+        redrive: u64,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<UndoReport> {
+        let shutdown = Shutdown::new(shutdown);
         let queue = queue.into();
         let mut report = UndoReport::default();
         let mut next = Some(0);
@@ -151,7 +175,7 @@ impl Client {
                 redrive,
                 from,
             };
-            let answer = match self.call(request).await {
+            let answer = match shutdown.run_batch(Instant::now(), self.call(request)).await {
                 Ok(answer) => answer,
                 Err(error) if from == 0 => return Err(error),
                 Err(error) => {
@@ -174,6 +198,39 @@ impl Client {
     }
 }
 
+/// Resolves when the caller shuts down.
+struct Shutdown(Shared<BoxFuture<'static, ()>>);
+
+impl Shutdown {
+    fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(signal.boxed().shared())
+    }
+
+    /// Makes a call when it is due, unless the shutdown comes first.
+    async fn run_batch<T>(&self, due: Instant, call: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            biased;
+            () = self.0.clone() => return Err(Error::from(Refusal {
+                reason: Reason::ShuttingDown,
+                message: "interrupted by a shutdown; repeat the request for the remaining messages".to_owned(),
+                retryable: true,
+                retry_after: None,
+                context: BTreeMap::new(),
+                request_id: None,
+            })),
+            () = sleep_until(due) => {}
+        }
+        tokio::select! {
+            answer = call => answer,
+            () = self.0.clone().then(|()| sleep(LAST_BATCH_WITHIN)) => Err(Error::Unknown {
+                action: "the last batch",
+                cause: "interrupted by a shutdown".to_owned(),
+                request_id: None,
+            }),
+        }
+    }
+}
+
 /// The state of a redrive between batches.
 struct Progress {
     redrive: Redrive,
@@ -183,6 +240,7 @@ struct Progress {
     name: Option<u64>,
     handled: u64,
     start: Instant,
+    shutdown: Shutdown,
 }
 
 impl Redrive {
@@ -210,6 +268,13 @@ impl Redrive {
         self
     }
 
+    /// Continues the redrive with this [id](Redriven::redrive), at the position that [`send_until`](Self::send_until)
+    /// returned. One undo then covers all parts.
+    pub fn resume(mut self, redrive: u64, from: u64) -> Self {
+        (self.continues, self.from) = (Some(redrive), from);
+        self
+    }
+
     /// Runs the redrive to completion. Dropping this future stops it after the batch in flight.
     ///
     /// # Errors
@@ -219,10 +284,24 @@ impl Redrive {
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. A later batch's error is reported
     /// in [`Redriven::stopped`].
     pub async fn send(self) -> Result<Redriven> {
-        let mut batches = self.batches();
+        Ok(self.send_until(pending()).await?.0)
+    }
+
+    /// As [`send`](Self::send), but sends no further batch once `shutdown` resolves: it is then
+    /// [stopped](Redriven::stopped) with `SHUTTING_DOWN`, or with an unknown outcome if a batch stays unanswered for
+    /// a second. If it ends at its [`max`](Self::max), it also returns the position to [`resume`](Self::resume) at.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`send`](Self::send).
+    pub async fn send_until(
+        self,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(Redriven, Option<u64>)> {
+        let mut progress = Progress::new(self, Shutdown::new(shutdown));
         let mut redriven = Redriven::default();
         let mut first = true;
-        while let Some(batch) = batches.next().await {
+        while let Some(batch) = progress.next().boxed().await {
             match batch {
                 Ok(batch) => redriven.add(batch),
                 Err(error) if first => return Err(error),
@@ -230,20 +309,17 @@ impl Redrive {
             }
             first = false;
         }
-        Ok(redriven)
+        Ok((redriven, progress.from.and_then(nonzero)))
     }
 
     /// Runs the redrive one batch at a time, as the stream is polled. The stream ends after the first error;
     /// see [`send`](Self::send) for the errors.
     pub fn batches(self) -> impl Stream<Item = Result<RedriveBatch>> + Send + Unpin + 'static {
-        let progress = Progress {
-            redrive: self,
-            from: Some(0),
-            name: None,
-            handled: 0,
-            start: Instant::now(),
-        };
-        stream::unfold(progress, Progress::next).boxed()
+        let progress = Progress::new(self, Shutdown::new(pending()));
+        stream::unfold(progress, |mut progress| async {
+            Some((progress.next().await?, progress))
+        })
+        .boxed()
     }
 
     fn batch_max(&self, handled: u64) -> u64 {
@@ -263,13 +339,24 @@ impl Redrive {
 }
 
 impl Progress {
-    async fn next(mut self) -> Option<(Result<RedriveBatch>, Self)> {
+    fn new(redrive: Redrive, shutdown: Shutdown) -> Self {
+        Self {
+            from: Some(redrive.from),
+            name: redrive.continues,
+            redrive,
+            handled: 0,
+            start: Instant::now(),
+            shutdown,
+        }
+    }
+
+    async fn next(&mut self) -> Option<Result<RedriveBatch>> {
         let from = self.from?;
         let max = self.redrive.batch_max(self.handled);
         if max == 0 {
             return None;
         }
-        sleep_until(self.start + self.redrive.time_for(self.handled)).await;
+        let due = self.start + self.redrive.time_for(self.handled);
         let request = v1::RedriveRequest {
             request_id: None,
             queue: self.redrive.queue.clone(),
@@ -279,7 +366,8 @@ impl Progress {
             from,
             continues: self.name.unwrap_or_default(),
         };
-        let batch = match self.redrive.client.call(request).await {
+        let call = self.redrive.client.call(request);
+        let batch = match self.shutdown.run_batch(due, call).await {
             Ok(answer) => {
                 self.from = nonzero(answer.next);
                 self.name = nonzero(answer.redrive);
@@ -291,7 +379,7 @@ impl Progress {
                 Err(error)
             }
         };
-        Some((batch, self))
+        Some(batch)
     }
 }
 

@@ -6,6 +6,8 @@ use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use futures_util::{SinkExt as _, StreamExt as _, TryStreamExt as _};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use quorate_test_cluster::Cluster;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
@@ -107,6 +109,41 @@ async fn a_message_goes_through_its_life_on_any_node() -> Result<()> {
         let problem = nodes.http(0, request, body).await?.json;
         assert_eq!(problem["status"], status, "{request}: {problem}");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_redrive_reports_its_progress_when_the_node_shuts_down() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let ring = json!({ "max_length": 1, "overflow": "drop-head", "dead_letter_queue": "dead" });
+    for (queue, settings) in [("dead", json!({})), ("target", json!({})), ("ring", ring)] {
+        nodes
+            .http(0, &format!("PUT /api/v1/queues/{queue}"), settings.to_string())
+            .await?;
+    }
+    for _ in 0..60 {
+        nodes.http(0, "POST /topics/ring", "a").await?;
+    }
+    let redrive = nodes.http(
+        0,
+        "POST /api/v1/queues/dead/redrive",
+        r#"{"rate": 1, "to": "target"}"#,
+    );
+    let shut_down = async {
+        let has_begun = async || {
+            let target = nodes.http(0, "GET /api/v1/queues/target", "").await.ok()?;
+            target.json["counts"]["ready"].as_u64().filter(|ready| *ready > 1)
+        };
+        nodes.cluster().wait_until("two batches", has_begun).await?;
+        let process = nodes.cluster().signaller(0)?.process_id();
+        Ok(kill(Pid::from_raw(process.try_into()?), Signal::SIGTERM)?)
+    };
+    let done = tokio::try_join!(redrive, shut_down)?.0.json;
+    assert!(
+        done["redriven"].as_u64() > Some(0) && done["redrive"].is_u64(),
+        "{done}"
+    );
+    assert_eq!(done["stopped"]["retryable"], true, "{done}");
     Ok(())
 }
 

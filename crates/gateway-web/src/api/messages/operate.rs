@@ -1,13 +1,16 @@
 //! Delete, move, reschedule and redrive messages.
 
+use std::sync::Arc;
+
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use quorate_client::{OperateResponse, Redrive, Schedule, Selector};
 use quorate_json::{Operated, Undone};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::filter::Filter;
+use crate::Web;
 use crate::api::{Answer, Routes, routes};
 use crate::caller::Caller;
 use crate::input::{Input, With as _, duration};
@@ -61,6 +64,10 @@ struct RedriveInput {
     max: Option<u64>,
     /// Messages per second.
     rate: Option<u32>,
+    /// The `redrive` of the part before. One undo then covers all parts.
+    continues: Option<u64>,
+    /// The `next` of the part before.
+    from: Option<u64>,
 }
 
 #[derive(Deserialize, ToSchema)]
@@ -91,6 +98,8 @@ struct RedriveResult {
     redrive: Option<u64>,
     /// The queues that received messages.
     queues: Vec<String>,
+    /// If it ended at `max` before the end of the queue: the `from` of a further part.
+    next: Option<u64>,
     /// The problem that stopped the redrive early.
     stopped: Option<Problem>,
 }
@@ -157,6 +166,7 @@ async fn reschedule_messages(
 /// Make dead letters ready again. If it fails midway, `stopped` has the problem.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/redrive", request_body = RedriveInput)]
 async fn redrive(
+    State(web): State<Arc<Web>>,
     Caller(client): Caller,
     Path(queue): Path<String>,
     Input(input): Input<RedriveInput>,
@@ -172,7 +182,12 @@ async fn redrive(
         .with(input.to, Redrive::to)
         .with(input.max, Redrive::max)
         .with(input.rate, Redrive::rate);
-    let done = call.send().await?;
+    let call = match (input.continues, input.from) {
+        (None, None) => call,
+        (Some(redrive), Some(from)) => call.resume(redrive, from),
+        _ => return Err(Problem::invalid("give both continues and from, or neither")),
+    };
+    let (done, next) = call.send_until(web.stopping()).await?;
     Ok(Json(RedriveResult {
         queue,
         redriven: done.redriven,
@@ -180,6 +195,7 @@ async fn redrive(
         refusals: Operated::all(&done.refusals, "redriven"),
         redrive: done.redrive,
         queues: done.queues.into_iter().collect(),
+        next,
         stopped: done.stopped.map(Problem::from),
     }))
 }
@@ -187,11 +203,14 @@ async fn redrive(
 /// Undo a redrive for its messages that still wait in this queue. If it fails midway, `stopped` has the problem.
 #[utoipa::path(post, path = "/api/v1/queues/{queue}/undo-redrive", request_body = Undo)]
 async fn undo_redrive(
+    State(web): State<Arc<Web>>,
     Caller(client): Caller,
     Path(queue): Path<String>,
     Input(undo): Input<Undo>,
 ) -> Answer<UndoResult> {
-    let report = client.undo_redrive_with_report(&queue, undo.redrive).await?;
+    let report = client
+        .undo_redrive_until(&queue, undo.redrive, web.stopping())
+        .await?;
     Ok(Json(UndoResult {
         undone: Undone::new(&queue, undo.redrive, &report),
         stopped: report.stopped.map(Problem::from),
