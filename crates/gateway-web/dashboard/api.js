@@ -34,11 +34,21 @@ export class ApiError extends Error {
   /**
    * @param {string} message
    * @param {number} status 0 if there was no response.
+   * @param {boolean} [mayHaveApplied] The outcome is unknown.
    */
-  constructor(message, status) {
+  constructor(message, status, mayHaveApplied = false) {
     super(message);
     this.status = status;
+    this.mayHaveApplied = mayHaveApplied;
   }
+}
+
+/**
+ * @param {unknown} error
+ * @returns {boolean} Whether the request may have taken effect.
+ */
+export function isUnknown(error) {
+  return error instanceof ApiError && error.mayHaveApplied;
 }
 
 /** @returns {Promise<void>} */
@@ -127,12 +137,12 @@ export async function request(method, segments, values = {}, body = undefined) {
     }
     failOver(node);
     const cause = isRead ? "The node is down, or it has no leader." : "The outcome is unknown: check before you retry.";
-    throw new ApiError(`${new URL(node).host} did not answer. ${cause}`, 0);
+    throw new ApiError(`${new URL(node).host} did not answer. ${cause}`, 0, !isRead);
   }
   const skewMs = Date.parse(response.headers.get("date") ?? "") - Date.now();
   clockSkewMs = Math.abs(skewMs) > CLOCK_SKEW_MIN_MS ? skewMs : 0;
   if (response.status === 503) failOver(node);
-  if (!response.ok) throw new ApiError(answer.detail, response.status);
+  if (!response.ok) throw new ApiError(answer.detail, response.status, answer.may_have_applied);
   return answer;
 }
 

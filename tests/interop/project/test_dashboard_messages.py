@@ -30,6 +30,7 @@ def test_only_the_chosen_copies_change(cluster: Cluster, page: Dashboard) -> Non
     page.click("Redrive", "//tr[contains(., 'billing')]")
     page.confirm("Redrive 2 messages?", "Redrive", "Redrove 2 messages.")
     page.click("Delete", "//tr[contains(., 'mailing')]")
+    page.wait_for("from mailing", "dialog")
     page.confirm("Delete 3 messages?", "Delete", "Done for 3 messages.")
     assert [counts(cluster, queue)["ready"] for queue in ("billing", "mailing", "shared")] == [2, 0, 0]
 
@@ -44,12 +45,16 @@ def test_all_includes_every_page(cluster: Cluster, page: Dashboard) -> None:
     page.click("Redrive all")
     cluster.cli("queue", "update", "narrow", "--max-length=5000")
     page.confirm("Redrive 4,200 messages?", "Redrive", "Redrove 4,200 messages.")
+    page.click("Undo", "//*[@id='notice']")
+    page.wait_for("4,200 of 4,200", "#notice")
+    cluster.cli("redrive", "deep")
     page.open("/queues/deep/messages")
     page.wait_for("Next page")
     page.browser.find_element("id", "select-all").click()
+    page.browser.find_element("css selector", "tbody input").click()
     page.click("Delete", "//main/div[last()]")
-    page.confirm("Delete 1,100 messages?", "Delete", "Done for 1,100 messages.")
-    assert counts(cluster, "deep")["ready"] == 0
+    page.confirm("Delete 1,099 messages?", "Delete", "Done for 1,099 messages.")
+    assert counts(cluster, "deep")["ready"] == 1
 
 
 def test_amqp_properties_are_shown_and_traced(cluster: Cluster, page: Dashboard) -> None:

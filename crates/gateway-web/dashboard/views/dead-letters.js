@@ -1,7 +1,7 @@
 // The dead letters of a queue, grouped by origin, reason and error, with redrive and undo.
 
 import { ask, errorText, perform, sentence } from "../actions.js";
-import { get, request } from "../api.js";
+import { get, isUnknown, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, count, number, shortened } from "../format.js";
 import { params, vhost, withParams } from "../route.js";
@@ -11,11 +11,13 @@ import { copyIds, deleteButton } from "./messages.js";
 /**
  * @typedef {{ origin_queue: string, reason: string, error_pattern: string, common_error: string | null, count: number,
  *   latest_at_ms: number, examples: string[] }} Group
- * @typedef {{ refused: number, refusals: { message: string }[], stopped: { detail: string } | null }} Report
+ * @typedef {{ detail: string, may_have_applied: boolean }} Problem
+ * @typedef {{ refused: number, refusals: { message: string }[], stopped: Problem | null }} Report
  * @typedef {Report & { redriven: number, redrive: number, queues: string[] }} Redriven
  */
 
 const GROUPS_SHOWN_MAX = 100;
+const REDRIVE_PART_MAX = 1_000;
 
 /**
  * @param {import("../types.js").Queue} queue
@@ -77,8 +79,12 @@ function columns(queue) {
   const queryOf = (group) => ({ ...filterOf(group), without_error: !group.error_pattern });
   /** @param {Group} group */
   const actions = (group) => [
-    button("Redrive", () => redrive(queue, group.count, filterOf(group))),
-    deleteButton(queue, () => copyIds(queue, { ...queryOf(group), state: "ready,delayed,dead" }, group.count)),
+    button("Redrive", () => redrive(queue, group.count, filterOf(group), describe(group))),
+    deleteButton(
+      queue,
+      () => copyIds(queue, { ...queryOf(group), state: "ready,delayed,dead" }, group.count),
+      describe(group),
+    ),
   ];
   return [
     [
@@ -105,27 +111,78 @@ function filterOf({ origin_queue, reason, error_pattern }) {
 }
 
 /**
- * @param {string} queue
- * @param {number} max The number that the user confirms. It also ends the redrive of messages that keep coming back.
- * @param {Record<string, unknown>} filter
+ * @param {Group} group
+ * @returns {string}
  */
-export function redrive(queue, max, filter) {
+function describe({ origin_queue, reason, common_error, error_pattern }) {
+  const error = error_pattern ? `the error "${shortened(common_error ?? error_pattern, 300)}"` : "no error";
+  return `These are the dead letters from ${origin_queue} with the reason ${reason} and ${error}. `;
+}
+
+/**
+ * @param {string} queue
+ * @param {number} max The number that the user confirms.
+ * @param {Record<string, unknown>} filter
+ * @param {string} [which] Sentences that describe the messages.
+ */
+export function redrive(queue, max, filter, which = "") {
   const inVhost = { vhost: vhost() };
   ask({
     title: `Redrive ${count(max, "message")}?`,
-    text: "They become ready again. You can undo this for those that have not been delivered yet.",
+    text: `${which}They become ready again. You can undo this for those that have not been delivered yet.`,
     fields: [{ name: "to", label: "To queue", hint: "the queue that each came from" }],
     submit: "Redrive",
     run: async ({ to }) => {
-      /** @type {Redriven} */
-      const done = await request("POST", ["queues", queue, "redrive"], inVhost, { filter, max, to: to.trim() || null });
+      const done = await redriveInParts(queue, inVhost, max, { filter, to: to.trim() || null });
       return [
-        `Redrove ${count(done.redriven, "message")}. `,
+        `Redrove ${redrivenCount(done)}. `,
         ...problems(done),
         done.redriven > 0 && button("Undo", () => perform(() => undo(done, inVhost))),
       ];
     },
   });
+}
+
+/**
+ * Each part is one request, so the progress and the id for an undo are known even if the node fails.
+ * @param {string} queue
+ * @param {{ vhost: string }} inVhost
+ * @param {number} max
+ * @param {object} body
+ * @returns {Promise<Redriven>}
+ */
+async function redriveInParts(queue, inVhost, max, body) {
+  /** @type {(left: number, resume?: object) => Promise<Redriven & { next: number | null }>} */
+  const send = (left, resume) =>
+    request("POST", ["queues", queue, "redrive"], inVhost, {
+      ...body,
+      ...resume,
+      max: Math.min(left, REDRIVE_PART_MAX),
+    });
+  let done = await send(max);
+  try {
+    while (done.next && done.redriven + done.refused < max) {
+      const part = await send(max - done.redriven - done.refused, { continues: done.redrive, from: done.next });
+      done = {
+        ...part,
+        redriven: done.redriven + part.redriven,
+        refused: done.refused + part.refused,
+        refusals: done.refused ? done.refusals : part.refusals,
+        queues: [...new Set([...done.queues, ...part.queues])],
+      };
+    }
+  } catch (error) {
+    done.stopped = { detail: errorText(error), may_have_applied: isUnknown(error) };
+  }
+  return done;
+}
+
+/**
+ * @param {Redriven} done
+ * @returns {string}
+ */
+function redrivenCount({ redriven, stopped }) {
+  return `${stopped?.may_have_applied ? "at least " : ""}${count(redriven, "message")}`;
 }
 
 /**
@@ -146,9 +203,9 @@ async function undo(done, inVhost) {
       failures.push(`It failed in ${queue}. ${errorText(error)} `);
     }
   }
-  const rest = { ...done, redriven: done.redriven - undone };
+  const rest = { ...done, redriven: Math.max(done.redriven - undone, 0) };
   return [
-    `Undid the redrive for ${number(undone)} of ${count(done.redriven, "message")}. `,
+    `Undid the redrive for ${number(undone)} of ${redrivenCount({ ...done, redriven: undone + rest.redriven })}. `,
     ...failures,
     failures.length > 0 && button("Try again", () => perform(() => undo(rest, inVhost))),
   ];

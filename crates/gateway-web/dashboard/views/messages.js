@@ -1,7 +1,7 @@
 // The messages of a queue: browsing, and moving, deleting or running those that are selected.
 
 import { ask, errorText, notify, sentence } from "../actions.js";
-import { get, now, request } from "../api.js";
+import { get, isUnknown, now, request } from "../api.js";
 import { h } from "../dom.js";
 import { age, bytes, count, duration, number, shortened, time } from "../format.js";
 import { params, vhost, withParams } from "../route.js";
@@ -87,10 +87,14 @@ export async function messagesTab({ name, counts }) {
   if (header && !header.includes("=")) return [h("section", {}, form, h("p", {}, "Write the header as name=value."))];
   const { messages, next } = await browse(name, { ...filter, from, body: true }, PAGE_SIZE);
   const hasPages = Boolean(from || next);
-  const selected = async () =>
-    hasPages && document.querySelector("#select-all:checked")
-      ? copyIds(name, filter, counts.ready + counts.delayed + counts.leased + counts.dead)
-      : checkboxes("tbody input:checked").map((box) => box.value);
+  const selected = async () => {
+    const ids = (/** @type {string} */ state) => checkboxes(`tbody input${state}`).map((box) => box.value);
+    const [all] = checkboxes("#select-all");
+    if (!hasPages || !all?.checked) return ids(":checked");
+    const excluded = all.indeterminate ? ids(":not(:checked)") : [];
+    const matching = await copyIds(name, filter, counts.ready + counts.delayed + counts.leased + counts.dead);
+    return matching.filter((id) => !excluded.includes(id));
+  };
   const clear = h("a", { href: withParams({ reason: null, error: null, without_error: null, from: null }) }, "Clear");
   return [
     h(
@@ -141,7 +145,7 @@ function columns(queue, messages) {
           type: "checkbox",
           value: message.copy_id,
           "aria-label": `Select ${shownId(message)}`,
-          onchange: uncheckSelectAll,
+          onchange: updateSelectAll,
         }),
     ],
     ["Id", (message) => link(shownId(message), ["queues", queue, "messages", message.copy_id])],
@@ -194,12 +198,13 @@ export function operations(queue, chosen) {
 /**
  * @param {string} queue
  * @param {() => Promise<string[]>} chosen
+ * @param {string} [which] Sentences that describe the messages.
  * @returns {HTMLElement}
  */
-export function deleteButton(queue, chosen) {
+export function deleteButton(queue, chosen, which = "") {
   return operation(queue, chosen, "Delete", "delete-messages", (messages) => ({
     title: `Delete ${messages}?`,
-    text: "This cannot be undone.",
+    text: `${which}This cannot be undone.`,
     isDestructive: true,
   }));
 }
@@ -252,7 +257,7 @@ async function inBatches(path, ids, values) {
     }
   } catch (error) {
     if (!sent) throw error;
-    stopped = ` It stopped with ${number(ids.length - sent)} left. ${errorText(error)}`;
+    stopped = ` It stopped with ${isUnknown(error) ? "at most " : ""}${number(ids.length - sent)} left. ${errorText(error)}`;
   }
   if (failures.length === ids.length) throw new Error(failures[0]);
   uncheckSelectAll();
@@ -276,6 +281,14 @@ function toggleAll({ target }) {
   for (const box of checkboxes("tbody input")) box.checked = /** @type {HTMLInputElement} */ (target).checked;
 }
 
+/** After "Select all", the other pages stay selected until no row of this page is. */
+function updateSelectAll() {
+  for (const box of checkboxes("#select-all")) {
+    box.checked &&= checkboxes("tbody input:checked").length > 0;
+    box.indeterminate = box.checked && checkboxes("tbody input:not(:checked)").length > 0;
+  }
+}
+
 function uncheckSelectAll() {
-  for (const box of checkboxes("#select-all")) box.checked = false;
+  for (const box of checkboxes("#select-all")) [box.checked, box.indeterminate] = [false, false];
 }

@@ -23,7 +23,7 @@ export async function routingView() {
   if (!exchanges.length) {
     return [
       h("div", { class: "row" }, h("h1", {}, "Routing"), button("New exchange", declare)),
-      h("section", {}, note("This vhost has no exchanges. Messages are published directly to queues.")),
+      h("section", {}, note("This vhost has no exchanges that you may see.")),
     ];
   }
   const [key, header] = [params().get("key"), params().get("header")];
