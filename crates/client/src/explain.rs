@@ -27,8 +27,8 @@ pub struct Explanation {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Obstacle {
     /// `paused`, `empty`, `no-consumer`, `no-credit`, `isolation`, `groups-busy`, `delayed`,
-    /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full` or
-    /// `no-leader`.
+    /// `all-leased`, `single-active-busy`, `dead-letter-backlog`, `full`, `no-leader`,
+    /// `rate-limit`, `group-rate-limit` or `max-leased`.
     pub kind: String,
     /// A human-readable description, with figures and a suggested action.
     pub message: String,

@@ -54,6 +54,8 @@
 //! a message atomically to all queues with a matching [binding](Binding). The priority, group and schedule of
 //! a [`Message`] control when it is delivered, and its dedup id suppresses duplicates.
 //!
+//! [`Client::set_schedule`] makes the broker publish a message repeatedly; see [`schedule`].
+//!
 //! # Exactly-once processing
 //!
 //! A [`Transaction`] settles leases and publishes messages atomically. For example, [`Delivery::ack_and`]
@@ -123,6 +125,7 @@ mod redrive;
 mod request_id;
 mod resources;
 mod retry_policy;
+pub mod schedule;
 mod session;
 mod setting;
 mod settle;

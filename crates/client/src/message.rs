@@ -22,7 +22,7 @@ use crate::state::MessageState;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Message {
-    wire: v1::OutgoingMessage,
+    pub(crate) wire: v1::OutgoingMessage,
 }
 
 /// The log entry in which a request was applied. For a retried request, this is the entry that first applied

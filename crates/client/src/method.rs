@@ -125,6 +125,12 @@ methods! {
     SetPolicyRequest => SetPolicyResponse, "set policy", Repeatable;
     ClearPolicyRequest => ClearPolicyResponse, "clear policy", Repeatable;
     ListPoliciesRequest => ListPoliciesResponse, "list policies", None;
+    SetScheduleRequest => SetScheduleResponse, "set schedule", Repeatable;
+    DeleteScheduleRequest => DeleteScheduleResponse, "delete schedule", Repeatable;
+    PauseScheduleRequest => PauseScheduleResponse, "pause schedule", Repeatable;
+    RunScheduleRequest => RunScheduleResponse, "run schedule", Repeatable;
+    GetScheduleRequest => GetScheduleResponse, "get schedule", None;
+    ListSchedulesRequest => ListSchedulesResponse, "list schedules", None;
     PutUserRequest => PutUserResponse, "put user", Repeatable;
     DeleteUserRequest => DeleteUserResponse, "delete user", Repeatable;
     SetPermissionsRequest => SetPermissionsResponse, "set permissions", Repeatable;

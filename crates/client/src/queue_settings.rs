@@ -223,6 +223,30 @@ queue_settings! {
         max_ready_bytes: Limit = max_ready_bytes, SizeLimit, "max-ready-bytes",
             "Max ready bytes (empty: unlimited)",
             "Maximum total size of ready messages, or unlimited; 0 is a limit [new queue: unlimited]";
+        /// The maximum rate of deliveries over all consumers, including retries, such as `20/s`, `100/min` or
+        /// `5/10s`. Empty (default) or `none` for unlimited.
+        rate_limit: String = rate_limit, Text("RATE"), "rate-limit",
+            "Rate limit (such as 20/s; empty: unlimited)",
+            "Maximum rate of deliveries over all consumers, such as 20/s, 100/min or 5/10s; none = unlimited \
+             [new queue: none]";
+        /// The number of deliveries that may come at once after an idle time: up to 1,000,000. Zero (default) is
+        /// as many as the rate allows in 100 ms, and at least 1.
+        rate_burst: u32 = rate_burst, Count(0, 1_000_000), "rate-burst",
+            "Rate burst (0: automatic)",
+            "Deliveries that may come at once under --rate-limit; 0 or none = those of 100ms, at least 1 [new \
+             queue: 0]";
+        /// Like the rate limit, for each message group. Messages without a group are exempt.
+        group_rate_limit: String = group_rate_limit, Text("RATE"), "group-rate-limit",
+            "Group rate limit (such as 100/min; empty: unlimited)",
+            "Maximum rate of deliveries of each message group; none = unlimited [new queue: none]";
+        /// Like the rate burst, for each message group.
+        group_rate_burst: u32 = group_rate_burst, Count(0, 1_000_000), "group-rate-burst",
+            "Group rate burst (0: automatic)",
+            "Like --rate-burst, for --group-rate-limit [new queue: 0]";
+        /// The maximum number of leased messages of the whole queue; 0 (default) for unlimited.
+        max_leased: u32 = max_leased, Count(0, u32::MAX as u64), "max-leased",
+            "Max leased (0: unlimited)",
+            "Maximum number of leased messages over all consumers; 0 or none = unlimited [new queue: 0]";
     }
 }
 

@@ -51,7 +51,7 @@ macro_rules! reasons {
                 }
             }
 
-            /// What a user of the command line can do, with `{queue}`, `{exchange}` and `{user}` for names.
+            /// What a user of the command line can do, with placeholders such as `{queue}` for names.
             #[doc(hidden)]
             #[must_use]
             pub fn advice(self) -> Option<&'static str> {
@@ -183,6 +183,12 @@ reasons! {
     /// The change would leave authentication enabled with no administrator.
     AdminRequired "ADMIN_REQUIRED" Conflict
         "`quorate user add NAME --role admin` adds one.";
+    /// There is no schedule of that name.
+    ScheduleNotFound "SCHEDULE_NOT_FOUND" NotFound
+        "`quorate cron list` lists the schedules.";
+    /// A different schedule has that name.
+    ScheduleConflict "SCHEDULE_CONFLICT" Conflict
+        "Compare with `quorate cron show {schedule}`; to replace it, repeat the command with --replace.";
 }
 
 impl Reason {

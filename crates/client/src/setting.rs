@@ -71,7 +71,7 @@ pub enum SettingValue {
     Number(u64),
     /// A limit for which zero is a valid value. `None` is unlimited.
     Limit(Option<u64>),
-    /// A name or a key. Empty means none.
+    /// A name, a key or a rate. Empty means none.
     Text(String),
     /// An overflow policy.
     Overflow(Overflow),

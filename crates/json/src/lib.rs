@@ -16,6 +16,7 @@
 //! | `cluster` | the status of the nodes |
 //! | `connections` | connections, channels and consumers |
 //! | `policies` | policies, and the sources of settings |
+//! | `schedules` | schedules and their occurrences |
 //! | `access` | users, permissions, tokens and quotas |
 
 use std::time::Duration;
@@ -34,6 +35,7 @@ pub mod monitoring;
 mod outcome;
 mod policies;
 mod queues;
+mod schedules;
 mod settings;
 
 pub use access::*;
@@ -46,6 +48,7 @@ pub use messages::{delivery, published, settlement};
 pub use outcome::*;
 pub use policies::*;
 pub use queues::*;
+pub use schedules::*;
 pub use settings::*;
 
 /// A value on one line.

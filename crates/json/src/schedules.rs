@@ -1,0 +1,206 @@
+//! Schedules and their occurrences. Times are in milliseconds since 1970.
+
+use std::collections::BTreeMap;
+
+use quorate_client::{Destination, schedule as client};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::messages::Body;
+use crate::{Position, Properties, millis};
+
+/// A schedule, which publishes a message repeatedly.
+#[derive(Serialize, ToSchema)]
+pub struct Schedule {
+    /// Unique in the vhost.
+    pub name: String,
+    /// The cron expression. Null if the schedule has an interval.
+    pub cron: Option<String>,
+    /// The time zone of `cron`. Null is UTC.
+    pub zone: Option<String>,
+    /// The interval. Null if the schedule has a cron expression.
+    pub every_ms: Option<u64>,
+    /// The destination, if it is a queue.
+    pub queue: Option<String>,
+    /// The destination, if it is an exchange.
+    pub exchange: Option<String>,
+    /// An occurrence without a route counts as refused.
+    pub mandatory: bool,
+    /// An occurrence is skipped while the previous message is ready, delayed or leased.
+    pub skip_if_pending: bool,
+    /// Null except when this one schedule is read by a caller who may see its message.
+    pub message: Option<ScheduleMessage>,
+    /// The user whose permissions apply to each occurrence. Null if it was added without a login.
+    pub owner: Option<String>,
+    /// It publishes nothing until it is resumed.
+    pub paused: bool,
+    /// The next planned times: three, one in a list, none while it is paused.
+    pub next_ms: Vec<u64>,
+    /// The same times as RFC 3339, with the offset of the schedule's zone.
+    pub next_local: Vec<String>,
+    /// The occurrences since it was added, by result.
+    pub counts: ScheduleCounts,
+    /// The latest occurrence.
+    pub last: Option<Occurrence>,
+    /// The latest refused occurrence.
+    pub last_refused: Option<Occurrence>,
+}
+
+/// The message of a schedule, with the fields of a publish.
+#[derive(Serialize, ToSchema)]
+pub struct ScheduleMessage {
+    /// The body.
+    #[serde(flatten)]
+    pub body: Body,
+    /// Each occurrence also gets `x-schedule` and `x-scheduled-at`.
+    pub headers: BTreeMap<String, String>,
+    /// Its AMQP properties.
+    pub properties: Option<Properties>,
+    /// The key that an exchange compares with its bindings.
+    pub routing_key: Option<String>,
+    /// Higher ones are leased first.
+    pub priority: u32,
+    /// The message group.
+    pub group: Option<String>,
+    /// An occurrence is skipped while the destination remembers this id.
+    pub dedup_id: Option<String>,
+    /// Each message becomes ready after this long.
+    pub delay_ms: Option<u64>,
+    /// Each message expires after this long.
+    pub ttl_ms: Option<u64>,
+}
+
+/// The number of a schedule's occurrences by result, including manual runs.
+#[derive(Serialize, ToSchema)]
+pub struct ScheduleCounts {
+    /// The message was published.
+    pub published: u64,
+    /// The previous message was pending, or the dedup id was known.
+    pub skipped: u64,
+    /// The exchange had no route, and the schedule is not `mandatory`.
+    pub unroutable: u64,
+    /// The publish was refused.
+    pub refused: u64,
+    /// Passed over during outages.
+    pub missed: u64,
+}
+
+/// The result of a schedule at one planned time.
+#[derive(Serialize, ToSchema)]
+pub struct Occurrence {
+    /// The planned time.
+    pub planned_ms: u64,
+    /// The cluster time of the log entry that decided it.
+    pub at_ms: u64,
+    /// `published`, `pending`, `duplicate`, `unroutable` or `refused`.
+    pub result: String,
+    /// The id of the published message.
+    pub message_id: Option<String>,
+    /// Why it was refused, for programs.
+    pub reason: Option<String>,
+    /// Why it was refused, for people.
+    pub error: Option<String>,
+}
+
+/// The result of setting, pausing or resuming a schedule.
+#[derive(Serialize, ToSchema)]
+pub struct ScheduleChanged {
+    /// Its log entry.
+    #[serde(flatten)]
+    pub position: Position,
+    /// The request added the schedule.
+    pub created: bool,
+    /// Null if it has been deleted since.
+    pub schedule: Option<Schedule>,
+}
+
+/// The result of running a schedule manually.
+#[derive(Serialize, ToSchema)]
+pub struct ScheduleRun {
+    /// Its log entry.
+    #[serde(flatten)]
+    pub position: Position,
+    /// Its result is never `refused`: a refusal is the error of the request.
+    pub occurrence: Occurrence,
+}
+
+impl From<&client::ScheduleInfo> for Schedule {
+    fn from(info: &client::ScheduleInfo) -> Self {
+        let (queue, exchange) = match info.target.clone() {
+            Destination::Queue(name) => (Some(name), None),
+            Destination::Exchange(name) => (None, Some(name)),
+        };
+        Self {
+            name: info.name.clone(),
+            cron: info.cron.clone(),
+            zone: info.zone.clone(),
+            every_ms: info.every.map(millis),
+            queue,
+            exchange,
+            mandatory: info.mandatory,
+            skip_if_pending: info.skip_if_pending,
+            message: info.message.as_ref().map(Into::into),
+            owner: info.owner.clone(),
+            paused: info.paused,
+            next_ms: info.next_ms.clone(),
+            next_local: info.next_local.clone(),
+            counts: ScheduleCounts {
+                published: info.counts.published,
+                skipped: info.counts.skipped,
+                unroutable: info.counts.unroutable,
+                refused: info.counts.refused,
+                missed: info.counts.missed,
+            },
+            last: info.last.as_ref().map(Into::into),
+            last_refused: info.last_refused.as_ref().map(Into::into),
+        }
+    }
+}
+
+impl From<&client::ScheduleMessage> for ScheduleMessage {
+    fn from(message: &client::ScheduleMessage) -> Self {
+        Self {
+            body: message.body.clone().into(),
+            headers: message.headers.clone(),
+            properties: message.properties_json.as_deref().and_then(Properties::parse),
+            routing_key: message.routing_key.clone(),
+            priority: message.priority,
+            group: message.group.clone(),
+            dedup_id: message.dedup_id.clone(),
+            delay_ms: message.delay.map(millis),
+            ttl_ms: message.ttl.map(millis),
+        }
+    }
+}
+
+impl From<&client::Occurrence> for Occurrence {
+    fn from(occurrence: &client::Occurrence) -> Self {
+        Self {
+            planned_ms: occurrence.planned_ms,
+            at_ms: occurrence.at_ms,
+            result: occurrence.result.clone(),
+            message_id: occurrence.message_id.clone(),
+            reason: occurrence.reason.clone(),
+            error: occurrence.error.clone(),
+        }
+    }
+}
+
+impl From<&client::ScheduleChanged> for ScheduleChanged {
+    fn from(changed: &client::ScheduleChanged) -> Self {
+        Self {
+            position: (&changed.commit).into(),
+            created: changed.created,
+            schedule: changed.schedule.as_ref().map(Into::into),
+        }
+    }
+}
+
+impl From<&client::ScheduleRun> for ScheduleRun {
+    fn from(run: &client::ScheduleRun) -> Self {
+        Self {
+            position: (&run.commit).into(),
+            occurrence: (&run.occurrence).into(),
+        }
+    }
+}
