@@ -34,6 +34,7 @@ pub(crate) enum Subject {
     Queue(String),
     Exchange(String),
     Vhost(String),
+    Schedule(String),
 }
 
 impl Subject {
@@ -42,12 +43,16 @@ impl Subject {
             Subject::Queue(_) => "queue",
             Subject::Exchange(_) => "exchange",
             Subject::Vhost(_) => "vhost",
+            Subject::Schedule(_) => "schedule",
         }
     }
 
     pub(crate) fn name(&self) -> &str {
         match self {
-            Subject::Queue(name) | Subject::Exchange(name) | Subject::Vhost(name) => name,
+            Subject::Queue(name)
+            | Subject::Exchange(name)
+            | Subject::Vhost(name)
+            | Subject::Schedule(name) => name,
         }
     }
 }
@@ -205,6 +210,9 @@ impl Class {
 fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
     match error {
         Error::Refused(refusal) => refused_advice(refusal, subject),
+        Error::Unknown { .. } if matches!(subject, Some(Subject::Schedule(_))) => {
+            Some("It may have been applied. Check with `quorate cron list` before you retry.".to_owned())
+        }
         Error::Unknown { .. } => Some(
             "It may have been applied. Check with `quorate queue show` or `quorate cluster status` before you retry."
                 .to_owned(),

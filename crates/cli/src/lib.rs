@@ -18,12 +18,13 @@
 //! | `options`, `login` | options that all commands share |
 //! | `queue`, `exchange`, `binding`, `policy` | queues, routing and policies |
 //! | `publish`, `lease`, `settle`, `transact`, `consume` | publishing, consuming and settling |
+//! | `cron` | recurring messages |
 //! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
 //! | `cluster`, `status`, `backup` | node status, membership and backups |
 //! | `vhost`, `connections` | vhosts and client connections |
 //! | `definitions` | RabbitMQ's definitions files |
 //! | `user`, `permission`, `token`, `quota`, `auth` | access control |
-//! | `queue_settings`, `filter` | options that several commands share |
+//! | `queue_settings`, `message_options`, `filter` | options that several commands share |
 //! | `worker` | runs the `--exec` command for a message |
 //! | `exit`, `hint`, `interrupts` | exit codes, advice and signal handling |
 //! | `input`, `output`, `pipe`, `table`, `body`, `message_text` | output and formatting |
@@ -42,6 +43,7 @@ mod browse;
 mod cluster;
 mod connections;
 mod consume;
+mod cron;
 mod definitions;
 mod exchange;
 mod exit;
@@ -52,6 +54,7 @@ mod interrupts;
 mod lease;
 mod login;
 mod message;
+mod message_options;
 mod message_text;
 mod options;
 mod permission;
@@ -102,6 +105,8 @@ pub enum Command {
     Policy(policy::PolicyArgs),
     /// Publish one or more messages
     Publish(publish::PublishArgs),
+    /// Add, list, pause, run and delete schedules, which publish a message repeatedly
+    Cron(cron::CronArgs),
     /// Lease messages and print the tokens that settle them
     Lease(lease::LeaseArgs),
     /// Acknowledge leased messages, which removes them from their queue
@@ -154,7 +159,7 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
         "Queues and exchanges",
         &["queue", "exchange", "bind", "unbind", "policy"],
     ),
-    ("Publish and consume", &["publish", "consume", "lease"]),
+    ("Publish and consume", &["publish", "cron", "consume", "lease"]),
     (
         "Settle leases",
         &["ack", "nack", "release", "dead-letter", "extend", "transact"],
@@ -196,6 +201,7 @@ impl Command {
             Command::Unbind(args) => &args.options,
             Command::Policy(args) => &args.options,
             Command::Publish(args) => &args.options,
+            Command::Cron(args) => &args.options,
             Command::Lease(args) => &args.options,
             Command::Ack(args) => &args.options,
             Command::Nack(args) => &args.options,
@@ -229,6 +235,7 @@ impl Command {
             Command::Unbind(args) => binding::unbind(args, context).await,
             Command::Policy(args) => policy::run(args, context).await,
             Command::Publish(args) => publish::run(args, context).await,
+            Command::Cron(args) => cron::run(args, context).await,
             Command::Lease(args) => lease::run(args, context).await,
             Command::Ack(args) => settle::ack(args, context).await,
             Command::Nack(args) => settle::nack(args, context).await,

@@ -1,23 +1,23 @@
 //! `quorate publish`
 
 use std::collections::VecDeque;
-use std::io::{ErrorKind, IsTerminal as _, Read as _};
-use std::path::{Path, PathBuf};
+use std::io::{ErrorKind, IsTerminal as _};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
 use futures_util::FutureExt as _;
 use quorate_client::{Confirm, Message, Published, Target};
 use quorate_values::text;
 use serde_json::{Value, json};
 
 use crate::exit::{Class, Failure, Subject, quoted};
+use crate::message_options::{BODY_BYTES_MAX, MessageOptions, piped_body, read_body, too_large};
 use crate::options::{Context, Options};
 use crate::output::write_error;
 use crate::timestamp::delivery_time;
-use crate::values::{duration, header, messages, positive_duration, size};
+use crate::values::{messages, size};
 use crate::{input, json};
 
 /// Arguments of `publish`.
@@ -38,21 +38,8 @@ pub struct PublishArgs {
     /// Message body; - is standard input [default: standard input, if that is not a terminal]
     #[arg(value_name = "BODY", conflicts_with_all = ["exchange", "body", "file", "size", "lines"])]
     text: Option<String>,
-    /// Exchange to publish to, instead of a queue
-    #[arg(long)]
-    exchange: Option<String>,
-    /// Routing key for a direct or topic exchange
-    #[arg(long, value_name = "KEY", requires = "exchange")]
-    routing_key: Option<String>,
-    /// Refuse an unroutable message [default: drop it]
-    #[arg(long, requires = "exchange")]
-    mandatory: bool,
-    /// Message body, as text
-    #[arg(long, value_name = "TEXT", conflicts_with = "file")]
-    body: Option<String>,
-    /// Read the body from this file; - is standard input
-    #[arg(long, value_name = "PATH")]
-    file: Option<PathBuf>,
+    #[command(flatten)]
+    message: MessageOptions,
     /// Publish each line of --file or standard input as a message, except blank lines
     #[arg(long, conflicts_with_all = ["body", "count", "dedup_id"])]
     lines: bool,
@@ -62,32 +49,10 @@ pub struct PublishArgs {
     /// Pad numbered messages to this size, such as 1KiB
     #[arg(long, value_name = "SIZE", value_parser = size, requires = "count", conflicts_with_all = ["body", "file"])]
     size: Option<u64>,
-    /// Delay delivery by this long
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    delay: Option<Duration>,
     /// Delay delivery until this time: RFC 3339, or Unix seconds or milliseconds
     #[arg(long, value_name = "TIME", value_parser = delivery_time)]
     deliver_at: Option<u64>,
-    /// Time to live: the message expires if it is not leased within this time
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
-    ttl: Option<Duration>,
-    /// Priority from 0 to 9; higher priorities are delivered first
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=9))]
-    priority: Option<u32>,
-    /// Message group; the messages of a group are delivered in order
-    // An empty value would mean no group, and usually comes from an unset variable in a script.
-    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
-    group: Option<String>,
-    /// Deduplication id; a repeat within the dedup window of the queue or exchange is not stored again
-    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
-    dedup_id: Option<String>,
-    /// Add a header; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
-    header: Vec<(String, String)>,
 }
-
-/// The largest size of a message.
-const BODY_BYTES_MAX: u64 = 16 << 20;
 
 /// Maximum number of confirms kept before the oldest is awaited. The publisher's own window limits the messages in
 /// flight.
@@ -98,8 +63,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(mut args: PublishArgs, context: &Context) -> Result<(), Failure> {
     // With --exchange, the only positional argument is the body.
-    if args.exchange.is_some() && args.queue.is_some() {
-        if args.body.is_some() || args.file.is_some() || args.count.is_some() || args.lines {
+    if args.message.exchange.is_some() && args.queue.is_some() {
+        if args.message.body.is_some() || args.message.file.is_some() || args.count.is_some() || args.lines {
             return Err(Failure::Usage("give either a queue or --exchange".to_owned()));
         }
         args.text = args.queue.take();
@@ -110,7 +75,7 @@ pub(crate) async fn run(mut args: PublishArgs, context: &Context) -> Result<(), 
     if args.lines {
         return publish_many(
             &args,
-            lines(args.file.as_deref().unwrap_or(Path::new("-")))?,
+            lines(args.message.file.as_deref().unwrap_or(Path::new("-")))?,
             context,
         )
         .await;
@@ -126,37 +91,11 @@ pub(crate) async fn run(mut args: PublishArgs, context: &Context) -> Result<(), 
 }
 
 fn given_body(args: &PublishArgs) -> Result<Option<Bytes>, Failure> {
-    match (&args.text, &args.body, &args.file) {
-        (Some(text), ..) if text == "-" => read_body(Path::new("-")).map(Some),
-        (Some(text), ..) | (_, Some(text), _) => Ok(Some(text.clone().into())),
-        (.., file) => file.as_deref().map(read_body).transpose(),
+    match args.text.as_deref() {
+        Some("-") => read_body(Path::new("-")).map(Some),
+        Some(text) => Ok(Some(text.to_owned().into())),
+        None => args.message.given_body(),
     }
-}
-
-/// An empty input is refused, because it usually means that a script forgot the body.
-fn piped_body() -> Result<Bytes, Failure> {
-    let body = if std::io::stdin().is_terminal() {
-        Bytes::new()
-    } else {
-        read_body(Path::new("-"))?
-    };
-    if body.is_empty() {
-        return Err(Failure::Usage("there is no body: give it as an argument, with --file, or on standard input; --body '' is an empty one".to_owned()));
-    }
-    Ok(body)
-}
-
-fn read_body(path: &Path) -> Result<Bytes, Failure> {
-    let mut bytes = Vec::new();
-    // One byte more shows that it is too large, without reading all of it.
-    input::open(path)?
-        .take(BODY_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)
-        .map_err(input::failed(path))?;
-    if bytes.len() as u64 > BODY_BYTES_MAX {
-        return Err(too_large("a message"));
-    }
-    Ok(bytes.into())
 }
 
 /// The lines that are not blank, with their numbers and without their line ends.
@@ -170,10 +109,6 @@ fn lines(path: &Path) -> Result<impl Iterator<Item = Result<(u64, Bytes), Failur
         }
         Err(error) => Some(Err(input::failed(path)(error))),
     }))
-}
-
-fn too_large(what: &str) -> Failure {
-    Failure::Usage(format!("{what} can be at most 16 MiB"))
 }
 
 async fn publish_one(args: &PublishArgs, body: Bytes, context: &Context) -> Result<(), Failure> {
@@ -403,49 +338,20 @@ impl Tally {
 
 impl PublishArgs {
     fn subject(&self) -> Subject {
-        match (&self.exchange, &self.queue) {
-            (Some(exchange), _) => Subject::Exchange(exchange.clone()),
-            (None, queue) => Subject::Queue(queue.clone().unwrap_or_default()),
-        }
+        self.message.subject(self.queue.as_deref())
     }
 
     fn target(&self) -> Target {
-        let target = match self.subject() {
-            Subject::Exchange(name) => Target::exchange(name),
-            queue => Target::queue(queue.name()),
-        };
-        if self.mandatory {
-            target.mandatory()
-        } else {
-            target
-        }
+        self.message.target(self.queue.as_deref())
     }
 }
 
 fn message(args: &PublishArgs, body: Bytes) -> Message {
-    let mut message = Message::new(body).headers(args.header.iter().cloned().collect());
-    if let Some(delay) = args.delay {
-        message = message.delay(delay);
+    let message = args.message.message(body);
+    match args.deliver_at {
+        Some(at_ms) => message.deliver_at_ms(at_ms),
+        None => message,
     }
-    if let Some(at_ms) = args.deliver_at {
-        message = message.deliver_at_ms(at_ms);
-    }
-    if let Some(ttl) = args.ttl {
-        message = message.ttl(ttl);
-    }
-    if let Some(priority) = args.priority {
-        message = message.priority(priority);
-    }
-    if let Some(group) = &args.group {
-        message = message.group(group);
-    }
-    if let Some(dedup_id) = &args.dedup_id {
-        message = message.dedup_id(dedup_id);
-    }
-    if let Some(key) = &args.routing_key {
-        message = message.routing_key(key);
-    }
-    message
 }
 
 /// A body such as `message 17`, padded with dots to `size`.

@@ -91,6 +91,7 @@ fn options(setting: &Setting) -> Vec<Arg> {
         SettingKind::Duration => option
             .value_name("DURATION")
             .value_parser(duration.map(SettingValue::Duration)),
+        SettingKind::Count(0, max) => option.value_name("N").value_parser(count_or_none(setting, max)),
         SettingKind::Count(min, max) => option.value_name("N").value_parser(number(min, max)),
         SettingKind::Priority => option.value_name("N").value_parser(number(0, u8::MAX.into())),
         SettingKind::Size => option
@@ -132,6 +133,20 @@ fn options(setting: &Setting) -> Vec<Arg> {
     }]
 }
 
+/// Parses a number up to `max`. `none` stands for 0, and so does `unlimited` where 0 has that meaning.
+fn count_or_none(
+    setting: &Setting,
+    max: u64,
+) -> impl Fn(&str) -> Result<SettingValue, String> + Clone + use<> {
+    let is_zero_unlimited = setting.label.contains("0: unlimited");
+    move |text| match (text.to_lowercase().as_str(), text.parse()) {
+        ("none", _) => Ok(SettingValue::Number(0)),
+        ("unlimited", _) if is_zero_unlimited => Ok(SettingValue::Number(0)),
+        (_, Ok(count)) if count <= max => Ok(SettingValue::Number(count)),
+        _ => Err(format!("write a whole number up to {max}, or none")),
+    }
+}
+
 /// Parses `unlimited`, `none` or a number.
 fn limit(number: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<SettingValue, String> + Clone {
     move |text| match text.to_lowercase().as_str() {
@@ -156,7 +171,18 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
             "group-concurrency" => ("groups", groups_text(settings)),
             "single-active-consumer" => ("active consumers", active_consumers_text(settings)),
             "dedup-window" => ("dedup", dedup_text(settings.dedup_window, settings.dedup_max_ids)),
-            "dead-letter-exchange" | "dead-letter-key" | "backoff-max" | "group-weight" | "dedup-max-ids" => {
+            "rate-limit" => ("rate limit", rate_text(values.rate_limit(), values.rate_burst())),
+            "group-rate-limit" => (
+                "group rate limit",
+                rate_text(values.group_rate_limit(), values.group_rate_burst()),
+            ),
+            "dead-letter-exchange"
+            | "dead-letter-key"
+            | "backoff-max"
+            | "group-weight"
+            | "dedup-max-ids"
+            | "rate-burst"
+            | "group-rate-burst" => {
                 return None;
             }
             flag => (flag, value_text(setting.kind, values.get(setting))),
@@ -227,6 +253,16 @@ fn groups_text(settings: &QueueSettings) -> String {
     match weights.is_empty() {
         true => concurrency,
         false => format!("{concurrency}, weights {}", escaped(weights.join(" ").as_bytes())),
+    }
+}
+
+fn rate_text(rate: Option<String>, burst: Option<u32>) -> String {
+    match (rate.as_deref(), burst) {
+        (None, _) => "-".to_owned(),
+        (Some(""), None | Some(0)) => "unlimited".to_owned(),
+        (Some(""), Some(burst)) => format!("unlimited (burst {burst} has no effect without a rate)"),
+        (Some(rate), None | Some(0)) => rate.to_owned(),
+        (Some(rate), Some(burst)) => format!("{rate}, burst {burst}"),
     }
 }
 
