@@ -125,10 +125,10 @@ impl Broker {
             return Err(Rejection::SingleActiveConsumer(name.clone()));
         }
         self.note_use(queue);
-        let position = if self.held(queue).head.paused {
-            None
-        } else {
+        let position = if self.held(queue).may_deliver() {
             self.first_ready(queue, Allowed::Anything)
+        } else {
+            None
         };
         let holder = LeasedBy::Consumer {
             session,
@@ -170,10 +170,8 @@ impl Broker {
     fn lease_ready(&mut self, queue: QueueId, pull: &Pull<'_>) -> Vec<Leased> {
         let holder = LeasedBy::Puller(pull.request.map(|request| request.client));
         let mut answer = Answer::default();
-        if self.held(queue).head.paused {
-            return answer.leased;
-        }
         while answer.leased.len() < pull.count_max as usize
+            && self.held(queue).may_deliver()
             && let Some(position) = self.first_ready(queue, Allowed::Anything)
             && self.fits(&answer, queue, position)
         {
@@ -235,7 +233,7 @@ impl Broker {
     /// The next recipient, if any can take a message.
     pub(crate) fn next_recipient(&self, id: QueueId) -> Option<Recipient> {
         let queue = self.queues.get(&id)?;
-        if queue.head.paused {
+        if !queue.may_deliver() {
             return None;
         }
         if queue.head.settings.single_active_consumer {
@@ -352,6 +350,9 @@ impl Broker {
         let leased = queue.leased(position, record, lease);
         let due_at = queue.due_at(position, record);
         queue.head.totals.redelivered += u64::from(leased.redelivered);
+        if queue.is_limited {
+            self.take_tokens(id, position);
+        }
         let began = Change::Leased {
             grant: lease.grant,
             attempt: leased.token.attempt,

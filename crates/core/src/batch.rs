@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::broker::Meta;
 use crate::codec::v1;
 use crate::command::Request;
-use crate::hash::encode_into;
+use crate::hash::{self, encode_into};
 use crate::ids::Timestamp;
 use crate::limits::REQUESTS_PER_ENTRY_MAX;
 use crate::outcome::Outcome;
@@ -115,12 +115,8 @@ pub fn encode(in_force: MachineVersion, at: Timestamp, requests: &[Request], con
 /// The bytes that these add to a batch. Settings take a few bytes more under machine version 1.
 #[must_use]
 pub fn encoded_len(requests: &[Request], contents: &[Bytes]) -> usize {
-    let size = |request| {
-        postcard::serialize_with_flavor(request, postcard::ser_flavors::Size::default())
-            .expect("counting cannot fail")
-    };
     let contents = contents.iter().map(|content| PLACE_BYTES + content.len());
-    requests.iter().map(size).chain(contents).sum()
+    requests.iter().map(hash::encoded_len).chain(contents).sum()
 }
 
 /// The content of that number, as a slice of the batch. Looks at nothing else.

@@ -24,6 +24,7 @@ use crate::pending_deletes::PendingDeletes;
 use crate::policy::PolicyTable;
 use crate::queue::{Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
+use crate::schedule::Schedules;
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
 use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
@@ -91,6 +92,7 @@ pub struct Broker {
     pub(crate) pending_deletes: PendingDeletes,
     pub(crate) access: Access,
     pub(crate) policies: PolicyTable,
+    pub(crate) schedules: Schedules,
     /// The latest ones, oldest first.
     pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
@@ -303,7 +305,7 @@ impl Broker {
             } => self.delete_queue_ignoring_leases(name, *if_empty, *if_unused),
             Command::Publish(publish) => {
                 let (first, contents) = contents.next(publish.messages.len());
-                self.publish(publish, first, contents)
+                self.publish(publish, first, contents).map(Reply::Published)
             }
             Command::Offer(publish) => {
                 let (first, contents) = contents.next(publish.messages.len());
@@ -394,6 +396,7 @@ impl Broker {
             Command::ChangeAccess(change) => self.change_access(change),
             Command::SetPolicy(policy) => self.set_policy(policy),
             Command::ClearPolicy(id) => self.clear_policy(id),
+            Command::ChangeSchedule { name, change } => self.change_schedule(name, change, contents),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
             Command::SetCredit {
                 session,
@@ -471,6 +474,7 @@ impl Broker {
                 Some(Due::Orphan { session }) => self.end_session(session, Ending::Interrupted),
                 Some(Due::Suspects { queue }) => self.end_suspects_wait(queue),
                 Some(Due::Trial { session, consumer }) => self.end_trial(session, consumer),
+                Some(Due::Bucket { queue, key }) => self.refill_bucket(queue, key),
                 Some(Due::Queue { queue }) => {
                     self.remove_queue(queue);
                 }

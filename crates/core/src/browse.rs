@@ -16,6 +16,7 @@ use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp};
 use crate::outcome::MessageState;
 use crate::policy::Policies;
 use crate::queue::{Holder, Lease, Queue, Record, State};
+use crate::rate_limit::RateLimit;
 
 /// A message in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -197,6 +198,31 @@ pub enum Obstacle {
     },
     /// Publishes are refused: a limit is reached.
     Full,
+    /// The queue's bucket is empty.
+    RateLimit {
+        /// The limit.
+        limit: RateLimit,
+        /// Ready messages.
+        ready: u64,
+        /// When it has a token again.
+        until: Timestamp,
+    },
+    /// Ready messages wait because the buckets of their groups are empty.
+    GroupRateLimit {
+        /// The limit of each group.
+        limit: RateLimit,
+        /// Those messages.
+        messages: u64,
+        /// When the first of those groups has a token again.
+        until: Timestamp,
+    },
+    /// As many messages are leased as the queue allows.
+    MaxLeased {
+        /// The cap.
+        max: u32,
+        /// Ready messages.
+        ready: u64,
+    },
 }
 
 impl Broker {

@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
 use crate::ids::{
-    ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, SessionId,
-    Timestamp, Token, VhostName,
+    ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, ScheduleName,
+    SessionId, Timestamp, Token, VhostName,
 };
 use crate::policy::{Policy, PolicyId};
+use crate::schedule::ScheduleChange;
 pub use crate::setting_value::Given;
 pub use crate::settings::{
     DelayedRetry, DelayedReturns, ExchangeSettings, ExchangeSettingsPatch, Settings, SettingsPatch,
@@ -333,6 +334,13 @@ pub enum Command {
     SetPolicy(Box<Policy>),
     /// Removes a policy, if it is there.
     ClearPolicy(PolicyId),
+    /// Adds, changes, deletes or advances a schedule.
+    ChangeSchedule {
+        /// Its name.
+        name: ScheduleName,
+        /// What to do.
+        change: Box<ScheduleChange>,
+    },
 }
 
 impl Command {
@@ -351,6 +359,7 @@ impl Command {
         match self {
             Self::Publish(publish) | Self::Offer(publish) => std::slice::from_ref(publish),
             Self::Transact { publishes, .. } => publishes,
+            Self::ChangeSchedule { change, .. } => change.publish().map_or(&[], std::slice::from_ref),
             _ => &[],
         }
     }
@@ -394,6 +403,15 @@ impl Target {
         match self {
             Self::Queue(_) => None,
             Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => Some(name),
+        }
+    }
+
+    /// The name of its vhost.
+    #[must_use]
+    pub fn vhost(&self) -> &str {
+        match self {
+            Self::Queue(name) => name.vhost(),
+            Self::Exchange { name, .. } | Self::ExchangeWithKeys { name, .. } => name.vhost(),
         }
     }
 

@@ -31,6 +31,8 @@ pub(crate) enum Due {
         session: SessionId,
         consumer: ConsumerId,
     },
+    /// A [bucket](crate::rate_limit) has a token again, or is full.
+    Bucket { queue: QueueId, key: u32 },
 }
 
 /// An index: rebuilt on restore, equal to what was there before.

@@ -12,8 +12,8 @@ impl Broker {
     pub fn explain(&self, name: &QueueName) -> Option<Vec<Obstacle>> {
         let id = *self.names.get(name)?;
         let queue = self.held(id);
-        let obstacles = [
-            queue.head.paused.then_some(Obstacle::Paused),
+        let paused = queue.head.paused.then_some(Obstacle::Paused);
+        let others = [
             queue.is_idle().then_some(Obstacle::Empty),
             self.nobody_asks(id),
             queue.groups_busy(),
@@ -22,7 +22,8 @@ impl Broker {
             queue.waiting_letters(),
             queue.refuses_all().then_some(Obstacle::Full),
         ];
-        Some(obstacles.into_iter().flatten().collect())
+        let obstacles = paused.into_iter().chain(queue.reached_limits());
+        Some(obstacles.chain(others.into_iter().flatten()).collect())
     }
 
     /// The obstacle if messages are ready but no consumer can take them.

@@ -1,6 +1,6 @@
 //! The rolling state hash over all applied entries, their outcomes and their effects.
 
-use postcard::ser_flavors::Flavor;
+use postcard::ser_flavors::{Flavor, Size};
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -106,12 +106,19 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::QueueLocked(_) => 22,
         Rejection::ExclusiveConsumer(_) => 23,
         Rejection::AdminRequired => 24,
+        Rejection::ScheduleNotFound(_) => 25,
+        Rejection::ScheduleConflict(_) => 26,
     }
 }
 
 /// Appends the postcard of a value.
 pub(crate) fn encode_into(value: &impl Serialize, bytes: &mut Vec<u8>) {
     postcard::serialize_with_flavor(value, Append(bytes)).expect("memory takes all that postcard writes");
+}
+
+/// The bytes of the postcard of a value.
+pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
+    postcard::serialize_with_flavor(value, Size::default()).expect("counting cannot fail")
 }
 
 struct Append<'a>(&'a mut Vec<u8>);

@@ -5,7 +5,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::names::{ExchangeName, NAME_BYTES_MAX, PolicyName, QueueName, TokenName, UserName, VhostName};
+pub use crate::names::{
+    ExchangeName, NAME_BYTES_MAX, PolicyName, QueueName, ScheduleName, TokenName, UserName, VhostName,
+};
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and
 /// kept monotone by the state machine.

@@ -47,6 +47,9 @@ pub fn check(broker: &Broker) -> Vec<Violation> {
     checker.ensure(broker.usage == broker.recount_usage(), || {
         "the usage of vhosts and users is not that of their queues".into()
     });
+    checker.ensure(broker.schedules.is_consistent(), || {
+        "schedules by time are not the schedules".into()
+    });
     checker.ensure(broker.requests.is_consistent(), || {
         "requests: order of use is not that of the clients".into()
     });
@@ -173,6 +176,13 @@ impl Checker<'_> {
         );
         if let Some(at) = queue.suspects_wait.and_then(Period::end) {
             self.deadlines.push((at, Due::Suspects { queue: id }));
+        }
+        for (key, bucket) in queue.all_buckets() {
+            self.deadlines
+                .push((bucket.deadline, Due::Bucket { queue: id, key }));
+            self.ensure(queue.head.settings.limit_of_bucket(key).is_some(), || {
+                format!("queue {name}: bucket {key} has no limit")
+            });
         }
         self.check_backlog(id, queue);
         self.check_recipients(id, queue);

@@ -37,6 +37,7 @@ impl Broker {
         if self.leaderships.len() == LEADERSHIPS_KEPT {
             self.leaderships.pop_front();
         }
+        self.refill_buckets_if_mutant();
         let (index, at) = (self.index, self.now);
         self.leaderships.push_back(LeadershipStart { index, at });
         Ok(Reply::Done)

@@ -49,6 +49,8 @@
 //! belongs to a session, which can move to another node; a pulled lease is tied to no session and ends when it is
 //! settled or expires.
 //!
+//! A [schedule] publishes a message repeatedly, each occurrence once.
+//!
 //! A request with a [request id](ids::RequestId) is executed once, however often it is retried. Every retry gets the
 //! same outcome and the same [log position](Repeated).
 //!
@@ -63,7 +65,7 @@
 //! 4. A lease belongs to an existing session or to none. A consumer's in-flight count is the number of leases that it
 //!    holds in its queue. A grant never raises that count above its credit.
 //! 5. No ready message waits while a recipient could take it, unless its group is busy, the queue is paused, isolation
-//!    withholds it, or more messages ahead of it have expired than one entry may remove.
+//!    or a [limit](rate_limit) withholds it, or more messages ahead of it have expired than one entry may remove.
 //! 6. A session that is not orphaned belongs to the current incarnation of its node.
 //! 7. The requests recorded as waiting are exactly the waiting lease requests. No recorded request refers to a future
 //!    entry.
@@ -74,15 +76,15 @@
 //! # Data structures
 //!
 //! The primary state is small: message records in pages that are shared with snapshots; the metadata of queues,
-//! sessions, consumers, clients and waiting lease requests; and exchanges with their bindings. Everything else is an
-//! index over these, which [`Broker::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
+//! sessions, consumers, clients and waiting lease requests; exchanges with their bindings; and schedules. Everything
+//! else is an index over these, which [`Broker::restore`] rebuilds. No command scans a queue except to purge or delete it, and an
 //! idle queue costs nothing.
 //!
 //! # Out of scope
 //!
 //! Message contents: a record has only the length of its content and its position in the log. Storage keeps the bytes
-//! until [`Effect::ContentDropped`](effect::Effect::ContentDropped). Backpressure, retries, connections, protocols and
-//! logins belong to the node.
+//! until [`Effect::ContentDropped`](effect::Effect::ContentDropped). Only a schedule holds its content. Backpressure,
+//! retries, connections, protocols and logins belong to the node.
 
 #![forbid(unsafe_code)]
 
@@ -127,7 +129,9 @@ mod quantum;
 mod queue;
 mod queues;
 pub mod quota;
+pub mod rate_limit;
 mod requests;
+pub mod schedule;
 mod session;
 mod setting_value;
 mod settings;

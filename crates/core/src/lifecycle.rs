@@ -217,9 +217,11 @@ impl Broker {
 
     fn unindex_record(&mut self, id: QueueId, position: u64) {
         let queue = self.queues.get_mut(&id).expect("the caller saw it");
-        let may_block = queue.head.settings.single_active_consumer || !queue.isolated.is_empty();
+        let may_block =
+            queue.head.settings.single_active_consumer || queue.is_limited || !queue.isolated.is_empty();
         let record = queue.strike(position);
-        // This message may have blocked its group, the next single active consumer, or those behind an isolated one.
+        // This message may have blocked its group, the next single active consumer, those behind an isolated one, or a
+        // queue at its cap on leased messages.
         if record.group != 0 || may_block {
             self.dirty_queues.insert(id);
         }

@@ -25,6 +25,16 @@ pub const GROUP_CONCURRENCY_MAX: u32 = 1_000;
 pub const GROUP_WEIGHT_MAX: u32 = 1_000;
 /// Most groups of a queue that have a weight of their own.
 pub const GROUP_WEIGHTS_MAX: usize = 1_000;
+/// Highest count of a rate, and highest burst.
+pub const RATE_COUNT_MAX: u32 = 1_000_000;
+/// Longest period of a rate: 366 days.
+pub const RATE_PERIOD_MAX: Millis = Millis(366 * 24 * 60 * 60 * 1_000);
+/// The default burst is the tokens of this span, so that entries that come this late lose none.
+pub const DEFAULT_BURST_SPAN: Millis = Millis(100);
+/// A full bucket is dropped at the next multiple of this in cluster time.
+pub const BUCKET_SWEEP: Millis = Millis(1_000);
+/// A queue refuses publishes while this many of its groups have no messages and a bucket that is not full.
+pub const IDLE_GROUPS_MAX: u64 = 1_000_000;
 /// Most bytes of the name of a group, or of a dedup id.
 pub const LABEL_BYTES_MAX: usize = 255;
 /// Most messages in one publish.
@@ -93,6 +103,14 @@ pub const PATTERN_BACKTRACKS_MAX: usize = 5_000;
 pub const POLICIES_MAX: usize = 10_000;
 /// The work that one entry spends on applying changed policies, in matches of a short pattern.
 pub const POLICY_WORK_PER_ENTRY: usize = 20_000;
+/// Most schedules of all vhosts.
+pub const SCHEDULES_MAX: usize = 100_000;
+/// Most bytes of the content of a schedule: a body of 1 MiB, and 4 KiB for its properties.
+pub const SCHEDULE_CONTENT_BYTES_MAX: usize = 1024 * 1024 + 4 * 1024;
+/// Most bytes of the definitions of all schedules, which every node keeps in memory.
+pub const ALL_SCHEDULES_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Shortest interval of a schedule.
+pub const SCHEDULE_INTERVAL_MIN: Millis = Millis(100);
 /// Most global parameters.
 pub const PARAMETERS_MAX: usize = 1_000;
 /// Most bytes of a policy's definition, of a global parameter, of a user's tags, and of a vhost's description and tags.

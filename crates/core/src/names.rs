@@ -137,6 +137,11 @@ name_in_vhost! {
     ExchangeName, "an exchange name"
 }
 
+name_in_vhost! {
+    /// Name of a schedule; the same rules as for queues, and a namespace of its own.
+    ScheduleName, "a schedule name"
+}
+
 name! {
     /// Name of a vhost; the same rules as for queues. The default is `/`.
     VhostName, "a vhost name", new

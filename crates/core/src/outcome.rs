@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Selector;
 use crate::effect::Leased;
-use crate::ids::{ExchangeName, MessageId, QueueName, Timestamp, UserName, VhostName};
+use crate::ids::{ExchangeName, MessageId, QueueName, ScheduleName, Timestamp, UserName, VhostName};
+use crate::schedule::Occurrence;
 
 /// The result of one command.
 pub type Outcome = Result<Reply, Rejection>;
@@ -66,6 +67,8 @@ pub enum Reply {
     },
     /// Of Offer: at least one queue was full. The others took the messages.
     Overflowed(Published),
+    /// Of ChangeSchedule, if it has an occurrence.
+    Occurred(Occurrence),
 }
 
 /// Messages were accepted: they have the id `first`, and the `count - 1` numbers
@@ -265,6 +268,12 @@ pub enum Rejection {
     /// Authentication would be enabled with nobody to administer the cluster.
     #[error("authentication needs a user other than guest with the role admin and a password; add one first")]
     AdminRequired,
+    /// There is no schedule of that name.
+    #[error("there is no schedule {0}")]
+    ScheduleNotFound(ScheduleName),
+    /// A schedule of that name has another definition.
+    #[error("schedule {0} exists with another timing, target or message; replace it, or choose another name")]
+    ScheduleConflict(ScheduleName),
 }
 
 impl MessageState {

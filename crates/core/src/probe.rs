@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use crate::broker::Broker;
+use crate::browse::Obstacle;
 use crate::command::{Destination, Overflow, Settings};
 use crate::ids::{ExchangeName, QueueId, QueueName, Timestamp};
 use crate::queue::{Holder, Queue, Tally};
@@ -80,6 +81,11 @@ impl<'a> QueueProbe<'a> {
         self.0.head.paused
     }
 
+    /// The rate limits and the cap on leased messages that hold ready messages back now.
+    pub fn reached_limits(self) -> impl Iterator<Item = Obstacle> + use<> {
+        self.0.reached_limits()
+    }
+
     /// What it holds, and what went through it.
     #[must_use]
     pub fn counts(self) -> QueueCounts {
@@ -103,7 +109,8 @@ impl<'a> QueueProbe<'a> {
     #[must_use]
     pub fn is_dropping(self) -> bool {
         let more = self.average_message().unwrap_or(Tally { count: 1, bytes: 0 });
-        let is_taken_at_once = self.0.tallies.ready.count == 0 && self.has_recipients() && !self.is_paused();
+        let is_taken_at_once =
+            self.0.tallies.ready.count == 0 && self.has_recipients() && self.0.may_deliver();
         let passes_ready_limit = !is_taken_at_once && self.0.ready_limit_passed_by(more).is_some();
         self.settings().overflow == Overflow::DropHead && (self.0.lacks_capacity(more) || passes_ready_limit)
     }

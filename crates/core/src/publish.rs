@@ -71,10 +71,26 @@ struct Copies {
 
 impl Broker {
     /// `first` is the number of the first message's content in the entry.
-    pub(crate) fn publish(&mut self, publish: &Publish, first: u32, contents: &[u32]) -> Outcome {
+    pub(crate) fn publish(
+        &mut self,
+        publish: &Publish,
+        first: u32,
+        contents: &[u32],
+    ) -> Result<Published, Rejection> {
         self.measure_quotas();
         let plan = self.plan_publish(publish, first, contents, &mut Reservations::default())?;
-        Ok(Reply::Published(self.carry_out_alone(&plan)))
+        Ok(self.carry_out_alone(&plan))
+    }
+
+    /// The queues that a publish would enter if they had capacity.
+    pub(crate) fn destinations(
+        &self,
+        publish: &Publish,
+        first: u32,
+        contents: &[u32],
+    ) -> Result<Vec<QueueId>, Rejection> {
+        let plan = self.route_publish(publish, first, contents, &mut Reservations::default())?;
+        Ok(plan.needs().map(|(queue, _)| queue).collect())
     }
 
     /// See [`Command::Offer`](crate::command::Command::Offer).
@@ -95,8 +111,9 @@ impl Broker {
                     publish.messages.clone(),
                 );
                 self.publish(&Publish { target, messages }, first, contents)
+                    .map(Reply::Published)
             }
-            outcome => outcome,
+            outcome => outcome.map(Reply::Published),
         }
     }
 
@@ -357,7 +374,7 @@ impl Broker {
     }
 
     /// Every message is within its bounds, and has a content.
-    fn check_messages(&self, messages: &[NewMessage], contents: &[u32]) -> Result<(), Rejection> {
+    pub(crate) fn check_messages(&self, messages: &[NewMessage], contents: &[u32]) -> Result<(), Rejection> {
         let count = messages.len();
         if count == 0 || count > limits::PUBLISH_MESSAGES_MAX {
             let problem = format!("1 to {}, not {count}", limits::PUBLISH_MESSAGES_MAX);

@@ -117,6 +117,7 @@ impl Broker {
             settings.keys_kept_from = Some(*next_position);
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
+        let before = Arc::clone(before);
         // The update may name another user as the one who declared it.
         self.count_queue(id, -1);
         self.change_queue_window(id, |queue| {
@@ -126,6 +127,7 @@ impl Broker {
             queue.set_settings(settings);
         });
         self.count_queue(id, 1);
+        self.follow_limits(id, &before);
         if single_active_changed {
             self.single_active_changed(id);
         }
@@ -234,6 +236,7 @@ impl Broker {
         self.change_queue_window(id, |queue| queue.dedup.clear());
         self.exchanges.unbind_all_to(Node::Queue(id));
         self.end_suspects_wait(id);
+        self.drop_buckets(id);
         self.set_expiry(id, None);
         if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
             owner.owned.remove(&id);

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::command::{DelayedRetry, DelayedReturns, Overflow};
 use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName, VhostName};
+use crate::rate_limit::Rate;
 
 /// A value that a policy gives a setting.
 #[derive(Clone, Debug)]
@@ -74,6 +75,18 @@ impl<T: Value> Value for Option<T> {
             return Some(None);
         }
         T::parse(given).map(Some)
+    }
+}
+
+impl Value for Option<Rate> {
+    const EXPECTED: &'static str = Rate::EXPECTED;
+
+    fn text(&self) -> String {
+        self.map(|rate| rate.to_string()).text()
+    }
+
+    fn parse(given: &Given<'_>) -> Option<Self> {
+        Rate::parse(&String::parse(given)?)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::command::Overflow;
 use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName};
 use crate::limits::PRIORITY_MAX;
 use crate::policy::Overrides;
+use crate::rate_limit::Rate;
 use crate::setting_value::{Given, Value};
 
 macro_rules! settings {
@@ -184,6 +185,16 @@ settings! {
         32 delayed_retry "delayed_retry": Option<DelayedRetry> = None,
         /// How long an AMQP consumer may hold a delivery.
         33 consumer_timeout "consumer_timeout_ms": Option<Millis> = None,
+        /// Most deliveries per period.
+        34 rate_limit "rate_limit": Option<Rate> = None,
+        /// The deliveries that may come at once; zero = the default for the rate.
+        35 rate_burst "rate_burst": u32 = 0,
+        /// Most deliveries per period of each group.
+        36 group_rate_limit "group_rate_limit": Option<Rate> = None,
+        /// As `rate_burst`, of each group.
+        37 group_rate_burst "group_rate_burst": u32 = 0,
+        /// Most leased messages; 0 = unlimited.
+        38 leased_max "max_leased": u32 = 0,
     }
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.

@@ -30,7 +30,9 @@ use crate::pending_deletes::PendingDeletes;
 use crate::poison::Period;
 use crate::policy::PolicyTable;
 use crate::queue::{GroupHead, Head, Pages, Record};
+use crate::rate_limit::Bucket;
 use crate::requests::Client;
+use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::shared_credit::SharedCredit;
 use crate::version::MachineVersion;
@@ -52,6 +54,7 @@ pub struct Snapshot {
     leaderships: VecDeque<LeadershipStart>,
     access: Access,
     policies: PolicyTable,
+    schedules: Vec<Arc<Schedule>>,
     bytes: u64,
 }
 
@@ -69,6 +72,7 @@ struct SavedQueue {
     records: Pages<Record>,
     due_times: Pages<Timestamp>,
     dedup: Pages<DedupEntry>,
+    buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
     suspects_wait: Option<Period>,
 }
@@ -130,6 +134,7 @@ impl Broker {
                     records: queue.records.clone(),
                     due_times: queue.due_times.clone(),
                     dedup: queue.dedup.remembered().clone(),
+                    buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),
                     suspects_wait: queue.suspects_wait,
                 })
@@ -151,6 +156,7 @@ impl Broker {
             leaderships: self.leaderships.clone(),
             access: self.access.clone(),
             policies: self.policies.clone(),
+            schedules: self.schedules(None).cloned().collect(),
             bytes: self.approximate_bytes(),
         }
     }
@@ -161,12 +167,13 @@ impl Broker {
         let rest = self.queues.len()
             + self.exchanges.by_id.len()
             + self.exchanges.bindings
+            + self.schedules.by_name.len()
             + self.sessions.by_id.len()
             + self.requests.clients().len();
         let queues = self.queues.values().map(|queue| &queue.dedup);
         let exchanges = self.exchanges.by_id.values().map(|exchange| &exchange.dedup);
         let dedup_ids: usize = queues.chain(exchanges).map(Window::ids).sum();
-        256 + messages * 24 + dedup_ids as u64 * 40 + rest as u64 * 64
+        256 + messages * 24 + dedup_ids as u64 * 40 + rest as u64 * 64 + self.schedules.bytes as u64
     }
 }
 

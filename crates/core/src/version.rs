@@ -107,6 +107,7 @@ impl Command {
             | Self::Offer(_)
             | Self::SetPolicy(_)
             | Self::ClearPolicy(_)
+            | Self::ChangeSchedule { .. }
             | Self::AttachConnection { .. }
             | Self::InterruptSession { .. }
             | Self::NodeGone { .. }
@@ -217,6 +218,11 @@ impl SettingsPatch {
     fn needs_v3(&self) -> bool {
         self.dead_letter_overflow.is_some()
             || self.consumer_timeout.is_some()
+            || self.rate_limit.is_some()
+            || self.rate_burst.is_some()
+            || self.group_rate_limit.is_some()
+            || self.group_rate_burst.is_some()
+            || self.leased_max.is_some()
             || self.adopted() != Self::default()
     }
 }

@@ -1,4 +1,4 @@
-//! Vhosts: namespaces of queues, exchanges and policies. Bindings and dead letters never cross vhosts.
+//! Vhosts: namespaces of queues, exchanges, policies and schedules. Bindings and dead letters never cross vhosts.
 
 use std::sync::Arc;
 
@@ -107,6 +107,7 @@ impl Broker {
         self.access.vhosts.remove(name);
         self.access.vhost_infos.remove(name);
         self.policies.remove_vhost(name);
+        self.remove_schedules_in(name);
         self.access.quotas.remove(&QuotaOwner::Vhost(name.clone()));
         self.follow_quotas();
         for user in self

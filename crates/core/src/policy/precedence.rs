@@ -15,6 +15,7 @@ use crate::command::{
     DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
 };
 use crate::ids::PolicyName;
+use crate::rate_limit::Rate;
 
 /// What policies have changed in some settings. Persisted with those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +195,11 @@ impl Settings {
             "max_ready" => self.ready_max,
             "max_ready_bytes" => self.ready_bytes_max,
             "consumer_timeout_ms" => self.consumer_timeout.map(|timeout| timeout.0),
+            "rate_limit" => self.rate_limit.map(Rate::magnitude),
+            "rate_burst" => nonzero(self.rate_burst.into()),
+            "group_rate_limit" => self.group_rate_limit.map(Rate::magnitude),
+            "group_rate_burst" => nonzero(self.group_rate_burst.into()),
+            "max_leased" => nonzero(self.leased_max.into()),
             _ => return None,
         };
         Some(limit.unwrap_or(u64::MAX))

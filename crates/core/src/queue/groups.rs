@@ -11,6 +11,8 @@
 //! that is inversely proportional to its weight. A group that was idle or busy does not catch up, and a new group
 //! starts one stride ahead. So neither a group that waited nor one that is recreated with each message can starve the
 //! others. Messages without a group count as one more group, with unlimited concurrency.
+//!
+//! A group whose [bucket](crate::rate_limit) is empty is *throttled*, and takes no turns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,13 +24,15 @@ use super::pages::Pages;
 use super::record::{Record, State};
 use super::{Head, Queue};
 use crate::command::Settings;
+use crate::ids::Timestamp;
+use crate::rate_limit::Bucket;
 
 /// The virtual time that one turn costs a group of weight 1. Divided by the highest weight it is still exact to a
 /// thousandth; 64 bits last for 10^13 turns.
 const STRIDE: u64 = 1 << 20;
 
-/// The groups of a queue that have messages. `heads` is state; the rest follows
-/// from it and the records.
+/// The groups of a queue that have messages or a bucket. `heads` is state; the rest follows from it, the records and
+/// the buckets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Groups {
     /// By number, from 1.
@@ -43,6 +47,12 @@ pub(crate) struct Groups {
     blocked: BTreeSet<(u64, u32)>,
     /// Ready messages of those.
     waiting: u64,
+    /// Those that have a ready message and lack only a token, by when they get one.
+    throttled: BTreeSet<(Timestamp, u32)>,
+    /// Ready messages of those.
+    waiting_for_tokens: u64,
+    /// The number of groups that have a bucket and no messages.
+    pub(super) idle: u64,
 }
 
 /// What is persisted of a group.
@@ -71,6 +81,7 @@ struct GroupIndex {
     busy: u32,
     /// Positions of the ready ones, and their levels.
     ready: BTreeMap<u64, u64>,
+    bucket: Option<Bucket>,
     rank: GroupRank,
 }
 
@@ -83,6 +94,8 @@ enum GroupRank {
     Open(GroupTurn),
     /// With the position of its first ready message.
     Blocked(u64),
+    /// With the time of its next token.
+    Throttled(Timestamp),
 }
 
 impl Groups {
@@ -90,8 +103,9 @@ impl Groups {
         self.indexes.is_empty()
     }
 
+    /// The number of groups that have messages.
     pub(crate) fn count(&self) -> u64 {
-        self.indexes.len() as u64
+        self.indexes.len() as u64 - self.idle
     }
 
     /// Groups that have a ready message and are busy, and their ready messages.
@@ -99,7 +113,16 @@ impl Groups {
         (self.blocked.len() as u64, self.waiting)
     }
 
-    fn counted(heads: &Pages<GroupHead>, records: &Pages<Record>) -> Self {
+    /// The ready messages of throttled groups, and when the first of those groups gets a token.
+    pub(crate) fn throttled(&self) -> (u64, Option<Timestamp>) {
+        (
+            self.waiting_for_tokens,
+            self.throttled.first().map(|(until, _)| *until),
+        )
+    }
+
+    fn counted(queue: &Queue) -> Self {
+        let (heads, records) = (&queue.groups.heads, &queue.records);
         let mut groups = Self {
             heads: heads.clone(),
             ..Self::default()
@@ -111,6 +134,10 @@ impl Groups {
         if groups.numbers.is_empty() {
             return groups;
         }
+        for (number, bucket) in queue.all_buckets().filter(|(number, _)| *number != 0) {
+            groups.indexes.entry(number).or_default().bucket = Some(bucket);
+            groups.idle += 1;
+        }
         for (_, record) in records.iter().filter(|(_, record)| record.group != 0) {
             groups.count_in(record.group);
         }
@@ -121,7 +148,7 @@ impl Groups {
         groups
     }
 
-    /// Whether every group has messages and a unique name.
+    /// Whether every group has a unique name, and messages or a bucket.
     pub(crate) fn are_sound(&self) -> bool {
         let numbers = self.heads.iter().map(|(number, _)| number);
         let named = self.numbers.len() == self.indexes.len();
@@ -139,7 +166,7 @@ impl Groups {
         head.map_or_else(Arc::default, |head| Arc::clone(&head.name))
     }
 
-    /// Number of the group of that name, if it has messages; 0 of no name.
+    /// Number of the group of that name, if there is one; 0 of no name.
     pub(crate) fn number(&self, name: &str) -> Option<u32> {
         if name.is_empty() {
             return Some(0);
@@ -174,19 +201,35 @@ impl Groups {
     }
 
     fn count_in(&mut self, number: u32) {
-        self.indexes.entry(number).or_default().members += 1;
+        let group_index = self.indexes.entry(number).or_default();
+        self.idle -= u64::from(group_index.members == 0 && group_index.bucket.is_some());
+        group_index.members += 1;
     }
 
-    /// Counts a removed message, which must already be unindexed. The group is deleted with its last message.
+    /// Counts a removed message, which must already be unindexed.
     pub(crate) fn leave(&mut self, number: u32) {
         if number == 0 {
             return;
         }
         let group_index = self.group_index_mut(number);
         group_index.members -= 1;
-        if group_index.members > 0 {
-            return;
+        match (group_index.members, group_index.bucket) {
+            (0, None) => self.delete(number),
+            (0, Some(_)) => self.idle += 1,
+            (1.., _) => {}
         }
+    }
+
+    /// Follows a change of a group's bucket. Only a group with messages gets its first one.
+    pub(crate) fn set_bucket(&mut self, number: u32, bucket: Option<Bucket>, settings: &Settings) {
+        self.update(number, settings, |group_index| group_index.bucket = bucket);
+        if bucket.is_none() && self.indexes[&number].members == 0 {
+            self.idle -= 1;
+            self.delete(number);
+        }
+    }
+
+    fn delete(&mut self, number: u32) {
         self.indexes.remove(&number);
         let head = self.heads.remove(u64::from(number));
         self.numbers
@@ -224,10 +267,12 @@ impl Groups {
     /// Changes a group's index and recomputes its rank.
     fn update(&mut self, number: u32, settings: &Settings, change: impl FnOnce(&mut GroupIndex)) {
         let group_index = self.group_index_mut(number);
-        let waited = group_index.waiting();
+        let (waited, waited_for_tokens) = group_index.waiting();
         change(group_index);
         self.settle(number, settings);
-        self.waiting = self.waiting - waited + self.indexes[&number].waiting();
+        let (waiting, waiting_for_tokens) = self.indexes[&number].waiting();
+        self.waiting = self.waiting - waited + waiting;
+        self.waiting_for_tokens = self.waiting_for_tokens - waited_for_tokens + waiting_for_tokens;
     }
 
     /// Recomputes a group's rank after its index or the settings changed.
@@ -235,12 +280,17 @@ impl Groups {
         let group_index = &self.indexes[&number];
         let rank = match group_index.ready.first_key_value() {
             None => GroupRank::Idle,
-            Some((_, level)) if group_index.busy < settings.group_concurrency => GroupRank::Open(GroupTurn {
-                level: *level,
-                pass: self.head(number).pass,
-                number,
-            }),
-            Some((position, _)) => GroupRank::Blocked(*position),
+            Some((position, _)) if group_index.busy >= settings.group_concurrency => {
+                GroupRank::Blocked(*position)
+            }
+            Some((_, level)) => match &group_index.bucket {
+                Some(bucket) if bucket.is_empty => GroupRank::Throttled(bucket.deadline),
+                _ => GroupRank::Open(GroupTurn {
+                    level: *level,
+                    pass: self.head(number).pass,
+                    number,
+                }),
+            },
         };
         let before = group_index.rank;
         if rank == before {
@@ -250,11 +300,13 @@ impl Groups {
             GroupRank::Idle => {}
             GroupRank::Open(turn) => drop(self.open.remove(&turn)),
             GroupRank::Blocked(position) => drop(self.blocked.remove(&(position, number))),
+            GroupRank::Throttled(until) => drop(self.throttled.remove(&(until, number))),
         }
         match rank {
             GroupRank::Idle => {}
             GroupRank::Open(turn) => drop(self.open.insert(turn)),
             GroupRank::Blocked(position) => drop(self.blocked.insert((position, number))),
+            GroupRank::Throttled(until) => drop(self.throttled.insert((until, number))),
         }
         self.group_index_mut(number).rank = rank;
     }
@@ -297,10 +349,16 @@ impl Queue {
         }
     }
 
-    /// The ready message to evict first, if any: the next to deliver, or else the first that waits for its group.
+    /// The ready message to evict first, if any: the next to deliver, or else the first that waits for a token or
+    /// for its group.
     pub(crate) fn first_droppable(&self) -> Option<u64> {
         let blocked = || self.groups.blocked.first().map(|(position, _)| *position);
-        self.next_ready().or_else(blocked)
+        let throttled = || self.groups.indexes[&self.groups.throttled.first()?.1].first_ready();
+        let suspect = || self.suspects().next();
+        self.next_ready()
+            .or_else(suspect)
+            .or_else(throttled)
+            .or_else(blocked)
     }
 
     fn ungrouped_turn(&self, first: &Place) -> GroupTurn {
@@ -349,12 +407,12 @@ impl Queue {
     /// Recounts group membership after the records and group heads were restored. Every record's group must have a
     /// head. The messages are not indexed by state yet.
     pub(crate) fn count_groups(&mut self) {
-        self.groups = Groups::counted(&self.groups.heads, &self.records);
+        self.groups = Groups::counted(self);
     }
 
     /// The groups recomputed from records and heads, for the invariant check.
     pub(crate) fn recounted_groups(&self) -> Groups {
-        let mut groups = Groups::counted(&self.groups.heads, &self.records);
+        let mut groups = Groups::counted(self);
         if groups.is_empty() {
             return groups;
         }
@@ -366,11 +424,12 @@ impl Queue {
 }
 
 impl GroupIndex {
-    /// Ready messages that wait for others of the group.
-    fn waiting(&self) -> u64 {
+    /// Ready messages that wait for others of the group, and those that wait for a token.
+    fn waiting(&self) -> (u64, u64) {
         match self.rank {
-            GroupRank::Blocked(_) => self.ready.len() as u64,
-            GroupRank::Idle | GroupRank::Open(_) => 0,
+            GroupRank::Blocked(_) => (self.ready.len() as u64, 0),
+            GroupRank::Throttled(_) => (0, self.ready.len() as u64),
+            GroupRank::Idle | GroupRank::Open(_) => (0, 0),
         }
     }
 

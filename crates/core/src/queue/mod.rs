@@ -30,12 +30,14 @@ use crate::command::{Overflow, Settings};
 use crate::dead_letter::Retry;
 use crate::dedup::Window;
 use crate::ids::{ClientId, ConsumerId, QueueId, QueueName, SessionId, Timestamp};
+use crate::limits::IDLE_GROUPS_MAX;
 use crate::outcome::RemovalReason;
 use crate::poison::Period;
 use crate::quantum::Burst;
+use crate::rate_limit::Bucket;
 
-/// A queue. `head`, `records`, `due_times`, `dedup`, `isolated`, `suspects_wait` and the heads of groups are its state;
-/// the rest are indexes that are rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `due_times`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the heads of groups are
+/// its state; the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
@@ -46,6 +48,10 @@ pub(crate) struct Queue {
     pub(crate) groups: Groups,
     /// The deduplication window.
     pub(crate) dedup: Window,
+    /// The [token buckets](crate::rate_limit) that are not full: its own at 0, and those of its groups by their numbers.
+    pub(crate) buckets: Pages<Bucket>,
+    /// Whether its settings [limit deliveries](Settings::limits_deliveries).
+    pub(crate) is_limited: bool,
     /// Under machine version 2: positions of the messages that are [delivered alone](crate::poison). None is dead.
     pub(crate) isolated: BTreeSet<u64>,
     /// Since its last break that left a [suspect](crate::poison).
@@ -139,7 +145,9 @@ pub(crate) enum Recipient {
 impl Queue {
     pub(crate) fn new(head: Head) -> Self {
         Self {
+            is_limited: head.settings.limits_deliveries(),
             head,
+            buckets: Pages::default(),
             records: Pages::default(),
             due_times: Pages::default(),
             order: Order::default(),
@@ -200,6 +208,11 @@ impl Queue {
             let (held, more) = (held.bytes, more.bytes);
             return Some(format!(
                 "max_bytes is {bytes_max}, it holds {held} and {more} would come"
+            ));
+        }
+        if self.groups.idle >= IDLE_GROUPS_MAX {
+            return Some(format!(
+                "group_rate_limit remembers the recent deliveries of {IDLE_GROUPS_MAX} groups without messages"
             ));
         }
         match self.head.settings.overflow {

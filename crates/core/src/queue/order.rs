@@ -131,10 +131,17 @@ impl Order {
 impl Queue {
     /// The next message to deliver, if any can be delivered.
     pub(crate) fn next_ready(&self) -> Option<u64> {
-        match self.order.suspects.first() {
-            Some((_, place)) => Some(place.position),
-            None => self.next_unsuspected(),
+        if self.order.suspects.is_empty() {
+            return self.next_unsuspected();
         }
+        self.suspects()
+            .find(|position| self.empty_group_bucket(*position).is_none())
+            .or_else(|| self.next_unsuspected())
+    }
+
+    /// The positions of the ready suspects, in order.
+    pub(crate) fn suspects(&self) -> impl Iterator<Item = u64> {
+        self.order.suspects.iter().map(|(_, place)| place.position)
     }
 
     /// The next ready message that has no group and is no suspect.
@@ -177,6 +184,7 @@ impl Queue {
     pub(crate) fn set_settings(&mut self, settings: Settings) {
         let before = std::mem::replace(&mut self.head.settings, settings.into());
         let settings = &self.head.settings;
+        self.is_limited = settings.limits_deliveries();
         let ranking = |of: &Settings| (of.priority_ageing, of.priority_max, of.two_priorities);
         let is_reranked = ranking(settings) != ranking(&before);
         if is_reranked {

@@ -10,6 +10,7 @@ use crate::exchange::check_routing_key;
 use crate::ids::{ExchangeName, Millis, QueueName};
 use crate::limits;
 use crate::outcome::Rejection;
+use crate::rate_limit::Rate;
 
 impl Settings {
     /// Dead letters leave the queue, if they can.
@@ -45,6 +46,8 @@ impl Settings {
         check_label("dedup_header", self.dedup_header.as_deref().unwrap_or_default())?;
         self.delayed_retry
             .map_or(Ok(()), |retry| check_span("delayed_retry", retry.max))?;
+        check_rate("rate", self.rate_limit, self.rate_burst)?;
+        check_rate("group_rate", self.group_rate_limit, self.group_rate_burst)?;
         let bytes: usize = self
             .arguments
             .iter()
@@ -148,6 +151,17 @@ impl SettingsPatch {
             ..self
         }
     }
+}
+
+fn check_rate(prefix: &str, rate: Option<Rate>, burst: u32) -> Result<(), Rejection> {
+    if rate.is_some_and(|rate| !rate.is_within_bounds()) {
+        return Err(invalid(&format!("{prefix}_limit"), Rate::EXPECTED.to_owned()));
+    }
+    if burst > limits::RATE_COUNT_MAX {
+        let problem = format!("0 to {}, not {burst}", limits::RATE_COUNT_MAX);
+        return Err(invalid(&format!("{prefix}_burst"), problem));
+    }
+    Ok(())
 }
 
 fn check_weights(weights: &BTreeMap<String, u32>) -> Result<(), Rejection> {

@@ -21,7 +21,9 @@ use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
 use crate::queue::{GroupHead, Head, Page, Record};
+use crate::rate_limit::Bucket;
 use crate::requests::{ClientHead, Executed};
+use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::vhost::VhostInfo;
 
@@ -112,6 +114,9 @@ pub(super) enum Frame<'a> {
     Sweep(VhostName, Cow<'a, Sweep>),
     /// The number and the items of a page of the due times of the queue before it.
     DueTimes(u64, Cow<'a, Page<Timestamp>>),
+    /// The number and the items of a page of the buckets of the queue before it.
+    Buckets(u64, Cow<'a, Page<Bucket>>),
+    Schedule(Box<Cow<'a, Schedule>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

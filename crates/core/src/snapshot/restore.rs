@@ -259,6 +259,10 @@ impl Restoring {
             Frame::DueTimes(number, page) => self
                 .queue()
                 .is_some_and(|queue| queue.due_times.restore(number, page.into_owned())),
+            Frame::Buckets(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.buckets.restore(number, page.into_owned())),
+            Frame::Schedule(schedule) => self.broker.schedules.insert(schedule.into_owned()),
             Frame::Isolated(position) => self.queue().is_some_and(|queue| queue.isolated.insert(position)),
             Frame::Suspect(position, suspect) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
@@ -424,6 +428,9 @@ fn check_references(broker: &Broker) -> Result<(), RestoreError> {
         if let Some((session, consumer)) = active {
             return dangling(format!("active consumer {}.{}", session.0, consumer.0));
         }
+        if let Some((key, _)) = queue.all_buckets().find(|(key, _)| !queue.groups.knows(*key)) {
+            return dangling(format!("group {key} of a bucket"));
+        }
         for (position, record) in queue.records.iter() {
             if !queue.groups.knows(record.group) {
                 return dangling(format!("group {} of message {position}", record.group));
@@ -494,6 +501,11 @@ fn build_indexes(broker: &mut Broker) {
         }
         if let Some(at) = broker.held(id).window_end() {
             broker.deadlines.insert(at, Due::QueueWindow { queue: id });
+        }
+        for (key, bucket) in broker.queues[&id].all_buckets() {
+            broker
+                .deadlines
+                .insert(bucket.deadline, Due::Bucket { queue: id, key });
         }
         // The handles are shared for a moment: indexing changes no record.
         let records = broker.held(id).records.clone();

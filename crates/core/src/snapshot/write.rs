@@ -37,6 +37,7 @@ impl Snapshot {
             records,
             due_times,
             dedup,
+            buckets,
             isolated,
             suspects_wait,
         } in &self.queues
@@ -68,6 +69,9 @@ impl Snapshot {
             }
             for (number, page) in due_times.pages() {
                 writer.frame(&Frame::DueTimes(number, Cow::Borrowed(page)))?;
+            }
+            for (number, page) in buckets.pages() {
+                writer.frame(&Frame::Buckets(number, Cow::Borrowed(page)))?;
             }
             for position in isolated {
                 writer.frame(&Frame::Isolated(*position))?;
@@ -144,6 +148,9 @@ impl Snapshot {
         }
         for (vhost, sweep) in &self.policies.sweeps {
             writer.frame(&Frame::Sweep(vhost.clone(), Cow::Borrowed(sweep)))?;
+        }
+        for schedule in &self.schedules {
+            writer.frame(&Frame::Schedule(Box::new(Cow::Borrowed(schedule))))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;

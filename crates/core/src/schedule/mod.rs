@@ -1,0 +1,204 @@
+//! Schedules: messages that are published repeatedly.
+//!
+//! The state has each schedule's message and the time of its next occurrence, but never computes that time, so replicas
+//! need no time zone data. The leader computes it, checks the owner's permissions and proposes an [`Advance`]. That
+//! command publishes the occurrence and stores the next time. It applies only to the revision that the leader read, so
+//! an occurrence is published once, however many leaders propose it.
+
+mod change;
+mod occurrence;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+pub use self::change::{Advance, Attempt, ScheduleChange};
+pub use self::occurrence::{Occurrence, OccurrenceResult, Refusal, ScheduleCounts};
+use crate::access::Secret;
+use crate::broker::Broker;
+use crate::command::Publish;
+use crate::ids::{MessageId, Millis, ScheduleName, Timestamp, UserName, VhostName};
+use crate::outcome::Rejection;
+
+/// What is published, and when. Persisted in entries and snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Definition {
+    /// When.
+    pub timing: Timing,
+    /// The target and one message, with all its headers among the routing fields.
+    pub publish: Publish,
+    /// That message's content, from which the leader makes the content of each occurrence.
+    pub content: Bytes,
+    /// Skip an occurrence while the previous message is ready, delayed or leased in one of its queues.
+    pub skip_if_pending: bool,
+}
+
+/// When a schedule occurs. Only nodes interpret it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Timing {
+    /// At a fixed interval.
+    Every(Millis),
+    /// At the local times that match an expression.
+    Cron {
+        /// A cron expression.
+        expression: String,
+        /// The name of an IANA time zone.
+        zone: String,
+    },
+}
+
+/// The user whose permissions apply to the occurrences of a schedule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Owner {
+    /// The user.
+    pub name: UserName,
+    /// Distinguishes the user from a later one of the same name.
+    pub key: Secret<[u8; 32]>,
+}
+
+/// A schedule with its progress. Persisted in snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    /// Its name.
+    pub name: ScheduleName,
+    /// What it publishes, and when.
+    pub definition: Arc<Definition>,
+    /// None if an anonymous caller added it.
+    pub owner: Option<Owner>,
+    /// The index of the last entry that changed its definition, its owner or `next`.
+    pub revision: u64,
+    /// Its next occurrence.
+    pub next: Next,
+    /// Its occurrences by result.
+    pub counts: ScheduleCounts,
+    /// Its last occurrence.
+    pub last: Option<Occurrence>,
+    /// Its last occurrence that was refused.
+    pub last_refused: Option<(Occurrence, Refusal)>,
+    /// The last message that it published.
+    last_message: Option<MessageId>,
+}
+
+/// The next occurrence of a schedule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Next {
+    /// The first one after this time. The leader has not computed it yet.
+    After(Timestamp),
+    /// At this time.
+    At(Timestamp),
+    /// None until the schedule is resumed.
+    Paused,
+}
+
+/// All schedules.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Schedules {
+    pub(crate) by_name: BTreeMap<ScheduleName, Arc<Schedule>>,
+    /// Index: those that are not paused, by the time at which the leader must act.
+    by_time: BTreeSet<(Timestamp, ScheduleName)>,
+    /// Index: the sum of [`Definition::bytes`].
+    pub(crate) bytes: usize,
+}
+
+impl Broker {
+    /// The schedule of this name.
+    ///
+    /// # Errors
+    ///
+    /// If there is none.
+    pub fn schedule(&self, name: &ScheduleName) -> Result<&Arc<Schedule>, Rejection> {
+        let found = self.schedules.by_name.get(name);
+        found.ok_or_else(|| Rejection::ScheduleNotFound(name.clone()))
+    }
+
+    /// The schedules of all vhosts by name, those after the given one.
+    pub fn schedules<'a>(
+        &'a self,
+        after: Option<&ScheduleName>,
+    ) -> impl Iterator<Item = &'a Arc<Schedule>> + use<'a> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let schedules = self.schedules.by_name.range((start, Bound::Unbounded));
+        schedules.map(|(_, schedule)| schedule)
+    }
+
+    /// The schedules of a vhost by name, those after the given one.
+    pub fn schedules_in<'a>(
+        &'a self,
+        vhost: &'a VhostName,
+        after: Option<&ScheduleName>,
+    ) -> impl Iterator<Item = &'a Arc<Schedule>> + use<'a> {
+        let start = ScheduleName::before_all_in(vhost);
+        self.schedules(Some(after.unwrap_or(&start)))
+            .take_while(|schedule| schedule.name.vhost() == vhost.as_str())
+    }
+
+    /// The time at which the leader must next propose an [`Advance`].
+    #[must_use]
+    pub fn next_advance(&self) -> Option<Timestamp> {
+        self.schedules.by_time.first().map(|(at, _)| *at)
+    }
+
+    /// The schedules that need an [`Advance`] at this time, the most overdue first.
+    pub fn due_schedules(&self, now: Timestamp) -> impl Iterator<Item = &Arc<Schedule>> {
+        let due = self
+            .schedules
+            .by_time
+            .iter()
+            .take_while(move |(at, _)| *at <= now);
+        due.map(|(_, name)| &self.schedules.by_name[name])
+    }
+
+    pub(crate) fn remove_schedules_in(&mut self, vhost: &VhostName) {
+        for schedule in Vec::from_iter(self.schedules_in(vhost, None).cloned()) {
+            self.schedules.remove(&schedule.name);
+        }
+    }
+}
+
+impl Schedules {
+    /// Returns false if it replaces one.
+    pub(crate) fn insert(&mut self, schedule: Schedule) -> bool {
+        let is_new = self.remove(&schedule.name).is_none();
+        self.by_time.extend(schedule.time_key());
+        self.bytes += schedule.definition.bytes();
+        self.by_name.insert(schedule.name.clone(), Arc::new(schedule));
+        is_new
+    }
+
+    fn remove(&mut self, name: &ScheduleName) -> Option<Arc<Schedule>> {
+        let schedule = self.by_name.remove(name)?;
+        if let Some(key) = schedule.time_key() {
+            self.by_time.remove(&key);
+        }
+        self.bytes -= schedule.definition.bytes();
+        Some(schedule)
+    }
+
+    /// The indexes are what the schedules say.
+    pub(crate) fn is_consistent(&self) -> bool {
+        let mut recounted = Self::default();
+        for schedule in self.by_name.values() {
+            recounted.insert(Schedule::clone(schedule));
+        }
+        recounted == *self
+    }
+}
+
+impl Schedule {
+    fn time_key(&self) -> Option<(Timestamp, ScheduleName)> {
+        match self.next {
+            Next::After(at) | Next::At(at) => Some((at, self.name.clone())),
+            Next::Paused => None,
+        }
+    }
+}
+
+impl Definition {
+    /// Its size in an entry or a snapshot.
+    fn bytes(&self) -> usize {
+        crate::hash::encoded_len(self)
+    }
+}

@@ -1,0 +1,139 @@
+//! Publishes one occurrence of a schedule, and records its result.
+
+use serde::{Deserialize, Serialize};
+
+use super::Schedule;
+use crate::broker::{Broker, Contents};
+use crate::command::Publish;
+use crate::ids::{MessageId, QueueId, Timestamp};
+use crate::outcome::Rejection;
+use crate::queue::State;
+
+/// A past occurrence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Occurrence {
+    /// When it was to be published.
+    pub planned: Timestamp,
+    /// The time of its entry.
+    pub at: Timestamp,
+    /// What became of it.
+    pub result: OccurrenceResult,
+}
+
+/// What became of an occurrence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OccurrenceResult {
+    /// It entered at least one queue.
+    Published(MessageId),
+    /// It was skipped, because the previous message is pending.
+    Pending,
+    /// It was skipped, because its dedup id is known.
+    Duplicate,
+    /// Its exchange has no route for it.
+    Unroutable,
+    /// A publish would have been refused.
+    Refused,
+}
+
+/// Why an occurrence was refused.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// By the state machine.
+    Rejected(Rejection),
+    /// By the leader, for example for lack of a permission.
+    ByLeader {
+        /// The reason code of the error.
+        reason: String,
+        /// Its message.
+        error: String,
+    },
+}
+
+/// The occurrences of a schedule since it was added.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScheduleCounts {
+    /// Entered at least one queue.
+    pub published: u64,
+    /// Pending or duplicate.
+    pub skipped: u64,
+    /// Had no route.
+    pub unroutable: u64,
+    /// Refused.
+    pub refused: u64,
+    /// Passed over for a later one.
+    pub missed: u64,
+}
+
+impl Broker {
+    pub(super) fn publish_occurrence(
+        &mut self,
+        schedule: &Schedule,
+        publish: &Publish,
+        mut contents: Contents<'_>,
+    ) -> Result<OccurrenceResult, Rejection> {
+        let (first, contents) = contents.next(publish.messages.len());
+        if let Some(previous) = schedule
+            .last_message
+            .filter(|_| schedule.definition.skip_if_pending)
+            && (self.destinations(publish, first, contents)?.into_iter())
+                .any(|queue| self.is_pending(queue, previous))
+        {
+            return Ok(OccurrenceResult::Pending);
+        }
+        let published = self.publish(publish, first, contents)?;
+        Ok(if !published.duplicates.is_empty() {
+            OccurrenceResult::Duplicate
+        } else if !published.unroutable.is_empty() {
+            OccurrenceResult::Unroutable
+        } else {
+            OccurrenceResult::Published(published.first)
+        })
+    }
+
+    /// A message in the dead set is not pending, because it would stop its schedule until an operator acts.
+    fn is_pending(&self, queue: QueueId, message: MessageId) -> bool {
+        let mut copies = self.held(queue).with_id(message);
+        copies.any(|position| !matches!(self.record(queue, position).state, State::Dead { .. }))
+    }
+}
+
+impl Schedule {
+    /// Counts an occurrence and keeps it as the last.
+    pub(super) fn record(
+        &mut self,
+        planned: Timestamp,
+        at: Timestamp,
+        outcome: Result<OccurrenceResult, Refusal>,
+    ) -> Occurrence {
+        let result = *outcome.as_ref().unwrap_or(&OccurrenceResult::Refused);
+        let occurrence = Occurrence { planned, at, result };
+        self.last = Some(occurrence);
+        if let Err(refusal) = outcome {
+            self.last_refused = Some((occurrence, refusal));
+        }
+        match result {
+            OccurrenceResult::Published(message) => {
+                self.last_message = Some(message);
+                self.counts.published += 1;
+            }
+            OccurrenceResult::Pending | OccurrenceResult::Duplicate => self.counts.skipped += 1,
+            OccurrenceResult::Unroutable => self.counts.unroutable += 1,
+            OccurrenceResult::Refused => self.counts.refused += 1,
+        }
+        occurrence
+    }
+}
+
+impl OccurrenceResult {
+    /// As the public API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Published(_) => "published",
+            Self::Pending => "pending",
+            Self::Duplicate => "duplicate",
+            Self::Unroutable => "unroutable",
+            Self::Refused => "refused",
+        }
+    }
+}
