@@ -1,4 +1,4 @@
-//! The `Admin` service: vhosts, policies, users, permissions, connections and consumers.
+//! The `Admin` service: vhosts, policies, schedules, users, permissions, connections and consumers.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::error::invalid;
 use crate::service::{Answer, Service, respond};
-use crate::{answer_size, convert, monitoring, queues};
+use crate::{answer_size, convert, monitoring, queues, schedules};
 
 /// Maximum bytes of connections with their details in one response: about 100,000 with one channel each.
 const CONNECTION_DETAILS_BYTES_MAX: usize = 64 << 20;
@@ -94,6 +94,48 @@ impl v1::admin_server::Admin for Service {
             Ok(v1::ListPoliciesResponse { policies, read_index })
         })
         .await
+    }
+
+    async fn set_schedule(
+        &self,
+        request: Request<v1::SetScheduleRequest>,
+    ) -> Answer<v1::SetScheduleResponse> {
+        self.answer(request, schedules::set).await
+    }
+
+    async fn delete_schedule(
+        &self,
+        request: Request<v1::DeleteScheduleRequest>,
+    ) -> Answer<v1::DeleteScheduleResponse> {
+        self.answer(request, schedules::delete).await
+    }
+
+    async fn pause_schedule(
+        &self,
+        request: Request<v1::PauseScheduleRequest>,
+    ) -> Answer<v1::PauseScheduleResponse> {
+        self.answer(request, schedules::pause).await
+    }
+
+    async fn run_schedule(
+        &self,
+        request: Request<v1::RunScheduleRequest>,
+    ) -> Answer<v1::RunScheduleResponse> {
+        self.answer(request, schedules::run).await
+    }
+
+    async fn get_schedule(
+        &self,
+        request: Request<v1::GetScheduleRequest>,
+    ) -> Answer<v1::GetScheduleResponse> {
+        self.answer(request, schedules::get).await
+    }
+
+    async fn list_schedules(
+        &self,
+        request: Request<v1::ListSchedulesRequest>,
+    ) -> Answer<v1::ListSchedulesResponse> {
+        self.answer(request, schedules::list).await
     }
 
     async fn put_user(&self, request: Request<v1::PutUserRequest>) -> Answer<v1::PutUserResponse> {

@@ -42,6 +42,7 @@ mod operate;
 mod publish_stream;
 mod queues;
 mod receive;
+mod schedules;
 mod service;
 mod trace;
 

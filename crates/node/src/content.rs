@@ -38,6 +38,8 @@ pub struct Content {
     pub amqp_properties: Bytes,
     /// Whether this is a copy of a [pub/sub](crate::pubsub) message that subscribers have already received.
     pub is_from_pubsub: bool,
+    /// Whether a schedule published it. Its [headers](crate::schedule::HEADERS) are not in `amqp_properties`.
+    pub is_scheduled: bool,
 }
 
 impl Content {
@@ -61,6 +63,7 @@ impl Content {
             dedup_id: self.dedup_id,
             amqp_properties: self.amqp_properties,
             is_from_pubsub: self.is_from_pubsub,
+            is_scheduled: self.is_scheduled,
         };
         let length = properties.encoded_len();
         let mut laid_out = BytesMut::with_capacity(LENGTH_BYTES + length + self.body.len());
@@ -96,6 +99,7 @@ impl Content {
             dedup_id: properties.dedup_id,
             amqp_properties: properties.amqp_properties,
             is_from_pubsub: properties.is_from_pubsub,
+            is_scheduled: properties.is_scheduled,
         })
     }
 
@@ -137,6 +141,7 @@ mod tests {
         let content = Content {
             amqp_properties: Bytes::from_static(&[0, 0]),
             is_from_pubsub: true,
+            is_scheduled: true,
             headers: BTreeMap::from([("a".to_owned(), "b".to_owned())]),
             body: Bytes::from_static(b"x"),
             exchange: "orders".to_owned(),

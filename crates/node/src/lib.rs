@@ -27,6 +27,7 @@
 //! | [`session`] | the consumers and leases of a connection, and the delivery loop |
 //! | `observers` | passes applied entries to dispatch, journal, metrics, pub/sub and audit log |
 //! | `ticker` | proposes a `Tick` when a deadline is due |
+//! | [`schedule`] | computes the times of schedules, and proposes their occurrences |
 //! | `forward` | forwards requests and their callers to the leader |
 //! | `liveness` | reports node liveness to the state machine |
 //! | [`content`] | the stored format of a message's properties and body |
@@ -68,6 +69,7 @@ pub mod pubsub;
 pub mod rates;
 pub mod relay;
 pub mod resources;
+pub mod schedule;
 pub mod session;
 pub mod socket;
 pub mod tls;
@@ -116,7 +118,7 @@ pub mod environment {
 
 /// The value types of the state machine, for gateways.
 pub mod types {
-    pub use quorate_core::access::{ApiToken, Permissions, Role, Secret, TopicPermissions, User};
+    pub use quorate_core::access::{ApiToken, GUEST, Permissions, Role, Secret, TopicPermissions, User};
     pub use quorate_core::browse::{ExchangeView, Filter, LeaseView, MessageView, Obstacle};
     pub use quorate_core::command::{
         Binding, Command, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettings,
@@ -128,16 +130,18 @@ pub mod types {
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
         ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PolicyName, QueueName,
-        RequestId, SessionId, Timestamp, Token, TokenName, UserName, VhostName,
+        RequestId, ScheduleName, SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, REASON_BYTES_MAX,
+        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX,
         ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;
     pub use quorate_core::policy::{ApplyTo, Policies, Policy, PolicyId, PolicyKind, QueueType, Source};
     pub use quorate_core::quota::{Quota, QuotaOwner};
+    pub use quorate_core::rate_limit::{Rate, RateLimit};
+    pub use quorate_core::schedule::{Next, Occurrence, OccurrenceResult, Schedule, ScheduleCounts, Timing};
     pub use quorate_core::vhost::VhostInfo;
     pub use quorate_core::{ConsumerView, HeldLeases, MachineVersion, QueueCounts, QueueView};
     pub use quorate_raft::{LeaderInfo, MembershipError, Status};

@@ -15,6 +15,7 @@ use crate::dispatch::Dispatch;
 use crate::error::BrokerError;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
+use crate::schedule::scheduler;
 use crate::shard::Shard;
 use crate::watermarks::{Watermarks, memory_limit};
 use crate::{connection, forward, liveness, monitoring, socket, ticker, upgrade};
@@ -91,6 +92,7 @@ impl Node {
         let (watched, down_after) = (broker.clone(), config.node_down_after);
         let mut tasks = vec![
             tokio::spawn(ticker::run(root.clone())),
+            tokio::spawn(scheduler::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone())),
             tokio::spawn(socket::supervise(broker.clone())),
             tokio::spawn(connection::supervise(broker.clone(), down_after)),

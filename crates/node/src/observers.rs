@@ -1,11 +1,12 @@
-//! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub and the audit log.
+//! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub, the scheduler and the audit log.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
-use quorate_core::ids::NodeId;
+use quorate_core::ids::{NodeId, Timestamp};
 use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
+use tokio::sync::watch;
 
 use crate::audit::Audit;
 use crate::dispatch::Dispatch;
@@ -25,6 +26,8 @@ pub(crate) struct Observers {
     pub(crate) history: Mutex<History>,
     pub(crate) progress: Mutex<Progress>,
     pub(crate) subscriptions: Subscriptions,
+    /// Signals a change of [`State::next_advance`].
+    pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
     audit: Audit,
 }
 
@@ -38,6 +41,7 @@ impl Observers {
             history: Mutex::default(),
             progress: Mutex::default(),
             subscriptions: Subscriptions::default(),
+            next_advance: watch::Sender::new(None),
             audit,
         }
     }
@@ -46,6 +50,12 @@ impl Observers {
     pub(crate) fn start(&self, node: NodeId) {
         self.dispatch.set_node(node);
         self.flow.start();
+    }
+
+    fn follow_schedules(&self, state: &State) {
+        let next = state.next_advance();
+        self.next_advance
+            .send_if_modified(|known| std::mem::replace(known, next) != next);
     }
 }
 
@@ -78,12 +88,14 @@ impl Observer for Observers {
         self.flow.applied(entry.events);
         self.meter.applied(position.at, entry.events);
         self.journal.applied(entry.index, entry.events, state);
+        self.follow_schedules(state);
     }
 
     fn restored(&self, index: u64, term: u64, state: &State) {
         self.audit.restored(index, term, state);
         self.dispatch.restored(index);
         self.journal.restored(index);
+        self.follow_schedules(state);
     }
 
     fn keep(&self, index: u64) {

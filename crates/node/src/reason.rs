@@ -116,6 +116,8 @@ reasons! {
     LoginRefused "LOGIN_REFUSED" Unauthenticated,
     AccessRefused "ACCESS_REFUSED" Denied,
     AdminRequired "ADMIN_REQUIRED" Conflict,
+    ScheduleNotFound "SCHEDULE_NOT_FOUND" NotFound,
+    ScheduleConflict "SCHEDULE_CONFLICT" Exists,
 }
 
 impl Reason {
@@ -151,6 +153,8 @@ impl Reason {
             Rejection::QueueLocked(_) => Self::QueueLocked,
             Rejection::ExclusiveConsumer(_) => Self::ExclusiveConsumer,
             Rejection::AdminRequired => Self::AdminRequired,
+            Rejection::ScheduleNotFound(_) => Self::ScheduleNotFound,
+            Rejection::ScheduleConflict(_) => Self::ScheduleConflict,
         }
     }
 }
@@ -199,6 +203,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
     let pairs = match rejection {
         Rejection::VhostNotFound(vhost) => vec![pair("vhost", vhost)],
         Rejection::UserNotFound(user) | Rejection::UserExists(user) => vec![pair("user", user)],
+        Rejection::ScheduleNotFound(name) | Rejection::ScheduleConflict(name) => vec![pair("schedule", name)],
         Rejection::QueueLocked(queue)
         | Rejection::ExclusiveConsumer(queue)
         | Rejection::QueueNotFound(queue)

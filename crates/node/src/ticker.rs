@@ -43,13 +43,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
     loop {
         let now = shard.clock.now();
         let next = shard.consensus.with_state(|state| next_tick(state, now));
-        let left = match (next, now) {
-            (Some(next), Some(now)) => on_tokios_clock(&shard, next.since(now)),
-            // This node leads, but cluster time is not known yet.
-            (Some(_), None) if leadership.borrow().leading => RESOLUTION,
-            // Nothing is due, or another node leads.
-            _ => Duration::MAX,
-        };
+        let left = time_until(&shard, next, now);
         if !left.is_zero() {
             tokio::select! {
                 biased;
@@ -71,6 +65,17 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         if shard.batcher.propose(proposal, deadline).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+}
+
+/// How long the leader may sleep before it must act at the cluster time `next`. `now` is the time of its clock.
+pub(crate) fn time_until(shard: &Shard, next: Option<Timestamp>, now: Option<Timestamp>) -> Duration {
+    match (next, now) {
+        (Some(next), Some(now)) => on_tokios_clock(shard, next.since(now)),
+        // This node leads, but cluster time is not known yet.
+        (Some(_), None) if shard.is_leading() => RESOLUTION,
+        // Nothing is due, or another node leads.
+        _ => Duration::MAX,
     }
 }
 

@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
     DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
-    Overflow, QueueType, SPAN_MAX, Settings, SettingsPatch, VhostName,
+    Overflow, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings, SettingsPatch, VhostName,
 };
 
 use crate::table::{as_integer, as_str, field, text, typed_text};
@@ -26,6 +26,7 @@ pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 pub(crate) const DEAD_LETTER_STRATEGY: &str = "x-dead-letter-strategy";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
 const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
+const BURSTS: RangeInclusive<i64> = 0..=RATE_COUNT_MAX as i64;
 
 /// The arguments of a queue that are read, but neither kept nor compared on a redeclare.
 pub(crate) const NOT_COMPARED: [&str; 7] = [
@@ -272,6 +273,11 @@ impl<'a> Reader<'a> {
             backoff_max: self.span("x-retry-backoff-max")?,
             dedup_window: self.span("x-dedup-window")?,
             group_concurrency: self.integer("x-group-concurrency", 1..=u32::MAX.into())?,
+            rate_limit: self.rate("x-rate-limit")?,
+            rate_burst: self.integer("x-rate-burst", BURSTS)?,
+            group_rate_limit: self.rate("x-group-rate-limit")?,
+            group_rate_burst: self.integer("x-group-rate-burst", BURSTS)?,
+            leased_max: self.integer("x-max-leased", 0..=u32::MAX.into())?,
             ..SettingsPatch::default()
         })
     }
@@ -338,6 +344,10 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn span(&mut self, name: &str) -> Result<Option<Millis>> {
         Ok(self.integer(name, SPANS)?.map(Millis))
+    }
+
+    fn rate(&mut self, name: &str) -> Result<Option<Option<Rate>>> {
+        self.get(name, Rate::EXPECTED, |value| Rate::parse(&text(value)))
     }
 
     pub(crate) fn string(&mut self, name: &str) -> Result<Option<&'a str>> {

@@ -8,6 +8,7 @@ mod leasing;
 mod policies;
 mod publish;
 mod queues;
+mod schedules;
 mod trace;
 
 use quorate_node::BrokerError;
@@ -28,6 +29,7 @@ pub(crate) use self::leasing::{delivery, settled, settled_result, settlements};
 pub(crate) use self::policies::{policy, policy_id, policy_info};
 pub(crate) use self::publish::{publish, published};
 pub(crate) use self::queues::{QUEUE_SETTINGS, purge_states, queue_info, settings, settings_patch};
+pub(crate) use self::schedules::{new_schedule, occurrence, schedule_info, schedule_name};
 pub(crate) use self::trace::{trace_of, traced};
 use crate::error::invalid;
 

@@ -12,7 +12,7 @@ use crate::error::invalid;
 pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<Publish, BrokerError> {
     Ok(Publish {
         id: request_id(request.request_id)?,
-        target: target(vhost, &request)?,
+        target: target(vhost, &request.queue, &request.exchange, request.mandatory)?,
         messages: request
             .messages
             .into_iter()
@@ -21,12 +21,17 @@ pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<
     })
 }
 
-fn target(vhost: &VhostName, request: &v1::PublishRequest) -> Result<Target, BrokerError> {
-    match (request.queue.as_str(), request.exchange.as_str()) {
+pub(super) fn target(
+    vhost: &VhostName,
+    queue: &str,
+    exchange: &str,
+    mandatory: bool,
+) -> Result<Target, BrokerError> {
+    match (queue, exchange) {
         (queue, "") => Ok(Target::Queue(queue_name(vhost, queue)?)),
         ("", exchange) => Ok(Target::Exchange {
             name: exchange_name(vhost, exchange)?,
-            mandatory: request.mandatory,
+            mandatory,
         }),
         _ => Err(invalid(
             "exchange",
@@ -35,13 +40,14 @@ fn target(vhost: &VhostName, request: &v1::PublishRequest) -> Result<Target, Bro
     }
 }
 
-fn publication(message: v1::OutgoingMessage) -> Result<Publication, BrokerError> {
+pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, BrokerError> {
     let priority = Publication::priority(message.priority)?;
     Ok(Publication {
         typed_headers: Default::default(),
         content: Content {
             amqp_properties: bytes::Bytes::new(),
             is_from_pubsub: false,
+            is_scheduled: false,
             headers: message.headers,
             body: message.body,
             exchange: String::new(),
@@ -75,15 +81,7 @@ mod tests {
 
     #[test]
     fn a_publish_goes_to_a_queue_or_to_an_exchange() {
-        let to = |queue: &str, exchange: &str| {
-            let request = v1::PublishRequest {
-                queue: queue.to_owned(),
-                exchange: exchange.to_owned(),
-                mandatory: true,
-                ..v1::PublishRequest::default()
-            };
-            target(&VhostName::default(), &request)
-        };
+        let to = |queue, exchange| target(&VhostName::default(), queue, exchange, true);
         assert!(matches!(to("q", ""), Ok(Target::Queue(_))));
         assert!(matches!(
             to("", "x"),

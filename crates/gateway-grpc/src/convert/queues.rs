@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_node::BrokerError;
 use quorate_node::types::{
-    ExchangeName, Millis, Overflow, PurgeStates, QueueCounts, QueueName, QueueView, Settings, SettingsPatch,
-    VhostName,
+    ExchangeName, Millis, Overflow, PurgeStates, QueueCounts, QueueName, QueueView, Rate, Settings,
+    SettingsPatch, VhostName,
 };
 use quorate_proto::v1;
 
@@ -61,6 +61,11 @@ settings! {
     idle_ttl_ms => idle_ttl,
     max_ready => ready_max,
     max_ready_bytes => ready_bytes_max,
+    rate_limit => rate_limit,
+    rate_burst => rate_burst,
+    group_rate_limit => group_rate_limit,
+    group_rate_burst => group_rate_burst,
+    max_leased => leased_max,
 }
 
 /// A type of the core's settings.
@@ -101,6 +106,9 @@ setting_types! {
         |groups, _, _| Ok(Some(groups.weights)),
         |weights| Some(v1::GroupWeights { weights: weights.clone() });
     Overflow as i32: |policy, _, _| overflow(policy), |policy| Some(wire_overflow(*policy).into());
+    Option<Rate> as String:
+        |text, field, _| Rate::parse(&text).map(Some).ok_or_else(|| invalid(field, format!("expected {}", Rate::EXPECTED))),
+        |rate| rate.map(|rate| rate.to_string());
     Option<String> as String:
         |text, _, _| cleared_if_empty(Some(text), |text| Ok(text.to_owned())),
         |text| text.clone();
@@ -275,6 +283,11 @@ mod tests {
             idle_ttl_ms: Some(13),
             max_ready: Some(v1::Limit { value: Some(0) }),
             max_ready_bytes: Some(v1::Limit { value: None }),
+            rate_limit: Some("20/s".to_owned()),
+            rate_burst: Some(14),
+            group_rate_limit: Some("5/10min".to_owned()),
+            group_rate_burst: Some(15),
+            max_leased: Some(16),
         };
         let patch = settings_patch(&VhostName::default(), Some(asked.clone())).unwrap();
         let kept = Settings::default().patched(&patch);

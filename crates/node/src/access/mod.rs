@@ -17,6 +17,7 @@
 //! | `topics` | the routing keys that a user may use on a topic exchange |
 //! | `patterns` | a cache of compiled patterns |
 //! | `reserved` | exclusive queues, the default exchange and internal exchanges |
+//! | `schedules` | who may see and change a schedule, and the permissions of its owner |
 //! | `scope` | binds lease tokens, request ids and sessions to their user |
 
 mod currency;
@@ -27,6 +28,7 @@ mod passwords;
 mod patterns;
 mod reserved;
 mod rights;
+mod schedules;
 mod scope;
 mod throttle;
 mod topics;

@@ -6,6 +6,7 @@ use quorate_core::ids::{ExchangeName, QueueName};
 use quorate_core::outcome::Rejection;
 
 use super::rights::{Action, Checked, DEFAULT_EXCHANGE, Rights, is_for_replies};
+use super::schedules::authorized_publishes;
 use crate::error::BrokerError;
 
 impl Rights<'_> {
@@ -55,8 +56,10 @@ impl Rights<'_> {
                     Destination::Exchange(_) => Ok(()),
                 }
             }
-            Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => command
-                .publishes()
+            Command::Publish(_)
+            | Command::Offer(_)
+            | Command::Transact { .. }
+            | Command::ChangeSchedule { .. } => authorized_publishes(command)
                 .iter()
                 .try_for_each(|publish| self.not_internal(publish)),
             Command::Settle { .. }

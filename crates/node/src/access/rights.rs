@@ -17,6 +17,7 @@ use quorate_core::ids::{ExchangeName, QueueName, RequestId, VhostName};
 use quorate_core::policy::{PolicyId, PolicyKind};
 
 use super::Caller;
+use super::schedules::authorized_publishes;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -244,6 +245,12 @@ impl Rights<'_> {
             | Command::SetCredit { .. }
             | Command::SetSharedCredit { .. }
             | Command::Tick => Ok(()),
+            Command::ChangeSchedule { name, change } => {
+                self.schedule_change(name, change)?;
+                authorized_publishes(command)
+                    .iter()
+                    .try_for_each(|publish| self.publish(publish))
+            }
             Command::SetPolicy(policy) => self.policy(&policy.id),
             Command::ClearPolicy(id) => self.policy(id),
             Command::DeclareVhost { .. }

@@ -6,6 +6,7 @@ use quorate_core::ids::{ExchangeName, UserName};
 
 use super::patterns;
 use super::rights::{Action, Checked, Rights};
+use super::schedules::authorized_publishes;
 use crate::error::BrokerError;
 use crate::pubsub;
 
@@ -35,7 +36,7 @@ impl Rights<'_> {
         if let Command::Bind(binding) | Command::Unbind(binding) = command {
             return self.topic(Action::Read, &binding.source, [binding.routing_key.as_str()]);
         }
-        command.publishes().iter().try_for_each(|publish| {
+        authorized_publishes(command).iter().try_for_each(|publish| {
             publish.target.exchange().map_or(Ok(()), |exchange| {
                 self.topic(Action::Write, exchange, publish.routing_keys())
             })

@@ -64,6 +64,9 @@ fn kind(obstacle: &Obstacle) -> &'static str {
         Obstacle::AllLeased { .. } => "all-leased",
         Obstacle::DeadLetterBacklog { .. } => "dead-letter-backlog",
         Obstacle::Full => "full",
+        Obstacle::RateLimit { .. } => "rate-limit",
+        Obstacle::GroupRateLimit { .. } => "group-rate-limit",
+        Obstacle::MaxLeased { .. } => "max-leased",
     }
 }
 
@@ -71,13 +74,14 @@ fn kind(obstacle: &Obstacle) -> &'static str {
 fn extent(obstacle: &Obstacle) -> (u64, Option<Timestamp>) {
     match *obstacle {
         Obstacle::Paused | Obstacle::Empty | Obstacle::NoCredit { .. } | Obstacle::Full => (0, None),
-        Obstacle::NoConsumer { ready } => (ready, None),
+        Obstacle::NoConsumer { ready } | Obstacle::MaxLeased { ready, .. } => (ready, None),
+        Obstacle::RateLimit { ready, until, .. } => (ready, Some(until)),
         Obstacle::Isolation { ready, until } => (ready, until),
         Obstacle::GroupsBusy { messages, .. } | Obstacle::DeadLetterBacklog { messages } => (messages, None),
         Obstacle::SingleActiveBusy { leases, until } => (leases, Some(until)),
-        Obstacle::Delayed { messages, until } | Obstacle::AllLeased { messages, until } => {
-            (messages, Some(until))
-        }
+        Obstacle::Delayed { messages, until }
+        | Obstacle::AllLeased { messages, until }
+        | Obstacle::GroupRateLimit { messages, until, .. } => (messages, Some(until)),
     }
 }
 
@@ -150,6 +154,30 @@ fn message(obstacle: &Obstacle, counts: &QueueCounts, now: Timestamp) -> String 
             "{} cannot go to its target, which is full, missing, or routes it nowhere: drain the target or raise \
              its limit, declare or bind it, or set another",
             count(messages, "dead letter")
+        ),
+        Obstacle::RateLimit { limit, ready, until } => format!(
+            "{} ready, and the queue is at its rate_limit of {} with a burst of {}: the next delivery is possible {}",
+            messages_of(ready),
+            limit.rate,
+            limit.burst,
+            time_left(now, until)
+        ),
+        Obstacle::GroupRateLimit {
+            limit,
+            messages,
+            until,
+        } => format!(
+            "{} ready in groups that are at the group_rate_limit of {} with a burst of {}: the next delivery from them is \
+             possible {}",
+            messages_of(messages),
+            limit.rate,
+            limit.burst,
+            time_left(now, until)
+        ),
+        Obstacle::MaxLeased { max, ready } => format!(
+            "{} ready, and the queue is at its max_leased of {max}, with {leased} leased: the next delivery is possible \
+             when fewer than {max} are leased",
+            messages_of(ready)
         ),
         Obstacle::Full => {
             "a limit of the queue is reached, so publishes are refused: drain it, or raise the limit"

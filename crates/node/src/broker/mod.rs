@@ -16,6 +16,7 @@
 //! | `operate` | operator actions on individual messages; redrive and its undo |
 //! | `access` | vhosts, users, permissions, tokens and quotas |
 //! | `policies` | sets, clears and lists policies |
+//! | `schedules` | adds, changes, runs and lists schedules |
 //! | `cluster` | status, membership, readiness, backup |
 
 mod access;
@@ -32,6 +33,7 @@ mod propose;
 mod publish;
 mod queues;
 mod retries;
+mod schedules;
 mod transact;
 
 use std::sync::Arc;
@@ -56,6 +58,7 @@ pub(crate) use self::propose::{Route, is_refused_by_alarm};
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
+pub use self::schedules::{NewSchedule, ScheduleView};
 pub use self::transact::Transacted;
 use crate::access::{Caller, Checks, Login, Rights};
 use crate::config::{Limits, MESSAGES_PER_REQUEST_MAX};

@@ -221,7 +221,7 @@ impl Broker {
 
     /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are
     /// applied, so that a retry can be distinguished from a new request.
-    pub(super) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
+    pub(crate) async fn alarm(&self) -> Result<Option<String>, BrokerError> {
         if self.consensus().alarm().is_some() {
             Box::pin(crate::watermarks::wait_out_short_alarm(self.shard())).await;
         }
@@ -234,7 +234,7 @@ impl Broker {
     }
 
     /// Under an alarm only retries pass, and they get their original outcome. `id` is as the log has it.
-    pub(super) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
+    pub(crate) fn check_alarm(&self, alarm: Option<&str>, id: Option<RequestId>) -> Result<(), BrokerError> {
         let is_repeat = |id| self.consensus().with_state(|state| state.knows_request(id));
         match alarm {
             Some(alarm) if !id.is_some_and(is_repeat) => Err(BrokerError::ResourcesLow(alarm.to_owned())),

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_core::batch::Batch;
 use quorate_core::command::{Command, Publish, Settlement};
 use quorate_core::ids::RequestId;
+use quorate_core::schedule::ScheduleChange;
 
 use super::Broker;
 use crate::batcher::Committed;
@@ -64,9 +65,9 @@ fn with_id(batch: &Batch, id: RequestId) -> impl Iterator<Item = Logged<'_>> {
     })
 }
 
-/// Compares only what no attempt changes. A node adds its own id, salts and selections, and a client may recompute durations.
+/// Compares only what no attempt changes. A node adds its own id, salts, times and selections, and a client may recompute durations.
 fn is_same((first, first_contents): Logged<'_>, (retry, retry_contents): Logged<'_>) -> bool {
-    use Command::{ChangeAccess, DeclareQueue, Lease, Operate, Settle, Tick, Transact};
+    use Command::{ChangeAccess, ChangeSchedule, DeclareQueue, Lease, Operate, Settle, Tick, Transact};
     let is_same_command = match (first, retry) {
         (Command::Publish(one), Command::Publish(other)) => one.target == other.target,
         (Settle { settlements: one }, Settle { settlements: other }) => same_settlements(one, other),
@@ -84,6 +85,19 @@ fn is_same((first, first_contents): Logged<'_>, (retry, retry_contents): Logged<
         | (Operate { queue: one, .. }, Operate { queue: other, .. })
         | (DeclareQueue { name: one, .. }, DeclareQueue { name: other, .. }) => one == other,
         (ChangeAccess(one), ChangeAccess(other)) => one.to_string() == other.to_string(),
+        (
+            ChangeSchedule { name, change },
+            ChangeSchedule {
+                name: other,
+                change: again,
+            },
+        ) => {
+            name == other
+                && (change == again
+                    || [change, again]
+                        .iter()
+                        .all(|it| matches!(***it, ScheduleChange::Run { .. })))
+        }
         // A redrive that selects nothing proposes a tick.
         (Operate { .. }, Tick) | (Tick, Operate { .. }) => true,
         _ => first == retry,

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use quorate_core::batch::Batch;
 use quorate_core::browse::Filter;
-use quorate_core::command::Target;
 use quorate_core::ids::{MessageId, QueueName, VhostName};
 use quorate_core::outcome::Rejection;
 use tokio::time::Instant;
@@ -127,11 +126,7 @@ impl Search<'_> {
         let targets =
             publishes.flat_map(|publish| std::iter::repeat_n(&publish.target, publish.messages.len()));
         for (number, (target, content)) in (0..).zip(targets.zip(&batch.contents)) {
-            let vhost = match target {
-                Target::Queue(name) => name.vhost(),
-                Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name.vhost(),
-            };
-            if vhost == self.vhost.as_str()
+            if target.vhost() == self.vhost.as_str()
                 && Content::decode(content).is_ok_and(|content| (self.filter)(&content))
                 && self.may_continue()
             {

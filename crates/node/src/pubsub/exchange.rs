@@ -7,6 +7,8 @@ use quorate_core::Applied;
 use quorate_core::command::{Command, ExchangeKind, ExchangeSettingsPatch, Request, Target};
 use quorate_core::ids::{ExchangeName, VhostName};
 use quorate_core::limits::ROUTING_KEY_BYTES_MAX;
+use quorate_core::outcome::{Outcome, Reply};
+use quorate_core::schedule::OccurrenceResult;
 
 use super::{PubSub, Subscriptions, pace};
 use crate::broker::{Broker, Publication, Publish};
@@ -93,7 +95,7 @@ impl Subscriptions {
                 let own = contents.split_off(..publish.messages.len()).unwrap_or_default();
                 if let Some(exchange) = publish.target.exchange()
                     && exchange.as_str() == EXCHANGE
-                    && outcome.is_ok()
+                    && is_accepted(outcome)
                     && applied
                         .repeated
                         .binary_search_by_key(&ordinal, |repeated| repeated.ordinal)
@@ -111,5 +113,16 @@ impl Subscriptions {
                 }
             }
         }
+    }
+}
+
+/// An occurrence of a schedule can be skipped or refused by a command that succeeds.
+fn is_accepted(outcome: &Outcome) -> bool {
+    match outcome {
+        Ok(Reply::Occurred(occurrence)) => !matches!(
+            occurrence.result,
+            OccurrenceResult::Pending | OccurrenceResult::Refused
+        ),
+        _ => outcome.is_ok(),
     }
 }

@@ -5,7 +5,7 @@ use std::mem::take;
 use quorate_node::Broker;
 use quorate_node::broker::{BrowsedMessage, Publication};
 use quorate_node::content::Content;
-use quorate_node::types::{DeadLetter, LeaseDetails, Leased, QueueName, UserName};
+use quorate_node::types::{DeadLetter, GUEST, LeaseDetails, Leased, QueueName, UserName};
 use serde_json::{Map, Value};
 
 use super::properties::{of_native, outbound_from};
@@ -83,12 +83,12 @@ pub fn has_field(content: &Content, name: Option<&str>, value: &str) -> bool {
 }
 
 /// Adds properties to a message, with the effects that they have in an AMQP publish. Refuses those that contradict the
-/// message's own fields. Returns the routing keys of the headers `CC` and `BCC`.
+/// message's own fields, and further routing keys.
 pub fn set_properties(
     broker: &Broker,
     message: &mut Publication,
     mut properties: Map<String, Value>,
-) -> Result<Vec<String>> {
+) -> Result<()> {
     let content = &mut message.content;
     if content.headers.keys().any(|name| name.len() > u8::MAX.into()) {
         return Err(Error::Invalid(
@@ -103,7 +103,7 @@ pub fn set_properties(
     let user = broker
         .user()
         .cloned()
-        .unwrap_or_else(|| UserName::new("guest").expect("it is a valid name"));
+        .unwrap_or_else(|| UserName::new(GUEST).expect("it is a valid name"));
     let Inbound {
         publication,
         extra_keys,
@@ -116,13 +116,19 @@ pub fn set_properties(
         None,
         || broker.routes_by_header(PROPERTY_PREFIX),
     )?;
+    if !extra_keys.is_empty() {
+        return Err(Error::Invalid(
+            "properties.headers: CC and BCC are only for AMQP; publish a message for each routing key"
+                .to_owned(),
+        ));
+    }
     *message = Publication {
         delay: either("the delay", message.delay, publication.delay)?,
         ttl: either("the TTL", message.ttl, publication.ttl)?,
         deliver_at: message.deliver_at,
         ..publication
     };
-    Ok(extra_keys)
+    Ok(())
 }
 
 /// Gives a message without properties a content type and an encoding. Its headers get no AMQP meaning.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quorate_node::access::REPLY_TO;
 use quorate_node::broker::Publication;
 use quorate_node::content::Content;
+use quorate_node::schedule;
 use quorate_node::types::{
     DeadLetter, LeaseDetails, Leased, Millis, QueueName, ROUTING_KEY_BYTES_MAX, SPAN_MAX, User, UserName,
 };
@@ -218,6 +219,10 @@ pub(super) fn outbound_from(
         } else {
             PropertyList::parse(&content.amqp_properties)?
         };
+        if content.is_scheduled {
+            let added = schedule::HEADERS.map(|name| Some((name, string(content.headers.get(name)?))));
+            properties.change_headers(&[], &table(added.into_iter().flatten()))?;
+        }
         if !history.deaths.is_empty() {
             deaths::describe(&mut properties, &history, &published)?;
         }
@@ -227,7 +232,7 @@ pub(super) fn outbound_from(
         }
         Ok(properties.encode())
     };
-    let is_changed = is_native || counts_deliveries || !history.deaths.is_empty();
+    let is_changed = is_native || content.is_scheduled || counts_deliveries || !history.deaths.is_empty();
     let properties = is_changed
         .then(changed)
         .and_then(Result::ok)

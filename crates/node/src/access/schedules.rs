@@ -1,0 +1,89 @@
+//! Who may see and change a schedule, and whose permissions apply to its occurrences.
+//!
+//! A schedule's name needs no permission. Its owner may do everything with it, and others need a permission for its target.
+
+use quorate_core::access::{GUEST, Role};
+use quorate_core::command::{Command, Publish, Target};
+use quorate_core::ids::{ScheduleName, VhostName};
+use quorate_core::schedule::{Owner, Schedule, ScheduleChange};
+
+use super::rights::{Action, Checked, Rights};
+use super::{Caller, Principal};
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+impl Broker {
+    /// The caller as the owner of a schedule. A schedule outlives the password or token that it was added with.
+    pub(crate) fn as_owner(&self) -> Option<Owner> {
+        self.caller().as_owner()
+    }
+
+    /// Checks a command as if the owner of a schedule had sent it.
+    pub(crate) fn check_as_owner(&self, schedule: &Schedule, command: &Command) -> Checked {
+        let principal = |owner: &Owner| Principal {
+            name: owner.name.clone(),
+            key: owner.key,
+            token: None,
+            password: None,
+        };
+        let caller = Caller {
+            user: schedule.owner.as_ref().map(principal),
+            session: None,
+        };
+        let rights = self.rights_of(&caller).map_err(|_| {
+            let problem = match &schedule.owner {
+                Some(owner) => format!("the schedule's owner '{}' was deleted", owner.name),
+                None => "the schedule was added without a login, and authentication is enabled".to_owned(),
+            };
+            BrokerError::AccessRefused(format!(
+                "{problem}; add it again as a user who may publish its message"
+            ))
+        })?;
+        rights.command(command)
+    }
+}
+
+impl Caller {
+    fn as_owner(&self) -> Option<Owner> {
+        let user = self.user.as_ref().filter(|user| user.name.as_str() != GUEST)?;
+        Some(Owner {
+            name: user.name.clone(),
+            key: user.key,
+        })
+    }
+}
+
+impl Rights<'_> {
+    /// Ok for the owner, and for a caller who has this permission for the target.
+    pub(crate) fn schedule(&self, action: Action, schedule: &Schedule) -> Checked {
+        if schedule.owner.is_some() && schedule.owner == self.caller.as_owner() {
+            return Ok(());
+        }
+        let checked = match &schedule.definition.publish.target {
+            Target::Queue(queue) => self.check(action, queue),
+            Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => self.check(action, name),
+        };
+        checked.map_err(|error| {
+            BrokerError::AccessRefused(format!("{error}, and does not own schedule '{}'", schedule.name))
+        })
+    }
+
+    /// Checks all but the [publish](authorized_publishes) of a change. Locks the state.
+    pub(super) fn schedule_change(&self, name: &ScheduleName, change: &ScheduleChange) -> Checked {
+        match (change, self.look(|state| state.schedule(name).cloned())) {
+            (ScheduleChange::Advance(_), _) => self.role(Role::Admin),
+            (_, Ok(schedule)) => self.schedule(Action::Configure, &schedule),
+            (_, Err(_)) => self.vhost(&VhostName::new(name.vhost()).expect("it was checked with the name")),
+        }
+    }
+}
+
+/// The publishes whose permissions a command needs: its own, or that of the schedule that it defines.
+pub(super) fn authorized_publishes(command: &Command) -> &[Publish] {
+    match command {
+        Command::ChangeSchedule { change, .. } if let ScheduleChange::Set { definition, .. } = &**change => {
+            std::slice::from_ref(&definition.publish)
+        }
+        _ => command.publishes(),
+    }
+}

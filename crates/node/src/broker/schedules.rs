@@ -1,0 +1,201 @@
+//! Adds, changes, runs and lists schedules.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_core::command::{Command, Target};
+use quorate_core::ids::{RequestId, ScheduleName, Timestamp, VhostName};
+use quorate_core::outcome::Reply;
+use quorate_core::schedule::{Definition, Occurrence, Refusal, Schedule, ScheduleChange, Timing};
+
+use super::{Answered, Broker, Publication, unexpected};
+use crate::access::Action;
+use crate::error::BrokerError;
+use crate::reason::Reason;
+use crate::schedule::calendar::{self, Calendar};
+use crate::schedule::message;
+
+/// The number of planned times in the view of a single schedule.
+const UPCOMING: usize = 3;
+
+/// A schedule as a caller defines it.
+#[derive(Clone, Debug)]
+pub struct NewSchedule {
+    /// Its name.
+    pub name: ScheduleName,
+    /// When it occurs.
+    pub timing: Timing,
+    /// The queue or exchange.
+    pub target: Target,
+    /// What each occurrence publishes.
+    pub message: Publication,
+    /// See [`Definition::skip_if_pending`].
+    pub skip_if_pending: bool,
+}
+
+/// A schedule with its next times.
+#[derive(Clone, Debug)]
+pub struct ScheduleView {
+    /// Its definition and progress.
+    pub schedule: Arc<Schedule>,
+    /// The next planned times, each also as RFC 3339 with the offset of its zone.
+    pub upcoming: Vec<(Timestamp, String)>,
+    /// Its message, if that was asked for and the caller may see it.
+    pub message: Option<Publication>,
+}
+
+impl Broker {
+    /// Adds a schedule or, with `replace`, changes it. The caller becomes its owner. Returns true if it was created.
+    pub async fn set_schedule(
+        &self,
+        id: Option<RequestId>,
+        new: NewSchedule,
+        replace: bool,
+    ) -> Answered<(bool, Option<ScheduleView>)> {
+        let (name, now) = (new.name, self.cluster_time());
+        let calendar = Calendar::new(&new.timing, now)?;
+        calendar.first_after(now).ok_or_else(calendar::never_occurs)?;
+        let (publish, content) = message::encode(new.target, new.message, self.limits())?;
+        let definition = Definition {
+            timing: new.timing,
+            publish,
+            content,
+            skip_if_pending: new.skip_if_pending,
+        };
+        // The headers of an occurrence must fit too.
+        message::occurrence(&name, &definition, now, self.limits())?;
+        let change = ScheduleChange::Set {
+            definition,
+            owner: self.as_owner(),
+            replace,
+        };
+        match self.change_schedule(id, &name, "set", change, None).await? {
+            (position, Reply::Created(created)) => Ok((position, (created, self.view_after_change(&name)))),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Deletes a schedule.
+    pub async fn delete_schedule(&self, id: Option<RequestId>, name: &ScheduleName) -> Answered<()> {
+        let deleted = self.change_schedule(id, name, "delete", ScheduleChange::Delete, None);
+        Ok((deleted.await?.0, ()))
+    }
+
+    /// Pauses a schedule, or resumes it from now.
+    pub async fn pause_schedule(
+        &self,
+        id: Option<RequestId>,
+        name: &ScheduleName,
+        paused: bool,
+    ) -> Answered<Option<ScheduleView>> {
+        let verb = if paused { "pause" } else { "resume" };
+        let changed = self.change_schedule(id, name, verb, ScheduleChange::Pause(paused), None);
+        Ok((changed.await?.0, self.view_after_change(name)))
+    }
+
+    /// Publishes an additional occurrence now, with the caller's permissions.
+    pub async fn run_schedule(&self, id: Option<RequestId>, name: &ScheduleName) -> Answered<Occurrence> {
+        let (_, schedule, _) = self.find_schedule(name).await?;
+        let planned = self.cluster_time();
+        let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
+        let change = ScheduleChange::Run { planned, publish };
+        match self
+            .change_schedule(id, name, "run", change, Some(content))
+            .await?
+        {
+            (position, Reply::Occurred(occurrence)) => Ok((position, occurrence)),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+
+    /// Returns the read index and a schedule with its message. Linearizable.
+    pub async fn schedule(&self, name: &ScheduleName) -> Result<(u64, ScheduleView), BrokerError> {
+        let (index, schedule, may_read) = self.find_schedule(name).await?;
+        let message = may_read
+            .then(|| message::stored(&schedule.definition))
+            .transpose()?;
+        let view = ScheduleView::of(schedule, UPCOMING);
+        Ok((index, ScheduleView { message, ..view }))
+    }
+
+    /// Returns the read index and a page of the vhost's schedules that the caller may see. Linearizable.
+    pub async fn schedules(
+        &self,
+        vhost: &VhostName,
+        after: Option<&ScheduleName>,
+        count_max: usize,
+    ) -> Result<(u64, Vec<ScheduleView>), BrokerError> {
+        let page = self.look(false, |state, rights| {
+            let visible = state
+                .schedules_in(vhost, after)
+                .filter(|schedule| rights.schedule(Action::Inspect, schedule).is_ok());
+            Ok(Vec::from_iter(visible.take(count_max).cloned()))
+        });
+        let (index, page) = page.await?;
+        Ok((
+            index,
+            page.into_iter()
+                .map(|schedule| ScheduleView::of(schedule, 1))
+                .collect(),
+        ))
+    }
+
+    /// Returns the read index, a schedule that the caller may see, and whether it may see the message too.
+    async fn find_schedule(&self, name: &ScheduleName) -> Result<(u64, Arc<Schedule>, bool), BrokerError> {
+        let found = self.look(false, |state, rights| {
+            let schedule = state.schedule(name)?;
+            rights.schedule(Action::Inspect, schedule)?;
+            Ok((schedule.clone(), rights.schedule(Action::Read, schedule).is_ok()))
+        });
+        let (index, (schedule, may_read)) = found.await?;
+        Ok((index, schedule, may_read))
+    }
+
+    fn view_after_change(&self, name: &ScheduleName) -> Option<ScheduleView> {
+        let schedule = self
+            .consensus()
+            .with_state(|state| state.schedule(name).cloned())
+            .ok()?;
+        self.rights().ok()?.schedule(Action::Inspect, &schedule).ok()?;
+        Some(ScheduleView::of(schedule, UPCOMING))
+    }
+
+    async fn change_schedule(
+        &self,
+        id: Option<RequestId>,
+        name: &ScheduleName,
+        verb: &str,
+        change: ScheduleChange,
+        content: Option<Bytes>,
+    ) -> Answered<Reply> {
+        let audit = format!("{verb} schedule '{name}' in vhost '{}'", name.vhost());
+        let command = Command::ChangeSchedule {
+            name: name.clone(),
+            change: Box::new(change),
+        };
+        let proposed = self.propose(id, command, content.into_iter().collect());
+        let (position, _, reply) = self.audited(&audit, proposed).await?;
+        Ok((position, reply))
+    }
+}
+
+impl ScheduleView {
+    fn of(schedule: Arc<Schedule>, count: usize) -> Self {
+        let timing = &schedule.definition.timing;
+        let times = calendar::upcoming(timing, schedule.next, count).into_iter();
+        Self {
+            upcoming: times.map(|at| (at, calendar::local_text(timing, at))).collect(),
+            schedule,
+            message: None,
+        }
+    }
+
+    /// The reason code and the message of the error of its last refused occurrence.
+    #[must_use]
+    pub fn last_refusal(&self) -> Option<(String, String)> {
+        Some(match self.schedule.last_refused.clone()?.1 {
+            Refusal::ByLeader { reason, error } => (reason, error),
+            Refusal::Rejected(rejection) => (Reason::of(&rejection).name().to_owned(), rejection.to_string()),
+        })
+    }
+}

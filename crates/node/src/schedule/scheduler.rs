@@ -1,0 +1,129 @@
+//! The leader's task that advances the schedules that are due.
+//!
+//! It keeps no state. After an unknown outcome or a change of leader it reads the schedules again, and the state machine
+//! rejects an advance that was already applied. While nothing is due it sleeps, however many schedules there are.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::Broker as State;
+use quorate_core::command::{Command, Publish, Request};
+use quorate_core::ids::Timestamp;
+use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
+
+use super::calendar::{Calendar, never_occurs};
+use super::message;
+use crate::batcher::Proposal;
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::{ticker, work};
+
+/// Most schedules that one entry advances. It keeps the entry, and the time spent on building it, short.
+const ADVANCES_PER_ENTRY_MAX: usize = 128;
+/// The pause after a proposal that failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+pub(crate) async fn run(broker: Broker) {
+    let shard = broker.shard();
+    let mut next_advance = shard.observers.next_advance.subscribe();
+    let mut leadership = shard.consensus.leadership();
+    loop {
+        next_advance.mark_unchanged();
+        let next = shard.consensus.with_state(State::next_advance);
+        let left = ticker::time_until(shard, next, shard.clock.now());
+        if !left.is_zero() {
+            tokio::select! {
+                biased;
+                changed = leadership.changed() => if changed.is_err() { return },
+                _ = next_advance.changed() => {}
+                () = tokio::time::sleep(left) => {}
+            }
+        } else if let Err(error) = Box::pin(advance_due(&broker)).await {
+            tracing::debug!(%error, "schedules were not advanced");
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// Proposes one entry, for the schedules that are most overdue.
+async fn advance_due(broker: &Broker) -> Result<(), BrokerError> {
+    let shard = broker.shard();
+    shard.check_not_diverged()?;
+    let alarm = broker.alarm().await?;
+    let now = shard.clock.now().ok_or(BrokerError::NoLeader)?;
+    let due: Vec<_> = shard.consensus.with_state(|state| {
+        let due = state.due_schedules(now).take(ADVANCES_PER_ENTRY_MAX);
+        due.cloned().collect()
+    });
+    let (mut proposal, mut weight) = (Proposal::default(), 0);
+    for schedule in due {
+        let advance = advance(&schedule, now, |planned| {
+            let (publish, content, work) = admit(broker, &schedule, planned, alarm.as_deref())?;
+            weight += content.len() + work;
+            proposal.contents.push(content);
+            Ok(publish)
+        });
+        let command = Command::ChangeSchedule {
+            name: schedule.name.clone(),
+            change: Box::new(ScheduleChange::Advance(advance)),
+        };
+        proposal.requests.push(Request { id: None, command });
+        if weight >= broker.limits().entry_bytes {
+            break;
+        }
+    }
+    if proposal.requests.is_empty() {
+        return Ok(());
+    }
+    let committed = shard.batcher.propose(proposal, shard.deadline()).await?;
+    let rejection = committed.outcomes.into_iter().find_map(Result::err);
+    rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
+}
+
+/// The next step of a due schedule. One whose times this node cannot compute is paused, with the error as its refusal.
+fn advance(
+    schedule: &Schedule,
+    now: Timestamp,
+    publish: impl FnOnce(Timestamp) -> Result<Publish, BrokerError>,
+) -> Advance {
+    let attempt = |planned, missed, publish: Result<Publish, BrokerError>| Attempt {
+        planned,
+        missed,
+        publish: publish.map_err(|error| Refusal::ByLeader {
+            reason: error.reason().name().to_owned(),
+            error: error.to_string(),
+        }),
+    };
+    let step = Calendar::new(&schedule.definition.timing, now).and_then(|calendar| match schedule.next {
+        Next::At(due) => {
+            let (planned, missed) = calendar.latest(due, now);
+            Ok((
+                Some(attempt(planned, missed, publish(planned))),
+                calendar.after(planned),
+            ))
+        }
+        Next::After(since) => Ok((None, Some(calendar.first_after(since).ok_or_else(never_occurs)?))),
+        Next::Paused => unreachable!("a paused schedule is never due"),
+    });
+    let (attempt, next) = step.unwrap_or_else(|error| (Some(attempt(now, 0, Err(error))), None));
+    Advance {
+        revision: schedule.revision,
+        attempt,
+        next,
+    }
+}
+
+/// Builds an occurrence and checks it as a publish of the schedule's owner. Also returns its [work](work::weight).
+fn admit(
+    broker: &Broker,
+    schedule: &Schedule,
+    planned: Timestamp,
+    alarm: Option<&str>,
+) -> Result<(Publish, Bytes, usize), BrokerError> {
+    broker.check_alarm(alarm, None)?;
+    let (publish, content) =
+        message::occurrence(&schedule.name, &schedule.definition, planned, broker.limits())?;
+    let command = Command::Publish(publish.clone());
+    broker.check_as_owner(schedule, &command)?;
+    Ok((publish, content, work::weight(broker.consensus(), &command)?))
+}
