@@ -9,7 +9,7 @@
 //!
 //! | Command | |
 //! |---|---|
-//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids` |
+//! | `declare`, `update` QUEUE [setting=…] | `lease max_deliveries dead_letter_queue dead_letter_exchange dead_letter_routing_key max_length max_bytes overflow ttl backoff backoff_max ageing group_concurrency group_weights single_active dedup_window dedup_max_ids rate burst group_rate group_burst max_leased` |
 //! | `pause`, `resume` QUEUE | |
 //! | `purge` QUEUE [states=ready,delayed,dead], `delete` QUEUE [if_empty] [if_unused] | |
 //! | `publish` QUEUE LABEL… [delay= at= ttl= bytes= priority= group= dedup=] | or `count=` instead of labels |
@@ -21,7 +21,11 @@
 //! | `attach` SESSION [node= life=], `close`, `detach` SESSION [epoch=] | epoch: the last one unless given |
 //! | `consume` SESSION QUEUE [consumer= credit= lease= name= priority=], `cancel` SESSION, `credit` SESSION N | |
 //! | `node-up`, `node-silent`, `node-down` NODE life= | |
+//! | `schedule` NAME QUEUE or `exchange=`NAME every= [skip_if_pending=true replace=true key= dedup= mandatory=true] | |
+//! | `pause-schedule`, `resume-schedule`, `delete-schedule` NAME, `run` NAME LABEL | |
+//! | `advance` NAME next= [LABEL or refused=REASON] [planned= missed= revision=] | the leader's step; planned and revision: the schedule's unless given |
 //! | `upgrade` | from machine version 1 to the newest |
+//! | `failover` | a new leadership begins |
 //! | `tick` [SPAN] | advances time and applies an entry |
 //! | `wait` SPAN | advances time |
 //! | `begin`, `commit` | the commands in between form one entry |
@@ -30,7 +34,7 @@
 //! | `browse` QUEUE [from= max= scan= state= group= reason= id=LABEL dedup= before= since= dead_letters=yes] | several states: `ready,dead` |
 //! | `trace` LABEL | all events of a message |
 //! | `find` QUEUE LABEL, `find` QUEUE dedup= | |
-//! | `counts` QUEUE, `show` QUEUE, `due` QUEUE, `explain` QUEUE, `settings` QUEUE, `queues`, `session` SESSION, `exchange` NAME, `exchanges`, `deadline`, `snapshot` | |
+//! | `counts` QUEUE, `show` QUEUE, `due` QUEUE, `explain` QUEUE, `settings` QUEUE, `queues`, `session` SESSION, `exchange` NAME, `exchanges`, `schedules`, `deadline`, `snapshot` | |
 //!
 //! Any command takes `id=CLIENT/SEQUENCE/OLDEST`.
 
@@ -52,9 +56,14 @@ use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, LeasedBy};
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
-    RequestId, SessionId, Timestamp, Token,
+    RequestId, ScheduleName, SessionId, Timestamp, Token,
 };
 use quorate_core::outcome::{Duplicate, MessageState, Outcome, Published, RemovalReason, Reply, Settled};
+use quorate_core::rate_limit::{Rate, RateLimit};
+use quorate_core::schedule::{
+    Advance, Attempt, Definition, Next, Occurrence, OccurrenceResult, Refusal, Schedule, ScheduleChange,
+    Timing,
+};
 use quorate_core::{Broker, MachineVersion, Meta, Repeated, invariants};
 
 /// A test for each topic, and one that no topic is left out.
@@ -136,6 +145,15 @@ struct Entry {
     requests: Vec<Request>,
     contents: Vec<u32>,
     routing_fields: Vec<String>,
+}
+
+impl Entry {
+    /// The publish of a schedule, whose content this entry then has.
+    fn occurrence(&mut self, schedule: &Schedule, label: &str) -> Publish {
+        self.contents.push(1);
+        self.routing_fields.push(label.to_owned());
+        schedule.definition.publish.clone()
+    }
 }
 
 impl Script {
@@ -263,8 +281,50 @@ impl Script {
                     writeln!(out, "free in {queue}").unwrap();
                 }
             }
+            Ok(Reply::Occurred(occurrence)) => writeln!(out, "{}", self.occurrence(*occurrence)).unwrap(),
             Err(rejection) => writeln!(out, "refused: {rejection}").unwrap(),
         }
+    }
+
+    fn occurrence(&self, Occurrence { planned, at, result }: Occurrence) -> String {
+        let result = match result {
+            OccurrenceResult::Published(id) => format!("published {}", self.label(id)),
+            other => other.name().to_owned(),
+        };
+        format!("occurrence of {} at {}: {result}", time(planned), time(at))
+    }
+
+    /// Its next time, its counts that are not zero, and its last occurrences.
+    fn schedule(&self, schedule: &Schedule) -> String {
+        let next = match schedule.next {
+            Next::After(at) => format!("next after {}", time(at)),
+            Next::At(at) => format!("next at {}", time(at)),
+            Next::Paused => "paused".to_owned(),
+        };
+        let mut text = format!("{}: revision {}, {next}", schedule.name, schedule.revision);
+        let counts = schedule.counts;
+        for (name, count) in [
+            ("published", counts.published),
+            ("skipped", counts.skipped),
+            ("unroutable", counts.unroutable),
+            ("refused", counts.refused),
+            ("missed", counts.missed),
+        ] {
+            if count > 0 {
+                write!(text, ", {name}={count}").unwrap();
+            }
+        }
+        if let Some(last) = schedule.last {
+            write!(text, "\n    last {}", self.occurrence(last)).unwrap();
+        }
+        if let Some((refused, refusal)) = &schedule.last_refused {
+            let why = match refusal {
+                Refusal::Rejected(rejection) => rejection.to_string(),
+                Refusal::ByLeader { reason, .. } => reason.clone(),
+            };
+            write!(text, "\n    refused at {}: {why}", time(refused.at)).unwrap();
+        }
+        text
     }
 
     fn settled(&self, settled: &Settled, out: &mut String) {
@@ -711,6 +771,14 @@ impl Script {
                     writeln!(out, "{} bindings={}", view.name, view.bindings.len())?;
                 }
             }
+            "schedules" => {
+                for schedule in self.broker.schedules(None) {
+                    writeln!(out, "{}", self.schedule(schedule))?;
+                }
+                if out.is_empty() {
+                    out.push_str("none");
+                }
+            }
             "session" => match self.broker.session(session(&mut args)?) {
                 Some(view) => {
                     let orphaned = view
@@ -768,6 +836,29 @@ impl Script {
             "upgrade" => Command::Upgrade {
                 to: MachineVersion::NEWEST,
             },
+            "failover" => Command::BeginLeadership,
+            "schedule" | "pause-schedule" | "resume-schedule" | "delete-schedule" | "run" | "advance" => {
+                let name = ScheduleName::new(args.next_pos().ok_or("schedule?")?)?;
+                let change = match command.name.as_str() {
+                    "schedule" => set_schedule(&mut args)?,
+                    "delete-schedule" => ScheduleChange::Delete,
+                    "run" => {
+                        let label = args.next_pos().ok_or("label?")?;
+                        ScheduleChange::Run {
+                            planned: self.now,
+                            publish: entry.occurrence(self.broker.schedule(&name)?, label),
+                        }
+                    }
+                    "advance" => {
+                        ScheduleChange::Advance(advance(self.broker.schedule(&name)?, &mut args, entry)?)
+                    }
+                    other => ScheduleChange::Pause(other == "pause-schedule"),
+                };
+                Command::ChangeSchedule {
+                    name,
+                    change: change.into(),
+                }
+            }
             "pause" | "resume" => Command::PauseQueue {
                 name: queue(&mut args)?,
                 paused: command.name == "pause",
@@ -782,11 +873,7 @@ impl Script {
                 }
             }
             "publish" => {
-                let mandatory = args.take_key("mandatory") == Some("true");
-                let target = match destination(&mut args)? {
-                    Destination::Queue(name) => Target::Queue(name),
-                    Destination::Exchange(name) => Target::Exchange { name, mandatory },
-                };
+                let target = target(&mut args)?;
                 let message = NewMessage {
                     delay: span(&mut args, "delay")?.unwrap_or_default(),
                     deliver_at: moment(&mut args, "at")?.unwrap_or_default(),
@@ -1000,6 +1087,60 @@ fn destination(args: &mut ArgumentConsumer<'_>) -> Result<Destination> {
     Ok(match args.take_key("exchange") {
         Some(name) => Destination::Exchange(ExchangeName::new(name)?),
         None => Destination::Queue(queue(args)?),
+    })
+}
+
+fn target(args: &mut ArgumentConsumer<'_>) -> Result<Target> {
+    let mandatory = args.take_key("mandatory") == Some("true");
+    Ok(match destination(args)? {
+        Destination::Queue(name) => Target::Queue(name),
+        Destination::Exchange(name) => Target::Exchange { name, mandatory },
+    })
+}
+
+fn set_schedule(args: &mut ArgumentConsumer<'_>) -> Result<ScheduleChange> {
+    let message = NewMessage {
+        routing_fields: routing_fields(args),
+        ..NewMessage::default()
+    };
+    let definition = Definition {
+        timing: Timing::Every(span(args, "every")?.ok_or("every?")?),
+        publish: Publish {
+            target: target(args)?,
+            messages: vec![message],
+        },
+        content: "x".into(),
+        skip_if_pending: args.take_key("skip_if_pending") == Some("true"),
+    };
+    Ok(ScheduleChange::Set {
+        definition,
+        owner: None,
+        replace: args.take_key("replace") == Some("true"),
+    })
+}
+
+fn advance(schedule: &Schedule, args: &mut ArgumentConsumer<'_>, entry: &mut Entry) -> Result<Advance> {
+    let due = match schedule.next {
+        Next::After(at) | Next::At(at) => at,
+        Next::Paused => START,
+    };
+    let (planned, missed) = (
+        moment(args, "planned")?.unwrap_or(due),
+        number(args, "missed", 0)?,
+    );
+    let refusal = args.take_key("refused").map(|reason| Refusal::ByLeader {
+        reason: reason.to_owned(),
+        error: String::new(),
+    });
+    let publish = args.next_pos().map(|label| Ok(entry.occurrence(schedule, label)));
+    Ok(Advance {
+        revision: number(args, "revision", schedule.revision)?,
+        attempt: publish.or(refusal.map(Err)).map(|publish| Attempt {
+            planned,
+            missed,
+            publish,
+        }),
+        next: moment(args, "next")?,
     })
 }
 
@@ -1261,7 +1402,30 @@ fn obstacle(obstacle: Obstacle) -> String {
         }
         Obstacle::DeadLetterBacklog { messages } => format!("{messages} dead letter(s) wait for room"),
         Obstacle::Full => "full".to_owned(),
+        Obstacle::RateLimit { limit, ready, until } => {
+            format!("rate limit {}", throttles(limit, ready, until))
+        }
+        Obstacle::GroupRateLimit {
+            limit,
+            messages,
+            until,
+        } => {
+            format!("group rate limit {}", throttles(limit, messages, until))
+        }
+        Obstacle::MaxLeased { max, ready } => format!("max leased {max} holds back {ready}"),
     }
+}
+
+fn throttles(RateLimit { rate, burst }: RateLimit, messages: u64, until: Timestamp) -> String {
+    format!(
+        "{rate} with burst {burst} holds back {messages} until {}",
+        time(until)
+    )
+}
+
+fn rate(args: &mut ArgumentConsumer<'_>, key: &str) -> Result<Option<Option<Rate>>> {
+    let parse = |text| Rate::parse(text).ok_or(Rate::EXPECTED);
+    Ok(args.take_key(key).map(parse).transpose()?)
 }
 
 fn settings(args: &mut ArgumentConsumer<'_>) -> Result<SettingsPatch> {
@@ -1301,6 +1465,11 @@ fn settings(args: &mut ArgumentConsumer<'_>) -> Result<SettingsPatch> {
         single_active_consumer: args.take_key("single_active").map(str::parse).transpose()?,
         dedup_window: span(args, "dedup_window")?,
         dedup_count_max: int(args, "dedup_max_ids")?.map(u32::try_from).transpose()?,
+        rate_limit: rate(args, "rate")?,
+        rate_burst: args.take_key("burst").map(str::parse).transpose()?,
+        group_rate_limit: rate(args, "group_rate")?,
+        group_rate_burst: args.take_key("group_burst").map(str::parse).transpose()?,
+        leased_max: args.take_key("max_leased").map(str::parse).transpose()?,
         ..Default::default()
     })
 }

@@ -568,6 +568,7 @@ impl Model {
             | Command::DeleteExchangeIfNoSource { .. }
             | Command::SetPolicy(_)
             | Command::ClearPolicy(_)
+            | Command::ChangeSchedule { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
