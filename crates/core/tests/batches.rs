@@ -15,10 +15,12 @@ use quorate_core::command::{
 };
 use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PolicyName, QueueId,
-    QueueName, RequestId, SessionId, Timestamp, Token, UserName, VhostName,
+    QueueName, RequestId, ScheduleName, SessionId, Timestamp, Token, UserName, VhostName,
 };
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
+use quorate_core::rate_limit::Rate;
+use quorate_core::schedule::{Advance, Attempt, Definition, Owner, Refusal, ScheduleChange, Timing};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
@@ -547,10 +549,153 @@ fn definitions_of_version_3() -> impl Iterator<Item = Command> {
     ])
 }
 
+/// Each limit on deliveries, alone in a command.
+fn limits_of_version_3() -> [Command; 5] {
+    let (rate, unset) = (Rate::parse("5/10s"), SettingsPatch::default);
+    [
+        SettingsPatch {
+            rate_limit: rate,
+            ..unset()
+        },
+        SettingsPatch {
+            rate_burst: Some(3),
+            ..unset()
+        },
+        SettingsPatch {
+            group_rate_limit: rate,
+            ..unset()
+        },
+        SettingsPatch {
+            group_rate_burst: Some(1),
+            ..unset()
+        },
+        SettingsPatch {
+            leased_max: Some(9),
+            ..unset()
+        },
+    ]
+    .map(|settings| Command::UpdateQueue {
+        name: QueueName::new("limited").unwrap(),
+        settings,
+    })
+}
+
+/// Each change of a schedule, for the entry with index 2 and time 2. They leave a schedule with each kind of timing,
+/// next time and refusal.
+fn schedules_of_version_3() -> [Command; 11] {
+    let routing_fields = RoutingFields {
+        group: "tenant".to_owned(),
+        ..RoutingFields::default()
+    };
+    let message = NewMessage {
+        routing_fields: Some(routing_fields.into()),
+        ..NewMessage::default()
+    };
+    let publish = |queue| Publish::to_queue(QueueName::new(queue).unwrap(), vec![message.clone()]);
+    let set = |timing| ScheduleChange::Set {
+        definition: Definition {
+            timing,
+            publish: publish("limited"),
+            content: Bytes::from_static(b"body"),
+            skip_if_pending: true,
+        },
+        owner: Some(Owner {
+            name: UserName::new("ann").unwrap(),
+            key: Secret([1; 32]),
+        }),
+        replace: true,
+    };
+    let every = || set(Timing::Every(Millis(60_000)));
+    let cron = set(Timing::Cron {
+        expression: "0 9 * * MON".to_owned(),
+        zone: "Europe/Berlin".to_owned(),
+    });
+    let planned = Timestamp(2);
+    let advance = |publish| {
+        let attempt = Some(Attempt {
+            planned,
+            missed: 2,
+            publish,
+        });
+        ScheduleChange::Advance(Advance {
+            revision: 2,
+            attempt,
+            next: Some(Timestamp(60_002)),
+        })
+    };
+    let run = || ScheduleChange::Run {
+        planned,
+        publish: publish("limited"),
+    };
+    let (reason, error) = ("PERMISSION_DENIED".to_owned(), "ann may not".to_owned());
+    [
+        ("new", every()),
+        ("new", run()),
+        ("new", run()),
+        ("rejected", every()),
+        ("rejected", advance(Ok(publish("missing")))),
+        ("paused", cron),
+        ("paused", advance(Err(Refusal::ByLeader { reason, error }))),
+        ("paused", ScheduleChange::Pause(true)),
+        ("paused", run()),
+        ("deleted", every()),
+        ("deleted", ScheduleChange::Delete),
+    ]
+    .map(|(name, change)| Command::ChangeSchedule {
+        name: ScheduleName::new(name).unwrap(),
+        change: change.into(),
+    })
+}
+
+/// Its state has schedules, and the buckets of a queue and of a group.
+fn limits_and_schedules() -> Vec<Request> {
+    let queue = QueueName::new("limited").unwrap();
+    let declare = Command::DeclareQueue {
+        name: queue.clone(),
+        settings: SettingsPatch::default(),
+    };
+    let get = Command::Get {
+        session: SessionId(2),
+        consumer: ConsumerId::GET,
+        queue,
+    };
+    let commands = [declare]
+        .into_iter()
+        .chain(limits_of_version_3())
+        .chain(schedules_of_version_3());
+    let id = |sequence| RequestId {
+        client: ClientId(7),
+        sequence,
+        oldest_unanswered: 1,
+    };
+    let requests = commands.chain([get]).zip(1..);
+    requests
+        .map(|(command, sequence)| Request {
+            id: Some(id(sequence)),
+            command,
+        })
+        .collect()
+}
+
+#[test]
+fn limits_and_schedules_need_version_3() {
+    for command in limits_of_version_3().into_iter().chain(schedules_of_version_3()) {
+        assert_eq!(command.machine_version(), V3, "{command:?}");
+        let contents = vec![Bytes::new(); command.contents()];
+        let mut entry = batch::encode(V2, Timestamp(1), &[Request { id: None, command }], &contents).to_vec();
+        assert_eq!(entry[0], V3.0);
+        entry[0] = V2.0;
+        assert!(matches!(
+            Batch::decode(entry.into()),
+            Err(BatchError::Malformed(_))
+        ));
+    }
+}
+
 #[test]
 fn version_3_can_be_read_and_its_snapshot_restored() {
-    let requests = requests_of_version_3();
-    let written = batch::encode(V2, Timestamp(2), &requests, &[Bytes::from_static(b"body")]);
+    let requests = [requests_of_version_3(), limits_and_schedules()].concat();
+    let written = batch::encode(V2, Timestamp(2), &requests, &vec![Bytes::from_static(b"body"); 5]);
     let kept = kept("batch-v3.bin", &written);
     assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
     assert_eq!(
@@ -559,7 +704,17 @@ fn version_3_can_be_read_and_its_snapshot_restored() {
         "version 3 is written otherwise than it was"
     );
     let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
-    check_kept_snapshot("snapshot-v3.bin", &replay([upgraded, written]), V3);
+    let broker = replay([upgraded, written]);
+    check_kept_snapshot("snapshot-v3.bin", &broker, V3);
+
+    let counts = broker
+        .schedules(None)
+        .map(|it| (it.counts.published, it.counts.skipped, it.counts.refused));
+    assert_eq!(Vec::from_iter(counts), [(1, 1, 0), (1, 0, 1), (0, 0, 1)]);
+    assert_eq!(
+        broker.counts(&QueueName::new("limited").unwrap()).unwrap().leased,
+        1
+    );
 }
 
 #[test]

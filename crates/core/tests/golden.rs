@@ -86,7 +86,7 @@ macro_rules! topics {
 
 topics! {
     browse consumers dead_letter dedup delay events expiry groups leases limits operate operating order
-    queues requests routing schedule sessions single_active snapshot transact
+    queues rate_limits requests routing schedule schedules sessions single_active snapshot transact
 }
 
 /// Runs all scripts of a topic, and names those that fail.

@@ -12,6 +12,11 @@ use quorate_core::{Broker, MachineVersion, QueueCounts};
 #[path = "../support/mod.rs"]
 pub(crate) mod support;
 
+macro_rules! patch {
+    ($($field:ident: $value:expr),*) => { SettingsPatch { $($field: Some($value),)* ..SettingsPatch::default() } };
+}
+pub(crate) use patch;
+
 pub(crate) const SESSION: SessionId = SessionId(7);
 
 pub(crate) struct Log {

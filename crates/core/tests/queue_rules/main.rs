@@ -8,6 +8,8 @@ mod policies;
 mod quotas;
 mod rabbitmq;
 mod random;
+mod rate_limits;
+mod schedules;
 
 use quorate_core::MachineVersion;
 use quorate_core::access::AccessChange;

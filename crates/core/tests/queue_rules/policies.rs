@@ -6,11 +6,7 @@ use quorate_core::outcome::Reply;
 use quorate_core::pattern::Pattern;
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType, Source};
 
-use crate::log::{Log, binding, declare_exchange, exchange, queue, support};
-
-macro_rules! patch {
-    ($($field:ident: $value:expr),*) => { SettingsPatch { $($field: Some($value),)* ..SettingsPatch::default() } };
-}
+use crate::log::{Log, binding, declare_exchange, exchange, patch, queue, support};
 
 pub(crate) fn policy(name: &str, pattern: &str, queue: SettingsPatch) -> Policy {
     Policy {
@@ -30,12 +26,12 @@ pub(crate) fn policy(name: &str, pattern: &str, queue: SettingsPatch) -> Policy 
 }
 
 impl Log {
-    fn set(&mut self, policy: Policy) -> PolicyId {
+    pub(crate) fn set(&mut self, policy: Policy) -> PolicyId {
         self.run(Command::SetPolicy(Box::new(policy.clone())));
         policy.id
     }
 
-    fn settings(&self, name: &str) -> &Settings {
+    pub(crate) fn settings(&self, name: &str) -> &Settings {
         self.broker.settings(&queue(name)).unwrap()
     }
 }

@@ -12,6 +12,7 @@ use quorate_core::ids::{ConsumerId, Millis};
 use quorate_core::invariants;
 use quorate_core::outcome::Reply;
 use quorate_core::policy::PolicyKind;
+use quorate_core::rate_limit::Rate;
 
 use crate::log::{
     Log, SESSION, attach, binding, declare_exchange, exchange, get, message, queue, subscribe, support,
@@ -157,12 +158,18 @@ impl Random {
                     extra_keys: vec![self.name().to_owned()],
                 };
                 let targets = [Target::Queue(queue(self.name())), with_keys];
+                let mut message = message(self.name(), self.pick(&[0, 3, 200]));
+                message.routing_fields.as_mut().unwrap().group = self.pick(&["", "", "g", "h"]).to_owned();
                 self.pick::<fn(Publish) -> Command>(&[Command::Publish, Command::Offer])(Publish {
                     target: self.pick(&targets),
-                    messages: vec![message(self.name(), self.pick(&[0, 3, 200]))],
+                    messages: vec![message],
                 })
             }
         }
+    }
+
+    fn rate(&mut self) -> Option<Rate> {
+        Rate::parse(self.pick(&["none", "1/s", "30/s"])).unwrap()
     }
 
     fn binding(&mut self) -> Binding {
@@ -191,6 +198,10 @@ impl Random {
             single_active_consumer: Some(self.rarely()),
             auto_delete: Some(self.rarely()),
             owner: Some(self.rarely().then_some(SESSION)),
+            rate_limit: self.rarely().then(|| self.rate()),
+            group_rate_limit: self.rarely().then(|| self.rate()),
+            group_rate_burst: self.rarely().then_some(2),
+            leased_max: self.rarely().then(|| self.pick(&[0, 1, 2])),
             ..SettingsPatch::default()
         }
     }
