@@ -15,6 +15,7 @@ import { policiesView } from "./views/policies.js";
 import { queueView } from "./views/queue.js";
 import { queuesView } from "./views/queues.js";
 import { routingView } from "./views/routing.js";
+import { schedulesView, scheduleView } from "./views/schedules.js";
 import { loadSettings } from "./views/settings.js";
 import { traceView } from "./views/trace.js";
 import { alert, badge, button, formValues, input, note, tabs } from "./widgets.js";
@@ -31,6 +32,7 @@ const STALE_AFTER_MS = 3_000;
 const VIEWS = [
   ["", "Overview", overviewView],
   ["queues", "Queues", (...rest) => (rest.length ? queueView(rest[0], rest[1], rest[2]) : queuesView())],
+  ["schedules", "Schedules", (name) => (name ? scheduleView(name) : schedulesView())],
   ["trace", "Trace", traceView],
   ["routing", "Routing", routingView],
   ["policies", "Policies", policiesView],

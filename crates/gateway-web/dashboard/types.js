@@ -45,6 +45,28 @@
  * @property {string} [body]
  * @property {string} [body_base64]
  *
+ * @typedef {{ at_ms: number, result: string, message_id: string | null, error: string | null }} Occurrence
+ * @typedef {Pick<import("./views/messages.js").Message, "body" | "body_base64" | "headers" | "properties" | "routing_key"
+ *   | "priority" | "group" | "dedup_id"> & { delay_ms: number | null, ttl_ms: number | null }} ScheduleMessage
+ *
+ * @typedef {object} Schedule
+ * @property {string} name
+ * @property {string | null} cron
+ * @property {string | null} zone
+ * @property {number | null} every_ms
+ * @property {string | null} queue
+ * @property {string | null} exchange
+ * @property {boolean} mandatory
+ * @property {boolean} skip_if_pending
+ * @property {ScheduleMessage | null} message
+ * @property {string | null} owner
+ * @property {boolean} paused
+ * @property {number[]} next_ms
+ * @property {string[]} next_local
+ * @property {Record<"published" | "skipped" | "unroutable" | "refused" | "missed", number>} counts
+ * @property {Occurrence | null} last
+ * @property {Occurrence | null} last_refused
+ *
  * @typedef {{ node_id: string, name: string, client_address: string, voter: boolean, matched_index: number | null }} Member
  *
  * @typedef {object} NodeStatus

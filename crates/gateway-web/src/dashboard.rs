@@ -44,6 +44,7 @@ const FILES: &[(&str, &str)] = files![
     "views/queue.js",
     "views/queues.js",
     "views/routing.js",
+    "views/schedules.js",
     "views/settings.js",
     "views/tokens.js",
     "views/trace.js",

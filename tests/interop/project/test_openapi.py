@@ -61,6 +61,8 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
             if method == "get" and name not in LEFT_OUT:
                 api(name)
     api("import_definitions", api("export_definitions"), dry_run="true")
+    for name in ("pause_schedule", "resume_schedule", "delete_schedule"):
+        api(name)
     api("unbind", {"queue": "x", "headers": {"present": ["n"]}})
     for name in (
         *("pause_queue", "resume_queue", "purge_queue", "delete_queue", "delete_exchange", "clear_policy"),
@@ -82,7 +84,7 @@ def declare_everything(api: Api) -> None:
     api("set_policy", {"pattern": "x", "definition": {"max-length": 100}})
     api("declare_queue")
     api("declare_queue", {"dead_letter_queue": "x"}, queue="origin")
-    api("update_queue", {"max_ready": 200})
+    api("update_queue", {"max_ready": 200, "rate_limit": "1000/s", "max_leased": 50})
     api("declare_exchange", {"kind": "headers"})
     api("update_exchange", {"dedup_window_ms": 1000})
     api("bind", {"queue": "x", "headers": {"present": ["n"]}})
@@ -102,5 +104,7 @@ def use_messages(api: Api) -> None:
     api("dead_letter", {"token": tokens[5], "reason": "broken"})
     api("dead_letter", {"token": api("lease", {"max": 3})["deliveries"][0]["token"]})
     api("to_topic", b"text")
+    api("set_schedule", {"queue": "x", "cron": "@yearly", "zone": "Europe/Berlin", "message": message})
+    api("run_schedule")
     api("get_message", message_id=ids[5])
     api("trace", message_id=ids[1])

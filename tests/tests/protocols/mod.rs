@@ -14,6 +14,7 @@ mod monitoring;
 mod policies;
 mod redis;
 mod rules;
+mod schedules;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{SinkExt as _, StreamExt as _};

@@ -27,7 +27,7 @@ export async function messageTab({ name }, id) {
   if (!message)
     return [alert("info", `Message ${id} is not in this queue. `, link("See its trace", ["trace"], { id }), ".")];
   const { dead, dead_letter: origin, message_id, copy_id } = message;
-  const { headers = message.headers ?? {}, ...properties } = message.properties ?? {};
+  const { headers: _, ...properties } = message.properties ?? {};
   const copies = message.has_copies ? (await browse(name, { message_id }, COPIES_SHOWN_MAX)).messages : [];
   const isDeadLetter = Boolean(dead || origin);
   return [
@@ -71,13 +71,22 @@ export async function messageTab({ name }, id) {
           ...entries(properties),
         ]),
       ),
-      section(
-        "Headers",
-        Object.keys(headers).length ? pairs(entries(headers, message.headers)) : note("The message has no headers."),
-      ),
+      headersSection(message),
     ),
-    bodySection(message),
+    bodySection(message, message_id),
   ];
+}
+
+/**
+ * @param {Pick<Message, "headers" | "properties">} message
+ * @returns {HTMLElement}
+ */
+export function headersSection({ headers: texts, properties }) {
+  const headers = properties?.headers ?? texts ?? {};
+  return section(
+    "Headers",
+    Object.keys(headers).length ? pairs(entries(headers, texts)) : note("The message has no headers."),
+  );
 }
 
 /**
@@ -85,7 +94,7 @@ export async function messageTab({ name }, id) {
  * @param {Record<string, string>} [texts] The fields as text, in which large integers are not rounded.
  * @returns {[string, import("../dom.js").Child][]}
  */
-function entries(fields, texts = {}) {
+export function entries(fields, texts = {}) {
   return Object.entries(fields).map(([name, value]) => {
     if (value && typeof value === "object") return [name, h("pre", {}, JSON.stringify(value, null, 2))];
     return [name, typeof value === "number" && Object.hasOwn(texts, name) ? texts[name] : String(value)];
@@ -93,10 +102,11 @@ function entries(fields, texts = {}) {
 }
 
 /**
- * @param {Message} message
+ * @param {Pick<Message, "body" | "body_base64">} message
+ * @param {string} fileName Of a download, without its extension.
  * @returns {HTMLElement}
  */
-function bodySection({ message_id, body, body_base64 = "" }) {
+export function bodySection({ body, body_base64 = "" }, fileName) {
   const raw =
     body === undefined
       ? Uint8Array.from(atob(body_base64), (byte) => byte.charCodeAt(0))
@@ -110,7 +120,7 @@ function bodySection({ message_id, body, body_base64 = "" }) {
   const [chosen, render] = [...formats].find(([format]) => format === params().get("as")) ?? [...formats][0];
   const download = () => {
     const href = URL.createObjectURL(new Blob([raw], { type: "application/octet-stream" }));
-    h("a", { href, download: `${message_id}.bin` }).click();
+    h("a", { href, download: `${fileName}.bin` }).click();
     URL.revokeObjectURL(href);
   };
   return h(

@@ -40,27 +40,34 @@ export function publishToExchange(exchange, key, headers) {
 function publish(title, target, routing, headers) {
   ask({
     title,
-    fields: [
-      ...routing,
-      { name: "body", label: "Body", type: "lines" },
-      { name: "headers", label: "Headers, one name=value on each line", type: "lines", value: headers },
-      { name: "delay", label: "Delay", hint: "30s" },
-      { name: "ttl", label: "Time to live", hint: "1h" },
-      { name: "priority", label: "Priority", hint: "0 to 9" },
-      { name: "group", label: "Group" },
-      { name: "dedup_id", label: "Dedup id" },
-      ...PROPERTIES,
-    ],
+    fields: [...routing, ...messageFields(headers)],
     submit: "Publish",
-    run: async (values) => report(await request("POST", ["publish"], {}, { ...target, ...message(values) })),
+    run: async (values) => report(await request("POST", ["publish"], {}, { ...target, ...messageOf(values) })),
   });
 }
 
 /**
- * @param {Record<string, string>} values
+ * @param {string | null} headers The initial headers.
+ * @returns {import("../widgets.js").Field[]}
+ */
+export function messageFields(headers) {
+  return [
+    { name: "body", label: "Body", type: "lines" },
+    { name: "headers", label: "Headers, one name=value on each line", type: "lines", value: headers },
+    { name: "delay", label: "Delay", hint: "30s" },
+    { name: "ttl", label: "Time to live", hint: "1h" },
+    { name: "priority", label: "Priority", hint: "0 to 9" },
+    { name: "group", label: "Group" },
+    { name: "dedup_id", label: "Dedup id" },
+    ...PROPERTIES,
+  ];
+}
+
+/**
+ * @param {Record<string, string>} values Those of `messageFields`, and the routing key.
  * @returns {object}
  */
-function message({ routing_key, body, headers, delay, ttl, priority, group, dedup_id, ...properties }) {
+export function messageOf({ routing_key, body, headers, delay, ttl, priority, group, dedup_id, ...properties }) {
   const given = Object.entries(properties).filter(([, value]) => value);
   return {
     routing_key,

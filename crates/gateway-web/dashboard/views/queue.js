@@ -23,6 +23,13 @@ import { editSettings, settingsSection } from "./settings.js";
  * @typedef {import("../types.js").Queue} Queue
  */
 
+/** The title and the setting of each limit, by the kind of its obstacle. */
+const DELIVERY_LIMITS = new Map([
+  ["rate-limit", ["Rate limit", "rate_limit"]],
+  ["group-rate-limit", ["Rate per group", "group_rate_limit"]],
+  ["max-leased", ["Max leased", "max_leased"]],
+]);
+
 /**
  * @param {string} name
  * @param {string} [tab]
@@ -67,18 +74,19 @@ async function summaryTab(queue) {
     consumersSection(queue),
     bindingsSection(name),
   ]);
-  const changeLimit = button("Change the limit", () => editSettings(queue));
+  const changeLimit = () => button("Change the limit", () => editSettings(queue));
   /** @type {Record<string, Child>} In place of the links to this page. */
-  const actions = { full: changeLimit, dropping: changeLimit, "stuck-consumer": null };
+  const actions = { full: changeLimit(), dropping: changeLimit(), "stuck-consumer": null };
   // A finding replaces the obstacle of its kind, and a dead-letter queue needs no consumer.
   const covered = health.findings.map(({ kind }) => (kind === "dead-letters" && !counts.leased ? "no-consumer" : kind));
   const explanation = [
     ...health.findings.map((finding) => findingAlert(finding, actions[finding.kind])),
     ...obstacles
       .filter(({ kind }) => !covered.includes(kind))
-      .map(({ kind, message }) =>
-        alert(["empty", "delayed", "all-leased"].includes(kind) ? "info" : "warning", sentence(message)),
-      ),
+      .map(({ kind, message }) => {
+        if (DELIVERY_LIMITS.has(kind)) return alert("info", sentence(message), " ", changeLimit());
+        return alert(["empty", "delayed", "all-leased"].includes(kind) ? "info" : "warning", sentence(message));
+      }),
   ];
   /** @type {(state: "ready" | "delayed" | "leased" | "dead") => HTMLElement} */
   const inState = (state) => link(number(counts[state]), ["queues", name, "messages"], { state });
@@ -92,10 +100,20 @@ async function summaryTab(queue) {
       ["Oldest", age(health.oldest_due_at_ms)],
       ["Time to drain", timeToDrain(health)],
       ["Size", bytes(counts.bytes)],
+      ...limitTiles(queue),
     ]),
     ...sections,
     settingsSection(queue),
   ];
+}
+
+/**
+ * @param {Queue} queue
+ * @returns {[string, Child][]} The delivery limits that are in force.
+ */
+function limitTiles({ settings }) {
+  const inForce = [...DELIVERY_LIMITS.values()].filter(([, setting]) => settings[setting]);
+  return inForce.map(([title, setting]) => [title, String(settings[setting])]);
 }
 
 /**

@@ -5,6 +5,7 @@
 //! | `queues`, `exchanges` | what there is, and where messages go |
 //! | `queue_settings` | the body of a queue's declare and update, and its schema |
 //! | `policies` | policies and operator policies |
+//! | `schedules` | recurring messages |
 //! | `summaries` | totals and queue lists for the dashboard |
 //! | `publish`, `new_message` | `/topics`, publishes and transactions, and their messages |
 //! | `consume` | leases, their settlements, and server-sent events |
@@ -26,6 +27,7 @@ mod publish;
 mod queue_settings;
 mod queues;
 mod quotas;
+mod schedules;
 mod summaries;
 mod typed;
 
@@ -68,6 +70,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
             messages::routes(),
         ),
         ("policies", "Policies and operator policies.", policies::routes()),
+        ("schedules", "Recurring messages.", schedules::routes()),
         ("monitoring", "Totals, findings and history.", summaries::routes()),
         (
             "cluster",

@@ -1,10 +1,11 @@
-//! The messages of a publish or a transaction, as a request has them.
+//! The messages of a publish, a transaction or a schedule, as a request has them.
 
 use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use quorate_client::Message;
 use quorate_json::Properties;
 use quorate_node::Broker;
 use quorate_node::broker::{self, Publication};
@@ -15,12 +16,13 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use crate::caller::Messenger;
+use crate::input::{With as _, duration};
 use crate::problem::{Problem, Result};
 
 /// Both types have the fields of a message. With `#[serde(flatten)]`, errors would not name the field.
 macro_rules! message_types {
     ($($(#[$attribute:meta])* $field:ident: $outer:ident<$($inner:ident),+>,)*) => {
-        /// A message of a batch, with a `body` or a `body_base64`.
+        /// A message of a batch or a schedule, with a `body` or a `body_base64`.
         #[derive(Default, Deserialize, ToSchema)]
         #[serde(deny_unknown_fields)]
         pub(super) struct NewMessage {
@@ -93,7 +95,7 @@ impl Publish {
                 name: messenger.exchange(exchange)?,
                 mandatory: self.mandatory,
             },
-            _ => return Err(Problem::invalid("give either a queue or an exchange")),
+            _ => return Err(no_single_target()),
         };
         let is_batch = self.messages.is_some();
         let convert = |(place, mut message): (usize, NewMessage)| {
@@ -130,6 +132,10 @@ impl Publish {
     }
 }
 
+pub(super) fn no_single_target() -> Problem {
+    Problem::invalid("give either a queue or an exchange")
+}
+
 impl NewMessage {
     fn take_body(&mut self) -> Result<Bytes> {
         match (self.body.take(), self.body_base64.take()) {
@@ -140,6 +146,19 @@ impl NewMessage {
                 .map_err(|error| Problem::invalid(format_args!("body_base64: {error}"))),
             _ => Err(Problem::invalid("give either a body or a body_base64")),
         }
+    }
+
+    /// Without its `properties`, which the client's message has no field for.
+    pub(super) fn into_client_message(mut self) -> Result<Message> {
+        Ok(Message::new(self.take_body()?)
+            .headers(self.headers)
+            .with(self.routing_key, Message::routing_key)
+            .with(duration(self.delay_ms), Message::delay)
+            .with(self.deliver_at_ms, Message::deliver_at_ms)
+            .with(duration(self.ttl_ms), Message::ttl)
+            .with(self.priority, Message::priority)
+            .with(self.group, Message::group)
+            .with(self.dedup_id, Message::dedup_id))
     }
 
     pub(super) fn into_publication(self, broker: &Broker, body: Bytes) -> Result<Publication> {
@@ -162,13 +181,7 @@ impl NewMessage {
         };
 
         if let Some(properties) = self.properties {
-            let extra_keys =
-                set_properties(broker, &mut message, properties.into_map()).map_err(Problem::invalid)?;
-            if !extra_keys.is_empty() {
-                return Err(Problem::invalid(
-                    "properties.headers: CC and BCC are only for AMQP; publish a message for each routing key",
-                ));
-            }
+            set_properties(broker, &mut message, properties.into_map()).map_err(Problem::invalid)?;
         }
         Ok(message)
     }

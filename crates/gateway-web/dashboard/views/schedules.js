@@ -1,0 +1,287 @@
+// The schedules of a vhost: their list, one with its message, and the dialog that adds one.
+
+import { ask, perform, sentence } from "../actions.js";
+import { get, now, request } from "../api.js";
+import { h } from "../dom.js";
+import { duration, number, parseDuration, time } from "../format.js";
+import { params, url, withParams } from "../route.js";
+import { alert, badge, button, filters, link, note, pairs, section, table, tiles } from "../widgets.js";
+import { bodySection, entries, headersSection } from "./message.js";
+import { messageFields, messageOf } from "./publish.js";
+
+/**
+ * @typedef {import("../dom.js").Child} Child
+ * @typedef {import("../types.js").Schedule} Schedule
+ * @typedef {import("../types.js").Occurrence} Occurrence
+ */
+
+const PAGE_SIZE = 50;
+/** @type {[title: string, key: keyof Schedule["counts"]][]} */
+const COUNTS = [
+  ["Published", "published"],
+  ["Skipped", "skipped"],
+  ["Unroutable", "unroutable"],
+  ["Refused", "refused"],
+  ["Missed", "missed"],
+];
+
+/** @returns {Promise<Child[]>} */
+export async function schedulesView() {
+  const [search, last, from] = ["search", "last", "from"].map((name) => params().get(name));
+  /** @type {{ schedules: Schedule[], next: string | null }} */
+  const { schedules, next } = await get(["schedules"], { search, refused: Boolean(last), from, limit: PAGE_SIZE });
+  const ifEmpty = search || last || from ? "No schedule matches." : "This vhost has no schedules.";
+  return [
+    h("div", { class: "row" }, h("h1", {}, "Schedules"), button("New schedule", add)),
+    h(
+      "section",
+      {},
+      filters(
+        [
+          { name: "search", label: "Search", type: "search", value: search, hint: "part of a name" },
+          { name: "last", label: "Last occurrence", options: ["", "refused"], value: last },
+        ],
+        null,
+      ),
+      table(schedules, ({ name }) => name, ifEmpty, [
+        ["Name", ({ name }) => link(name, ["schedules", name]), "text"],
+        ["Target", target, "text"],
+        ["Timing", timing, "text"],
+        ["Next", ({ next_ms: [ms], next_local: [local] }) => (ms ? h("span", { title: local }, until(ms)) : "–")],
+        ["State", (schedule) => [state(schedule), refusal(schedule)], "text"],
+        ...COUNTS.filter(([, key]) => schedules.some(({ counts }) => counts[key])).map(countColumn),
+      ]),
+    ),
+    h(
+      "div",
+      { class: "row" },
+      from && h("a", { href: withParams({ from: null }) }, "First page"),
+      next && h("a", { href: withParams({ from: next }) }, "Next page"),
+    ),
+  ];
+}
+
+/**
+ * @param {string} name
+ * @returns {Promise<Child[]>}
+ */
+export async function scheduleView(name) {
+  /** @type {Schedule} */
+  const schedule = await get(["schedules", name]);
+  const { paused, last, last_refused, next_ms, next_local } = schedule;
+  return [
+    h(
+      "div",
+      { class: "row" },
+      h("h1", {}, name, " ", state(schedule)),
+      button("Run now", () => run(name)),
+      button(paused ? "Resume" : "Pause", () => setPaused(name, !paused)),
+      button("Delete schedule", () => remove(name), "danger"),
+    ),
+    refusal(schedule),
+    tiles(COUNTS.map(([title, key]) => [title, number(schedule.counts[key])])),
+    h(
+      "div",
+      { class: "columns" },
+      section(
+        "Definition",
+        pairs([
+          ["Target", target(schedule)],
+          ["Timing", timing(schedule)],
+          ["Skip if pending", schedule.skip_if_pending ? "yes" : "no"],
+          ["Mandatory", schedule.exchange && (schedule.mandatory ? "yes" : "no")],
+          ["Owner", schedule.owner],
+        ]),
+      ),
+      section(
+        "Occurrences",
+        pairs([
+          ["Next", next_local.map((local, at) => `${local} (${until(next_ms[at])})`).join("\n") || "none"],
+          ["Last", last ? occurrence(last) : "none"],
+          ["Last refused", last?.result !== "refused" && last_refused && occurrence(last_refused)],
+        ]),
+      ),
+    ),
+    ...messageSections(schedule),
+  ];
+}
+
+/**
+ * @param {Schedule} schedule
+ * @returns {Child[]}
+ */
+function messageSections({ name, message }) {
+  if (!message) return [note("Only the owner, and users who may read the target, see the message.")];
+  const { headers: _, ...properties } = message.properties ?? {};
+  const fields = pairs([
+    ["Routing key", message.routing_key],
+    ["Priority", message.priority],
+    ["Group", message.group],
+    ["Dedup id", message.dedup_id],
+    ["Delay", message.delay_ms && duration(message.delay_ms)],
+    ["Time to live", message.ttl_ms && duration(message.ttl_ms)],
+    ...entries(properties),
+  ]);
+  return [
+    h("div", { class: "columns" }, section("Message", fields), headersSection(message)),
+    bodySection(message, name),
+  ];
+}
+
+/**
+ * @param {Schedule} schedule
+ * @returns {Child} Nothing unless its last occurrence was refused.
+ */
+function refusal({ last }) {
+  return (
+    last?.result === "refused" && alert("danger", `The last occurrence was refused. ${sentence(last.error ?? "")}`)
+  );
+}
+
+/**
+ * @param {[title: string, key: keyof Schedule["counts"]]} count
+ * @returns {import("../widgets.js").Column<Schedule>}
+ */
+function countColumn([title, key]) {
+  return [title, ({ counts }) => number(counts[key]), "number"];
+}
+
+/**
+ * @param {Schedule} schedule
+ * @returns {HTMLElement}
+ */
+function target({ queue, exchange }) {
+  return queue ? link(queue, ["queues", queue]) : h("span", {}, "exchange ", link(exchange, ["routing"], { exchange }));
+}
+
+/**
+ * @param {Schedule} schedule
+ * @returns {Child}
+ */
+function timing({ cron, zone, every_ms }) {
+  return every_ms ? `every ${duration(every_ms)}` : h("span", {}, h("code", {}, cron), ` ${zone ?? "UTC"}`);
+}
+
+/**
+ * @param {Schedule} schedule
+ * @returns {HTMLElement}
+ */
+function state({ paused }) {
+  return paused ? badge("paused", "warning") : badge("active", "good");
+}
+
+/**
+ * @param {number} ms
+ * @returns {string}
+ */
+function until(ms) {
+  const seconds = Math.round((ms - now()) / 1000);
+  return seconds > 0 ? `in ${duration(seconds * 1000, 2)}` : "now";
+}
+
+/**
+ * @param {Occurrence} occurrence
+ * @returns {HTMLElement}
+ */
+function occurrence(occurrence) {
+  return h("span", {}, `${time(occurrence.at_ms)}\n`, outcome(occurrence));
+}
+
+/**
+ * @param {Occurrence} occurrence
+ * @returns {Child[]}
+ */
+function outcome({ result, message_id: id, error }) {
+  if (id) return ["Published ", link(id, ["trace"], { id }), "."];
+  const text = {
+    pending: "Skipped: the previous message is not acked yet.",
+    duplicate: "Skipped: the dedup id is known.",
+    unroutable: "Dropped as unroutable: no binding leads it to a queue.",
+    refused: `Refused. ${sentence(error ?? "")}`,
+  }[result];
+  return [text ?? result];
+}
+
+function add() {
+  ask({
+    title: "New schedule",
+    text: "Give either a cron expression or an interval.",
+    fields: [
+      { name: "name", label: "Name", required: true },
+      { name: "if_exists", label: "If the name is in use", options: ["refuse", "replace"] },
+      { name: "kind", label: "Target", options: ["queue", "exchange"] },
+      { name: "target", label: "Name of the target", required: true },
+      { name: "cron", label: "Cron expression", hint: "30 2 * * mon-fri" },
+      { name: "zone", label: "Its time zone", value: Intl.DateTimeFormat().resolvedOptions().timeZone },
+      { name: "every", label: "Interval", hint: "5m" },
+      { name: "if_pending", label: "While the last message is not acked", options: ["publish", "skip"] },
+      { name: "routing_key", label: "Routing key" },
+      { name: "if_unroutable", label: "If the exchange has no route", options: ["drop", "refuse"] },
+      ...messageFields(null),
+    ],
+    submit: "Add",
+    run: async ({ name, if_exists, kind, target, cron, zone, every, if_pending, if_unroutable, ...message }) => {
+      const input = {
+        [kind]: target.trim(),
+        ...(cron.trim() && { cron, zone: zone.trim() }),
+        every_ms: every.trim() ? parseDuration(every) : undefined,
+        skip_if_pending: if_pending === "skip",
+        mandatory: if_unroutable === "refuse",
+        message: messageOf(message),
+      };
+      const path = ["schedules", name.trim()];
+      /** @type {{ schedule: Schedule | null }} */
+      const { schedule } = await request("PUT", path, { replace: if_exists === "replace" }, input);
+      return ["Schedule ", link(path[1], path), " is saved.", nextTimes(schedule)];
+    },
+  });
+}
+
+/**
+ * @param {Schedule | null} schedule
+ * @returns {Child}
+ */
+function nextTimes(schedule) {
+  return schedule?.next_local.length ? ` Next: ${schedule.next_local.join(", ")}.` : null;
+}
+
+/** @param {string} name */
+function run(name) {
+  ask({
+    title: `Run ${name} now?`,
+    text: "This publishes its message once. The next occurrence stays as planned.",
+    submit: "Run now",
+    run: async () => {
+      /** @type {{ occurrence: Occurrence }} */
+      const answer = await request("POST", ["schedules", name, "run"]);
+      return outcome(answer.occurrence);
+    },
+  });
+}
+
+/**
+ * @param {string} name
+ * @param {boolean} isPaused
+ */
+function setPaused(name, isPaused) {
+  perform(async () => {
+    /** @type {{ schedule: Schedule | null }} */
+    const { schedule } = await request("POST", ["schedules", name, isPaused ? "pause" : "resume"]);
+    return [`The schedule is ${isPaused ? "paused" : "active"}.`, nextTimes(schedule)];
+  });
+}
+
+/** @param {string} name */
+function remove(name) {
+  ask({
+    title: `Delete ${name}?`,
+    text: "The messages that it has published stay. It cannot be undone.",
+    submit: "Delete schedule",
+    isDestructive: true,
+    run: async () => {
+      await request("DELETE", ["schedules", name]);
+      location.assign(url(["schedules"]));
+      return [`Deleted the schedule ${name}.`];
+    },
+  });
+}
