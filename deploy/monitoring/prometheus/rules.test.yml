@@ -219,3 +219,31 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, queue: jobs, kind: no-consumer }
             exp_annotations: { summary: "Queue jobs in vhost / has ready messages and no consumer. Start one." }
+
+  # `nightly` has no counter, as beyond the limit of series. `poll` is refused once, between two scrapes. `old` was
+  # refused long ago, and is then deleted and added again. b is cut off.
+  - name: refused occurrences
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x30 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 9x30 }
+      - { series: 'quorate_schedule_refused{instance="b", schedule="old", reason="QUEUE_FULL"}', values: 1x30 }
+      - { series: 'quorate_schedule_refused{instance="a", vhost="shop", schedule="nightly", reason="QUEUE_FULL"}', values: _x2 1x18 stale }
+      - { series: 'quorate_schedule_occurrences_total{instance="a", schedule="poll", result="published"}', values: 0+60x30 }
+      - { series: 'quorate_schedule_occurrences_total{instance="a", schedule="poll", result="refused"}', values: 0x3 1x26 }
+      - { series: 'quorate_schedule_occurrences_total{instance="a", schedule="old", result="refused"}', values: 7x3 0x26 }
+    alert_rule_test:
+      - { alertname: QuorateScheduleRefused, eval_time: 1m }
+      - alertname: QuorateScheduleRefused
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, schedule: poll }
+            exp_annotations: { summary: "An occurrence of schedule poll in vhost / was refused. Run `quorate cron show`." }
+          - exp_labels: { severity: warning, vhost: shop, schedule: nightly }
+            exp_annotations: { summary: "An occurrence of schedule nightly in vhost shop was refused. Run `quorate cron show`." }
+      - alertname: QuorateScheduleRefused
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: warning, vhost: shop, schedule: nightly }
+            exp_annotations: { summary: "An occurrence of schedule nightly in vhost shop was refused. Run `quorate cron show`." }
+      - { alertname: QuorateScheduleRefused, eval_time: 23m }

@@ -15,7 +15,7 @@ groups:
             label_replace(quorate_queue_paused and on (instance) quorate:source, "vhost_name", "$1", "vhost", "(.+)"),
             "vhost_name", "/", "vhost", "")
 
-      # These three have no `instance`, so an alert on them continues through a leader change.
+      # The following have no `instance`, so an alert on them continues through a leader change.
       - record: quorate:queue_oldest_ready_age_seconds
         expr: max by (vhost, queue) (quorate_queue_oldest_ready_age_seconds and on (instance) quorate:source)
 
@@ -28,6 +28,14 @@ groups:
           sum by (vhost, queue) (
             (quorate_queue_messages{state="dead"} or quorate_queue_left_total{reason="dead_lettered"})
             and on (instance) quorate:source)
+
+      - record: quorate:schedule_refused
+        expr: max by (vhost, schedule) (quorate_schedule_refused and on (instance) quorate:source)
+
+      - record: quorate:schedule_refusals
+        expr: |
+          max by (vhost, schedule) (
+            quorate_schedule_occurrences_total{result="refused"} and on (instance) quorate:source)
 
       - alert: QuorateNoLeader
         expr: absent(quorate_leading == 1)
@@ -139,3 +147,14 @@ groups:
           summary: >-
             Queue {{ $labels.queue }} in vhost {{ or $labels.vhost "/" }}
             has ready messages and no consumer. Start one.
+
+      # The gauge covers all schedules, until their next occurrence. The counter has the refusals between two scrapes.
+      - alert: QuorateScheduleRefused
+        expr: |
+          max_over_time(quorate:schedule_refused[30s])
+          or quorate:schedule_refusals > min_over_time(quorate:schedule_refusals[10m])
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            An occurrence of schedule {{ $labels.schedule }} in vhost {{ or $labels.vhost "/" }}
+            was refused. Run `quorate cron show`.

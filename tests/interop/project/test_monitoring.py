@@ -28,6 +28,7 @@ TIMEOUT_S = 30
 DEAD_COUNTS = {"/": 2, "shop": 3}
 TROUBLED = ["paused", "stuck", "unread"]
 FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
+ALERTS = {"QuorateScheduleRefused", *FINDING_ALERTS}
 
 
 def test_promtool_accepts_the_configuration() -> None:
@@ -48,7 +49,7 @@ def test_every_query_returns_data_before_and_after_a_leader_change(
     fill(cluster)
     with troubled_queues(cluster), running_prometheus(cluster, logs, tmp_path):
         check_boards(cluster)
-        wait_for_alerts(FINDING_ALERTS)
+        wait_for_alerts(ALERTS)
         check_rules()
 
         killed = cluster.leader()
@@ -56,7 +57,7 @@ def test_every_query_returns_data_before_and_after_a_leader_change(
         leader = f"{HOST}:{cluster.leader().client_port + 80}"
         wait_for("the new source", lambda: values(f'quorate:queue_source{{instance="{leader}"}}'), TIMEOUT_S)
         check_boards(cluster)
-        wait_for_alerts({"QuorateNodeDown", *FINDING_ALERTS})
+        wait_for_alerts({"QuorateNodeDown", *ALERTS})
         check_rules()
         assert len(values("quorate_follower_lag_entries")) == 2
         assert values(f'quorate_follower_lag_entries{{node="{killed.name}"}} > 0')
@@ -67,7 +68,9 @@ def fill(cluster: Cluster) -> None:
     cluster.cli("vhost", "add", "shop")
     for vhost, dead_count in DEAD_COUNTS.items():
         option = f"--vhost={vhost}"
-        cluster.cli("queue", "declare", "jobs", "--lease=10m", option)
+        cluster.cli(
+            "queue", "declare", "jobs", "--lease=10m", "--rate-limit=5000/s", "--max-leased=500", option
+        )
         cluster.cli("exchange", "declare", "orders", "--kind=fanout", option)
         cluster.cli("bind", "orders", "jobs", option)
         cluster.cli("publish", "jobs", "--count=20", "--size=100", option)
@@ -78,11 +81,12 @@ def fill(cluster: Cluster) -> None:
 
 @contextmanager
 def troubled_queues(cluster: Cluster) -> Iterator[None]:
-    """Causes each finding that has an alert."""
+    """Causes each finding that has an alert, and refused occurrences."""
     for queue in TROUBLED:
         cluster.cli("queue", "declare", queue, "--lease=1s", "--max-ready=2")
         cluster.cli("publish", queue, "--count=2")
     cluster.cli("queue", "pause", "paused")
+    cluster.cli("cron", "add", "poll", "--queue=unread", "--every=1s", "--body=x")
     with pika.BlockingConnection(pika.URLParameters(cluster.nodes[0].url)) as connection:
         connection.channel().basic_consume("stuck", lambda *_: None)
         yield

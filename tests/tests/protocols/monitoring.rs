@@ -133,6 +133,81 @@ async fn a_stuck_consumer_is_found_and_closed_and_a_slow_one_is_not_flagged() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_behind_a_rate_limit_is_no_finding_and_the_metrics_name_the_limit() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for (queue, limit) in [
+        ("pushed", "--rate-limit 1/min"),
+        ("waiting", "--rate-limit 1/min"),
+        ("long-task", "--rate-limit 1/h"),
+        ("pulled", "--rate-limit 1/h"),
+        ("grouped", "--group-rate-limit 1/h"),
+        ("between-polls", "--rate-limit 1/min --rate-burst 2"),
+        ("abandoned", "--rate-limit 1/s"),
+        ("unread", "--rate-limit 1/min"),
+        ("hung", "--max-leased 1"),
+    ] {
+        cli(&nodes, &format!("queue declare {queue} --lease 5s {limit}"))?;
+        cli(
+            &nodes,
+            &format!("publish {queue} --count 3 --size 1 --group {queue}"),
+        )?;
+    }
+    cli(&nodes, "queue declare unlimited")?;
+    let (_connection, channel) = nodes.amqp.channel(0).await?;
+    let mut pushed = consume(&channel, "pushed").await?;
+    next(&mut pushed).await?.ack(Default::default()).await?;
+    for queue in ["waiting", "pulled", "grouped", "between-polls", "abandoned"] {
+        let leased = nodes
+            .http(0, &format!("POST /api/v1/queues/{queue}/lease"), "")
+            .await?
+            .json;
+        let token = json!({ "token": leased["deliveries"][0]["token"] }).to_string();
+        assert_eq!(nodes.http(0, "POST /api/v1/ack", token).await?.status, 200);
+    }
+    let mut waiting = nodes.connect(0, "web").await?;
+    let body = r#"{"wait_ms":60000}"#;
+    let head = "POST /api/v1/queues/waiting/lease HTTP/1.1\r\nHost: localhost\r\nContent-Length";
+    waiting
+        .send(format!("{head}: {}\r\n\r\n{body}", body.len()))
+        .await?;
+    let client = nodes.cluster().client().await?;
+    let _long_task = client.consume("long-task").open().await?;
+    // It starts last, so the other queues have been quiet for as long when it is reported.
+    let _hung = client.consume("hung").open().await?;
+
+    let has_both = async || {
+        let found = findings(&client).await.ok()?;
+        let has = |queue| found.iter().any(|it| it.ends_with(queue));
+        (has("hung") && has("abandoned")).then_some(found)
+    };
+    let found = nodes.cluster().wait_until("the findings", has_both).await?;
+    assert_eq!(
+        found,
+        [
+            "stuck-consumer hung",
+            "no-consumer unread",
+            "no-consumer abandoned"
+        ]
+    );
+
+    let (_, metrics) = nodes.cluster().http(0, "/metrics").await?;
+    for line in [
+        r#"throttled{queue="pulled",limit="rate-limit"} 1"#,
+        r#"throttled{queue="unread",limit="rate-limit"} 0"#,
+        r#"throttled{queue="grouped",limit="group-rate-limit"} 1"#,
+        r#"throttled{queue="hung",limit="max-leased"} 1"#,
+        r#"rate_limit_per_second{queue="abandoned",scope="queue"} 1"#,
+        r#"rate_burst_messages{queue="between-polls",scope="queue"} 2"#,
+        r#"rate_burst_messages{queue="grouped",scope="group"} 1"#,
+        r#"max_leased_messages{queue="hung"} 1"#,
+    ] {
+        assert!(metrics.contains(&format!("\nquorate_queue_{line}\n")), "{line}");
+    }
+    assert_eq!(metrics.matches("quorate_queue_throttled{").count(), 9);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_drop_head_queue_at_its_limit_is_dropping_and_not_full() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     for (queue, limit) in [

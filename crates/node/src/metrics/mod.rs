@@ -1,4 +1,4 @@
-//! Metrics of a node and its queues.
+//! Metrics of a node, its queues and its schedules.
 //!
 //! [`METRICS`] is the only table of names, kinds and help texts; a test checks that `docs/metrics.md` matches
 //! it. Values come from four sources: the kernel; the status of consensus and storage; the replicated state,
@@ -7,13 +7,14 @@
 //!
 //! A scrape copies queues from the state one page at a time, so it holds the state's lock only briefly. Only
 //! the first `metrics_queues_max` queues by name have their own series, and `quorate_queues_without_series` counts
-//! the rest. Exchanges have the same limit.
+//! the rest. Exchanges and schedules have the same limit.
 
 mod flow;
 mod histogram;
 mod node;
 mod process;
 mod queues;
+mod schedules;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -120,6 +121,7 @@ impl Broker {
         node::collect(self, &mut families);
         process::collect(&mut families);
         queues::collect(self, &mut families);
+        schedules::collect(self, &mut families);
         families.0.retain(|family| !family.samples.is_empty());
         families.0
     }

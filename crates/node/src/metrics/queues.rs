@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::browse::Obstacle;
 use quorate_core::ids::{QueueId, QueueName, Timestamp};
-use quorate_core::{Demand, QueueCounts, QueueView};
+use quorate_core::{Demand, QueueCounts, QueueProbe, QueueView};
 
 use super::flow::{Copied, Counts, ENTRIES, RETURNS};
 use super::node::seconds;
 use super::{Families, table as metric};
 use crate::broker::Broker;
 
-/// Queues read per lock of the state.
-const PAGE: usize = 256;
+/// Queues or schedules read per lock of the state.
+pub(super) const PAGE: usize = 256;
 
 pub(super) fn collect(broker: &Broker, families: &mut Families) {
     totals(broker, families);
@@ -22,8 +23,9 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         mut others,
     } = broker.flow().copy();
     let now = broker.cluster_time();
-    for (queue, demand) in listed(broker) {
+    for (queue, demand, reached) in listed(broker) {
         state(&queue, demand, now, families);
+        limits(&queue, &reached, families);
         let counts = queues
             .remove(&queue.id)
             .map(|(_, counts)| counts)
@@ -41,35 +43,36 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     }
 }
 
-type Label<'a> = (&'static str, &'a str);
+pub(super) type Label<'a> = (&'static str, &'a str);
 
 fn queue_labels(name: &QueueName) -> Vec<Label<'_>> {
     in_vhost(("queue", name.as_str()), name.vhost())
 }
 
 /// The series of the default vhost have no label for it.
-fn in_vhost<'a>(name: Label<'a>, vhost: &'a str) -> Vec<Label<'a>> {
+pub(super) fn in_vhost<'a>(name: Label<'a>, vhost: &'a str) -> Vec<Label<'a>> {
     std::iter::once(name)
         .chain((vhost != "/").then_some(("vhost", vhost)))
         .collect()
 }
 
-fn with<'a>(labels: &[Label<'a>], more: Label<'a>) -> Vec<Label<'a>> {
+pub(super) fn with<'a>(labels: &[Label<'a>], more: Label<'a>) -> Vec<Label<'a>> {
     [labels, &[more]].concat()
 }
 
-/// The queues that have series of their own.
-fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand)> + '_ {
+/// The queues that have series of their own, each with the limits that it has reached.
+fn listed(broker: &Broker) -> impl Iterator<Item = (QueueView, Demand, Vec<Obstacle>)> + '_ {
     let mut left = broker.limits().metrics_queues_max;
     let mut after: Option<QueueName> = None;
     let pages = std::iter::from_fn(move || {
         let page = broker.consensus().with_state(|state| {
             let queues = state.queues(after.as_ref(), PAGE.min(left));
-            let demand = |queue: QueueView| {
+            let complete = |(queue, probe): (QueueView, QueueProbe<'_>)| {
                 let demand = state.demand(&queue.name).unwrap_or_default();
-                (queue, demand)
+                (queue, demand, probe.reached_limits().collect())
             };
-            queues.into_iter().map(demand).collect::<Vec<_>>()
+            let queues = queues.into_iter().zip(state.probes(after.as_ref()));
+            queues.map(complete).collect::<Vec<_>>()
         });
         left -= page.len();
         after = Some(page.last()?.0.name.clone());
@@ -177,6 +180,41 @@ fn state(queue: &QueueView, demand: Demand, now: Timestamp, families: &mut Famil
         ("moved", counts.moved),
     ] {
         families.count(metric::QUEUE_LEFT, &with(&labels, ("reason", reason)), count);
+    }
+}
+
+/// The limits on a queue's deliveries. A limit that is not set has no series.
+fn limits(queue: &QueueView, reached: &[Obstacle], families: &mut Families) {
+    let (settings, labels) = (&queue.settings, queue_labels(&queue.name));
+    for (scope, limit) in [
+        ("queue", settings.queue_limit()),
+        ("group", settings.group_limit()),
+    ] {
+        if let Some(limit) = limit {
+            let labels = with(&labels, ("scope", scope));
+            families.number(metric::QUEUE_RATE_LIMIT, &labels, limit.rate.per_second());
+            families.count(metric::QUEUE_RATE_BURST, &labels, limit.burst);
+        }
+    }
+    let mut throttled = |limit, is_limit: fn(&Obstacle) -> bool| {
+        let is_reached = reached.iter().any(is_limit);
+        families.count(
+            metric::QUEUE_THROTTLED,
+            &with(&labels, ("limit", limit)),
+            is_reached.into(),
+        );
+    };
+    if settings.rate_limit.is_some() {
+        throttled("rate-limit", |it| matches!(it, Obstacle::RateLimit { .. }));
+    }
+    if settings.group_rate_limit.is_some() {
+        throttled("group-rate-limit", |it| {
+            matches!(it, Obstacle::GroupRateLimit { .. })
+        });
+    }
+    if settings.leased_max != 0 {
+        throttled("max-leased", |it| matches!(it, Obstacle::MaxLeased { .. }));
+        families.count(metric::QUEUE_MAX_LEASED, &labels, settings.leased_max.into());
     }
 }
 

@@ -132,6 +132,8 @@ metrics! {
         "Groups of a queue that have messages.";
     QUEUE_LEFT = Counter "quorate_queue_left_total":
         "Messages that left a queue, by reason.";
+    QUEUE_MAX_LEASED = Gauge "quorate_queue_max_leased_messages":
+        "The most messages of a queue that may be leased.";
     QUEUE_MESSAGES = Gauge "quorate_queue_messages":
         "Messages in a queue by state.";
     QUEUE_OLDEST_LEASED = Gauge "quorate_queue_oldest_leased_age_seconds":
@@ -142,10 +144,16 @@ metrics! {
         "1 while a queue is paused.";
     QUEUE_PUBLISHED = Counter "quorate_queue_published_total":
         "Messages that entered a queue since it was declared.";
+    QUEUE_RATE_BURST = Gauge "quorate_queue_rate_burst_messages":
+        "The deliveries that a rate limit allows at once.";
+    QUEUE_RATE_LIMIT = Gauge "quorate_queue_rate_limit_per_second":
+        "The rate limit of a queue, or of each of its groups, in deliveries per second.";
     QUEUE_REDELIVERED = Counter "quorate_queue_redelivered_total":
         "Redeliveries: leases of messages that were leased before.";
     QUEUE_RETURNED = Counter "quorate_queue_returned_total":
         "Leases that ended without an ack while this process ran, by reason.";
+    QUEUE_THROTTLED = Gauge "quorate_queue_throttled":
+        "1 while a limit holds back ready messages of a queue.";
     QUEUE_TO_ACK = Histogram "quorate_queue_time_to_ack_seconds":
         "Time from the lease of a message to its ack, while this process ran.";
     QUEUE_TO_LEASE = Histogram "quorate_queue_time_to_lease_seconds":
@@ -160,6 +168,16 @@ metrics! {
         "Time since a quorum last answered this leader.";
     REQUESTS = Counter "quorate_requests_total":
         "Requests in the log entries proposed by this node.";
+    SCHEDULE_OCCURRENCES = Counter "quorate_schedule_occurrences_total":
+        "Occurrences of a schedule since it was added, by result.";
+    SCHEDULE_REFUSED = Gauge "quorate_schedule_refused":
+        "1 while the last occurrence of an active schedule was refused.";
+    SCHEDULES = Gauge "quorate_schedules":
+        "Schedules by state.";
+    SCHEDULES_OVERDUE = Gauge "quorate_schedules_overdue_seconds":
+        "Time since the earliest occurrence that is still to be published became due.";
+    SCHEDULES_WITHOUT = Gauge "quorate_schedules_without_series":
+        "Schedules that have no counters of their own here, because there are too many.";
     SESSIONS = Gauge "quorate_sessions":
         "Sessions of the cluster.";
     SESSIONS_ATTACHED = Gauge "quorate_sessions_attached":

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_core::browse::Obstacle;
 use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp};
 use quorate_core::limits::SESSION_LEASE;
 use quorate_core::{QueueCounts, QueueProbe};
@@ -181,11 +182,14 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// A worker that pulls holds no lease between two requests, so a recent ack counts as a worker.
+    /// A worker that pulls holds no lease between two requests, so a recent ack counts as a worker. Under a rate limit
+    /// acks are rare, and a worker can show itself only when there is a token.
     fn is_unattended(&self, queue: QueueProbe<'_>, counts: &QueueCounts) -> bool {
         let has_worker = counts.consumers + counts.leased > 0 || queue.has_recipients();
-        let has_acks = || self.broker.shard().observers.meter.rates(queue.id()).acked > 0.0;
-        counts.ready > 0 && !queue.is_paused() && !has_worker && !has_acks()
+        let observers = &self.broker.shard().observers;
+        let has_acks = || observers.meter.rates(queue.id()).acked > 0.0;
+        let is_polled = || observers.progress.lock().is_polled(queue.id());
+        !has_worker && !queue.is_paused() && waits_for_workers(queue, counts) && !has_acks() && !is_polled()
     }
 
     /// For how long a worker has been stuck, if one is.
@@ -203,7 +207,7 @@ impl<'a> Survey<'a> {
             queue.settings().lease
         };
         // One long task under a lease that its worker keeps extending delays nothing.
-        let is_long_task = counts.ready == 0
+        let is_long_task = !waits_for_workers(queue, counts)
             && counts.leased <= counts.consumers
             && lease.since <= since
             && granted < SESSION_LEASE;
@@ -254,4 +258,14 @@ impl<'a> Survey<'a> {
             });
         }
     }
+}
+
+/// Whether a message is ready that no rate limit holds back.
+fn waits_for_workers(queue: QueueProbe<'_>, counts: &QueueCounts) -> bool {
+    let holds_all = |limit| match limit {
+        Obstacle::RateLimit { .. } => true,
+        Obstacle::GroupRateLimit { messages, .. } => messages >= counts.ready,
+        _ => false,
+    };
+    counts.ready > 0 && !queue.reached_limits().any(holds_all)
 }

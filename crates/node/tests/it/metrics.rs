@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use quorate_node::access::Credentials;
-use quorate_node::broker::LeaseOptions;
+use quorate_node::broker::{LeaseOptions, NewSchedule};
 use quorate_node::metrics::{Kind, METRICS, Value};
 use quorate_node::session::{Leases, Subscription};
 use quorate_node::types::{
-    ConsumerId, ExchangeKind, ExchangeName, Millis, SessionId, Settlement, Target, Verdict, VhostName,
+    ConsumerId, ExchangeKind, ExchangeName, Millis, Rate, ScheduleName, SessionId, SettingsPatch, Settlement,
+    Target, Timing, Verdict, VhostName,
 };
 use quorate_node::{Broker, pubsub};
 
@@ -52,6 +53,17 @@ async fn lease(broker: &Broker, name: &str, count_max: u32) -> Vec<quorate_node:
     broker.lease(None, options).await.unwrap().1.leased
 }
 
+async fn add_schedule(broker: &Broker, name: &str, target: &str, every: Millis) {
+    let schedule = NewSchedule {
+        name: ScheduleName::new(name).unwrap(),
+        timing: Timing::Every(every),
+        target: Target::Queue(queue(target)),
+        message: message("x", &[]),
+        skip_if_pending: false,
+    };
+    broker.set_schedule(None, schedule, false).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_metric_is_there_and_says_what_happened() {
     let nodes = Nodes::start(3).await;
@@ -92,6 +104,23 @@ async fn every_metric_is_there_and_says_what_happened() {
     };
     session.subscribe(idle).await.unwrap();
     broker.pause_queue(None, queue("jobs"), true).await.unwrap();
+    let limits = SettingsPatch {
+        rate_limit: Rate::parse("30/min"),
+        leased_max: Some(1),
+        ..SettingsPatch::default()
+    };
+    broker.update_queue(None, queue("jobs"), limits).await.unwrap();
+    declare(&broker, "gone").await;
+    add_schedule(&broker, "poll", "gone", Millis(100)).await;
+    broker
+        .delete_queue(None, queue("gone"), false, false)
+        .await
+        .unwrap();
+    let refused = [("schedule", "poll"), ("reason", "QUEUE_NOT_FOUND")];
+    wait_for("a refusal", || async {
+        value(&broker, "quorate_schedule_refused", &refused)
+    })
+    .await;
     broker.snapshot().await.unwrap();
 
     let jobs = |state| {
@@ -115,6 +144,10 @@ async fn every_metric_is_there_and_says_what_happened() {
         histogram_count(&broker, "quorate_queue_time_to_ack_seconds", "jobs"),
         1
     );
+    // Only `jobs` has limits, so each of these has one sample.
+    assert_eq!(number(&broker, "quorate_queue_rate_limit_per_second", &[]), 0.5);
+    let throttled = |limit| number(&broker, "quorate_queue_throttled", &[("limit", limit)]);
+    assert_eq!(["rate-limit", "max-leased"].map(throttled), [0.0, 1.0]);
     let orders = |name| number(&broker, name, &[("exchange", "orders")]);
     assert_eq!(orders("quorate_exchange_received_total"), 1.0);
     assert_eq!(orders("quorate_exchange_unroutable_total"), 1.0);
@@ -236,7 +269,7 @@ async fn queues_beyond_the_bound_are_counted_together() {
     assert!(others.is_none(), "{others:?}");
 }
 
-/// What a scrape costs with many queues. Run with `--release --ignored --nocapture`.
+/// What a scrape costs with many queues, and a schedule for each. Run with `--release --ignored --nocapture`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "measures"]
 async fn measure() {
@@ -253,6 +286,10 @@ async fn measure() {
             .iter()
             .map(|name| publish(&broker, target(name), vec![message("x", &[])]));
         futures_util::future::join_all(publishes).await;
+        let schedules = some
+            .iter()
+            .map(|name| add_schedule(&broker, name, name, Millis(3_600_000)));
+        futures_util::future::join_all(schedules).await;
     }
     for _ in 0..5 {
         let started = std::time::Instant::now();
