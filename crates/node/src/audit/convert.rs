@@ -5,12 +5,13 @@ use quorate_core::command::{self, Command, Operation, PurgeStates, Selector, Tar
 use quorate_core::event::{self, LeasedBy, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
 use quorate_core::outcome::{self, Outcome, Rejection, RemovalReason, Reply, Settled};
+use quorate_core::schedule::{OccurrenceResult, ScheduleChange, Timing};
 use quorate_raft::{BeforeReply, Payload};
 use serde_json::Value;
 
 use super::record::{
-    Binding, Change, Command as AuditCommand, Duplicate, Entry, Event, Holder, Members, Operated, Publish,
-    PublishOptions, Request, Returned as Ready, Settings, Settlement,
+    Binding, Change, Command as AuditCommand, Duplicate, Entry, Event, Holder, Members, Occurrence, Operated,
+    Publish, PublishOptions, Rate, Request, Returned as Ready, Settings, Settlement,
 };
 use crate::reason::Reason;
 
@@ -301,8 +302,64 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         Command::ClearPolicy(id) => AuditCommand::ChangeAccess {
             change: format!("clear {id}"),
         },
+        Command::ChangeSchedule { name, change } => schedule_change(name.to_string(), change, reply),
         Command::Upgrade { to } => AuditCommand::Upgrade {
             machine_version: to.0,
+        },
+    }
+}
+
+fn schedule_change(schedule: String, change: &ScheduleChange, reply: Option<&Reply>) -> AuditCommand {
+    match change {
+        ScheduleChange::Set { definition, .. } => {
+            let (every_ms, cron, zone) = match &definition.timing {
+                Timing::Every(interval) => (interval.0, String::new(), String::new()),
+                Timing::Cron { expression, zone } => (0, expression.clone(), zone.clone()),
+            };
+            let Publish { queue, exchange, .. } = publish(&definition.publish, None);
+            AuditCommand::SetSchedule {
+                schedule,
+                every_ms,
+                cron,
+                zone,
+                skip_if_pending: definition.skip_if_pending,
+                queue,
+                exchange,
+                created: matches!(reply, Some(Reply::Created(true))),
+            }
+        }
+        ScheduleChange::Delete => AuditCommand::DeleteSchedule { schedule },
+        &ScheduleChange::Pause(paused) => AuditCommand::PauseSchedule { schedule, paused },
+        ScheduleChange::Run { planned, publish } => AuditCommand::RunSchedule {
+            schedule,
+            planned_ms: planned.0,
+            occurrence: occurrence(Some(publish), reply),
+        },
+        ScheduleChange::Advance(advance) => {
+            let attempt = advance.attempt.as_ref();
+            AuditCommand::AdvanceSchedule {
+                schedule,
+                planned_ms: attempt.map(|attempt| attempt.planned.0),
+                missed: attempt.map_or(0, |attempt| attempt.missed),
+                next_ms: advance.next.map(|next| next.0),
+                occurrence: occurrence(attempt.and_then(|attempt| attempt.publish.as_ref().ok()), reply),
+            }
+        }
+    }
+}
+
+fn occurrence(asked: Option<&command::Publish>, reply: Option<&Reply>) -> Occurrence {
+    let Some(Reply::Occurred(occurred)) = reply else {
+        return Occurrence::default();
+    };
+    Occurrence {
+        result: occurred.result.name().to_owned(),
+        publishes: match (asked, occurred.result) {
+            (Some(asked), OccurrenceResult::Published(message)) => vec![Publish {
+                first: Some(message.to_string()),
+                ..publish(asked, None)
+            }],
+            _ => Vec::new(),
         },
     }
 }
@@ -458,12 +515,18 @@ fn binding(asked: &command::Binding) -> Binding {
 
 /// The record takes the settings that it has a field for.
 fn settings(settings: &command::Settings) -> Settings {
-    // The text of a name can look like a number, or like the text of no name.
+    // The text of a name can look like a number, or like the text of no name. A rate is recorded as numbers.
     let pairs = settings
         .pairs()
-        .filter(|(name, _)| !name.starts_with("dead_letter"));
+        .filter(|(name, _)| !name.starts_with("dead_letter") && !name.ends_with("rate_limit"));
     let values = pairs.map(|(name, text)| (name, serde_json::from_str(&text).unwrap_or(Value::String(text))));
+    let rate = |rate: quorate_core::rate_limit::Rate| Rate {
+        count: rate.count,
+        per_ms: rate.per.0,
+    };
     Settings {
+        rate_limit: settings.rate_limit.map(rate),
+        group_rate_limit: settings.group_rate_limit.map(rate),
         dead_letter_queue: settings.dead_letter_queue.as_ref().map(ToString::to_string),
         dead_letter_exchange: settings.dead_letter_exchange.as_ref().map(ToString::to_string),
         ..serde_json::from_value(values.collect()).expect("the record has the types of the settings")

@@ -255,6 +255,63 @@ pub enum Command {
     ChangeAccess {
         change: String,
     },
+    SetSchedule {
+        schedule: String,
+        #[serde(default, skip_serializing_if = "is_zero")]
+        every_ms: u64,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        cron: String,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        zone: String,
+        #[serde(default, skip_serializing_if = "is_false")]
+        skip_if_pending: bool,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        queue: Option<String>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        exchange: Option<String>,
+        #[serde(default, skip_serializing_if = "is_false")]
+        created: bool,
+    },
+    PauseSchedule {
+        schedule: String,
+        #[serde(default, skip_serializing_if = "is_false")]
+        paused: bool,
+    },
+    DeleteSchedule {
+        schedule: String,
+    },
+    /// The leader decides the occurrence that is due, if there is one, and stores the next time.
+    AdvanceSchedule {
+        schedule: String,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        planned_ms: Option<u64>,
+        /// The number of earlier times that are passed over.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        missed: u64,
+        /// Absent if there is no further time.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        next_ms: Option<u64>,
+        #[serde(flatten)]
+        occurrence: Occurrence,
+    },
+    RunSchedule {
+        schedule: String,
+        planned_ms: u64,
+        #[serde(flatten)]
+        occurrence: Occurrence,
+    },
+}
+
+/// The result of a schedule's occurrence. Empty if there was none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Occurrence {
+    /// `published`, `pending`, `duplicate`, `unroutable`, `refused`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub result: String,
+    /// One if the result is `published`. It is a list, as in a transaction.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub publishes: Vec<Publish>,
 }
 
 /// Messages for one queue or exchange.
@@ -385,6 +442,27 @@ pub struct Settings {
     pub dead_letter_queue: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letter_exchange: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<Rate>,
+    /// Zero = the default for the rate.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub rate_burst: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group_rate_limit: Option<Rate>,
+    /// Zero = the default for the rate.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub group_rate_burst: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    pub max_leased: u64,
+}
+
+/// A rate limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rate {
+    /// The number of lease grants.
+    pub count: u32,
+    /// The time in which they are allowed.
+    pub per_ms: u64,
 }
 
 /// A message event.

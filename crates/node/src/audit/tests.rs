@@ -6,11 +6,14 @@ use quorate_core::command::{
     Target, Verdict,
 };
 use quorate_core::ids::{
-    ClientId, ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, SessionId, Timestamp,
-    Token,
+    ClientId, ConsumerId, Incarnation, Millis, NodeId, QueueId, QueueName, RequestId, ScheduleName,
+    SessionId, Timestamp, Token,
 };
-use quorate_core::{Broker as State, Meta};
+use quorate_core::rate_limit::Rate;
+use quorate_core::schedule::{Advance, Attempt, Definition, ScheduleChange, Timing};
+use quorate_core::{Broker as State, MachineVersion, Meta};
 use quorate_raft::{BeforeReply, Payload};
+use serde_json::json;
 
 use super::record::{Change, FORMAT};
 use super::*;
@@ -268,6 +271,73 @@ fn every_exit_from_a_lease_has_its_word() {
     assert!(changes.any(|event| matches!(event.change, Change::Nacked(_))));
     assert!(changes.any(|event| matches!(event.change, Change::LeaseExpired(_))));
     assert!(changes.any(|event| matches!(event.change, Change::SessionEnded(_))));
+}
+
+#[test]
+fn a_limit_and_an_occurrence_are_recorded_with_their_numbers() {
+    let kept = Arc::new(Kept::default());
+    let mut life = Life::begin(Audit::to(kept.clone()));
+    for version in [2, 3] {
+        let to = MachineVersion(version);
+        life.apply(1_000, &[own(Command::Upgrade { to })]);
+    }
+    let settings = SettingsPatch {
+        group_rate_limit: Rate::parse("5/10s"),
+        leased_max: Some(8),
+        ..SettingsPatch::default()
+    };
+    let change = |change| {
+        own(Command::ChangeSchedule {
+            name: ScheduleName::new("poll").unwrap(),
+            change: Box::new(change),
+        })
+    };
+    let publish = Publish::to_queue(jobs(), vec![NewMessage::default()]);
+    let set = ScheduleChange::Set {
+        definition: Definition {
+            timing: Timing::Every(Millis(500)),
+            publish: publish.clone(),
+            content: "tick".into(),
+            skip_if_pending: false,
+        },
+        owner: None,
+        replace: false,
+    };
+    let name = jobs();
+    life.apply(
+        1_000,
+        &[own(Command::DeclareQueue { name, settings }), change(set)],
+    );
+    let advance = ScheduleChange::Advance(Advance {
+        revision: life.index,
+        attempt: Some(Attempt {
+            planned: Timestamp(2_000),
+            missed: 1,
+            publish: Ok(publish),
+        }),
+        next: Some(Timestamp(2_500)),
+    });
+    life.apply(2_100, &[change(advance)]);
+
+    let told = serde_json::to_value(&*kept.0.lock()).unwrap();
+    let request = |index: usize, place: usize| &told[index]["entry"]["requests"][place];
+    let settings = &request(3, 0)["settings"];
+    assert_eq!(
+        settings["group_rate_limit"],
+        json!({"count": 5, "per_ms": 10_000})
+    );
+    assert_eq!(settings["max_leased"], 8);
+    assert_eq!(
+        *request(3, 1),
+        json!({"kind": "set-schedule", "schedule": "poll", "every_ms": 500, "queue": "jobs", "created": true})
+    );
+    assert_eq!(
+        *request(4, 0),
+        json!({
+            "kind": "advance-schedule", "schedule": "poll", "planned_ms": 2_000, "missed": 1, "next_ms": 2_500,
+            "result": "published", "publishes": [{"queue": "jobs", "count": 1, "first": "4-0"}],
+        })
+    );
 }
 
 #[test]
