@@ -64,7 +64,7 @@ pub struct Request {
     pub repeats: Option<u64>,
     /// The queue that it names.
     pub queue: String,
-    /// What it publishes: one of a publish, any number of a transaction.
+    /// What it publishes: one of a publish or an occurrence, any number of a transaction.
     pub publishes: Vec<Publish>,
     /// What it says of leases.
     pub settlements: Vec<Settlement>,
@@ -90,6 +90,26 @@ pub struct Request {
     pub lease_ms: Option<u64>,
     /// Tokens of what was leased at once. What comes later to one that waits is in the events only.
     pub leased: Vec<String>,
+    /// What it says of a schedule.
+    pub schedule: ScheduleFields,
+}
+
+/// The fields of the requests for schedules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs)] // as in `docs/audit-log.md`
+pub struct ScheduleFields {
+    #[serde(rename = "schedule")]
+    pub name: String,
+    pub every_ms: u64,
+    pub cron: String,
+    pub zone: String,
+    pub paused: bool,
+    pub skip_if_pending: bool,
+    pub next_ms: Option<u64>,
+    pub planned_ms: Option<u64>,
+    pub missed: u64,
+    pub result: String,
 }
 
 /// Messages that go to one place.
@@ -171,6 +191,20 @@ pub struct Settings {
     pub group_concurrency: u32,
     pub dedup_window_ms: u64,
     pub dedup_max_ids: u64,
+    pub rate_limit: Option<Rate>,
+    pub rate_burst: u64,
+    pub group_rate_limit: Option<Rate>,
+    pub group_rate_burst: u64,
+    pub max_leased: u64,
+}
+
+/// A rate limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct Rate {
+    /// The number of lease grants.
+    pub count: u64,
+    /// The time in which they are allowed.
+    pub per_ms: u64,
 }
 
 /// What happened to a message.
@@ -237,6 +271,8 @@ struct Line {
     credit: u32,
     lease_ms: Option<u64>,
     leased: Vec<String>,
+    #[serde(flatten)]
+    schedule: ScheduleFields,
 }
 
 impl From<Line> for Request {
@@ -275,6 +311,7 @@ impl From<Line> for Request {
             credit: line.credit,
             lease_ms: line.lease_ms,
             leased: line.leased,
+            schedule: line.schedule,
         }
     }
 }

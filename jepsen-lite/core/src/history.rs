@@ -169,6 +169,18 @@ pub struct Delivery {
     /// For a dead letter: the reported number of attempts in the source queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died_after: Option<u32>,
+    /// Set if a schedule published the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub occurrence: Option<Occurrence>,
+}
+
+/// The headers that a schedule adds to its message.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Occurrence {
+    /// The schedule's name.
+    pub schedule: String,
+    /// The planned time, as RFC 3339 in UTC with milliseconds. Such texts sort by time.
+    pub planned: String,
 }
 
 /// The kind of a settlement.
@@ -335,6 +347,13 @@ pub enum Act {
     Redrive,
     /// Removes, moves or reschedules single messages.
     Operate(String),
+    /// Sets a schedule that publishes to it.
+    Schedule {
+        /// The schedule's name.
+        name: String,
+        /// The key in the body of all its messages.
+        key: u64,
+    },
 }
 
 /// A lock holder's write to a register outside the broker.
@@ -506,6 +525,17 @@ impl Delivery {
     #[must_use]
     pub fn granted_at_ms(&self) -> u64 {
         self.leased_until_ms.saturating_sub(self.lease_ms)
+    }
+}
+
+impl Occurrence {
+    /// Reads the headers of a message. `None` if it names no schedule.
+    #[must_use]
+    pub fn of(headers: &BTreeMap<String, String>) -> Option<Self> {
+        Some(Self {
+            schedule: headers.get("x-schedule")?.clone(),
+            planned: headers.get("x-scheduled-at").cloned().unwrap_or_default(),
+        })
     }
 }
 

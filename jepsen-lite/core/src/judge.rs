@@ -37,6 +37,14 @@ pub fn judge(run: &Run) -> Results {
         findings.extend(of_the_clients(run, &resolved.history));
         seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
     }
+    for (name, invariant) in [("occurrences", "I27"), ("limited_grants", "I28")] {
+        // The replay's finding is the first.
+        let first = findings.iter().find(|finding| finding.invariant == invariant);
+        let checked = first
+            .map(|finding| finding.checked)
+            .filter(|&checked| checked > 0);
+        seen.extend(checked.map(|checked| (name.to_owned(), checked)));
+    }
     let mut notes = thin(run, &seen);
     notes.extend(idle(run));
     notes.extend(run.facts.failures.iter().cloned());
@@ -362,6 +370,12 @@ fn of_the_clients(run: &Run, history: &History) -> Vec<Finding> {
         broken.extend(check::a_group_has_one_lease(history));
         findings.push(finding("I6", "order of groups", deliveries, broken));
     }
+    let scheduled = history.deliveries.iter().filter(|one| one.occurrence.is_some());
+    let scheduled = scheduled.count() as u64;
+    if scheduled > 0 {
+        let repeated = check::occurrences_are_unique(history);
+        findings.push(finding("I27", "one message per occurrence", scheduled, repeated));
+    }
     if traits.writes {
         let writes = history.writes.len() as u64;
         let lost = check::a_fence_guards_a_register(history);
@@ -466,6 +480,8 @@ fn thin(run: &Run, seen: &BTreeMap<String, u64>) -> Vec<String> {
         ("leader_changes", evidence.leader_changes),
         ("snapshots_installed", evidence.snapshots_installed),
         ("reattached", evidence.reattached),
+        ("occurrences", evidence.occurrences),
+        ("limited_grants", evidence.limited_grants),
     ];
     let mut notes = Vec::new();
     for (name, least) in wanted {

@@ -96,6 +96,12 @@ impl State {
     pub fn is_here(&self) -> bool {
         !matches!(self.place, Place::Never | Place::Gone(_))
     }
+
+    /// It is ready, delayed or leased.
+    #[must_use]
+    pub fn is_pending(&self) -> bool {
+        self.is_here() && self.place != Place::Dead
+    }
 }
 
 /// Where a message is in a queue.

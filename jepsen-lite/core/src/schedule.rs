@@ -267,6 +267,10 @@ pub struct Evidence {
     pub stale_tokens: u64,
     /// Sessions that a node reattached for a connection that stayed open.
     pub reattached: u64,
+    /// Occurrences of the broker's schedules that the log decided.
+    pub occurrences: u64,
+    /// Lease grants that were checked against a rate limit or `max_leased`.
+    pub limited_grants: u64,
     /// The maximum percentage of operations with an unknown outcome; 0 means 30.
     pub unknown_percent_max: u64,
 }

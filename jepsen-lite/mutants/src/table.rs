@@ -325,6 +325,19 @@ pub const MUTANTS: &[Mutant] = &[
         breaks: &["I10"],
         hunts: &[PROPERTIES],
     },
+    // ------------------------------------------------- schedules and rate limits
+    Mutant {
+        name: "occurrence-repeated",
+        does: "publishes the last occurrence of a schedule again after a failover",
+        breaks: &["I27"],
+        hunts: &[simulation("schedules-failover", 30, 120)],
+    },
+    Mutant {
+        name: "bucket-refilled-at-failover",
+        does: "fills the token buckets when a leadership begins",
+        breaks: &["I28"],
+        hunts: &[simulation("rate-limits-failover", 30, 120)],
+    },
 ];
 
 /// Of the plan's mutants, those that this broker has no place for, and why.

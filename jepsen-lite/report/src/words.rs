@@ -33,6 +33,10 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I24" => "When the faults are over, the cluster works again, soon and wholly.",
         "I25" => "No node crashed of itself.",
         "I26" => "No connection is given the same delivery twice.",
+        "I27" => "Each occurrence of a schedule is published exactly once, and not before its time.",
+        "I28" => {
+            "Deliveries never exceed a queue's or a group's rate limit, or the limit of leased messages."
+        }
         _ => return None,
     })
 }
@@ -211,7 +215,7 @@ pub(crate) fn seen(name: &str) -> String {
 }
 
 /// The thresholds of a schedule: name in `Results::seen`, in words, and the least that is needed.
-pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 8] {
+pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u64); 10] {
     [
         ("confirmed", "publishes confirmed", evidence.confirmed),
         (
@@ -233,6 +237,12 @@ pub(crate) fn thresholds(evidence: &Evidence) -> [(&'static str, &'static str, u
             evidence.stale_tokens,
         ),
         ("reattached", "sessions reattached", evidence.reattached),
+        ("occurrences", "occurrences of schedules", evidence.occurrences),
+        (
+            "limited_grants",
+            "leases granted under a limit",
+            evidence.limited_grants,
+        ),
     ]
 }
 

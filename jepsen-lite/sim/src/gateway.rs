@@ -291,6 +291,7 @@ fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Deliv
         died_of: dead.map(|dead| dead.reason.name().to_owned()),
         died_in: dead.map(|dead| dead.origin.to_string()),
         died_after: dead.map(|dead| dead.attempts),
+        occurrence: history::Occurrence::of(&content.headers),
         ..history::Delivery::default()
     }
 }

@@ -18,7 +18,7 @@ use crate::mix::{ActionWeights, Mix};
 use crate::native::Native;
 use crate::parameters::Parameters;
 use crate::participant::Participant;
-use crate::queue::{DEAD_LETTER_QUEUE, Queue};
+use crate::queue::{self, DEAD_LETTER_QUEUE, Queue};
 use crate::workload::Workload;
 
 /// The queue that keeps its dead.
@@ -86,12 +86,7 @@ impl Workload for DeadLetter {
             timeout: self.timeout,
             attempt: None,
         };
-        let parts = self.parts.iter().enumerate();
-        let posts = parts.flat_map(|(part, queue)| {
-            let posts = queue.posts().into_iter();
-            posts.map(move |post| Post { part, ..post })
-        });
-        posts.chain([redriver]).collect()
+        [queue::posts(&self.parts), vec![redriver]].concat()
     }
 
     fn work(&self, me: Participant) -> BoxFuture<'static, ()> {

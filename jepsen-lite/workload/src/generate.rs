@@ -157,6 +157,9 @@ fn nodes(rng: &mut StdRng, layer: Layer) -> usize {
 
 fn workload(rng: &mut StdRng, layer: Layer) -> Workload {
     let name = match rng.random_range(0..20) {
+        // Other layers may run a released binary, which has neither.
+        5 if layer == Layer::Simulation => "schedules",
+        6 if layer == Layer::Simulation => "rate-limits",
         0..7 => "queue",
         7 | 8 => "fifo",
         9 | 10 => "groups",
@@ -394,7 +397,7 @@ mod tests {
                 *faults.entry(step.fault.name()).or_insert(0) += 1;
             }
         }
-        assert_eq!(workloads.len(), 11, "{workloads:?}");
+        assert_eq!(workloads.len(), crate::NAMES.len(), "{workloads:?}");
         let drawn = [
             "kill",
             "stop",

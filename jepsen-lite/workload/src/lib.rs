@@ -58,9 +58,11 @@ mod parameters;
 pub mod participant;
 pub mod protocol;
 pub mod queue;
+pub mod rate_limits;
 pub mod recorder;
 pub mod repeat;
 pub mod scenarios;
+pub mod schedules;
 mod signal;
 pub mod stats;
 pub mod trial;
@@ -71,7 +73,7 @@ pub mod workload;
 pub const QUEUE_THROUGH_AMQP: &str = "queue-amqp";
 
 /// The names of the workloads that run on every layer.
-pub const NAMES: [&str; 11] = [
+pub const NAMES: [&str; 13] = [
     "queue",
     "fifo",
     "groups",
@@ -83,6 +85,8 @@ pub const NAMES: [&str; 11] = [
     "mutex",
     "bulk",
     "fan-out",
+    "schedules",
+    "rate-limits",
 ];
 
 /// The workload of this name, with the parameters of a schedule.
@@ -104,6 +108,8 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "mutex" => Arc::new(mutex::Mutex::with_parameters(parameters)?),
         "bulk" => Arc::new(bulk::with_parameters(parameters)?),
         "fan-out" => Arc::new(fan_out::FanOut::with_parameters(parameters)?),
+        "schedules" => Arc::new(schedules::Schedules::with_parameters(parameters)?),
+        "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
         _ => bail!("there is no workload {name}; there are {}", NAMES.join(", ")),
     })
 }

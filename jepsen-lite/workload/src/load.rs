@@ -83,9 +83,10 @@ impl Load {
     ///
     /// # Errors
     ///
-    /// When one panicked, or does not end.
+    /// When one panicked, or does not end, or the workload cannot [finish](Workload::finish).
     pub async fn stop(&self) -> Result<()> {
-        self.crew.stop().await
+        let stopped = self.crew.stop().await;
+        stopped.and(self.workload.finish(&self.caretaker).await)
     }
 
     /// Takes and acks what is left in the queues, the dead sets included, until nothing is.

@@ -213,6 +213,14 @@ impl ActionWeights {
         forget: 0,
     };
 
+    /// The default weights, except that no worker dead-letters a message.
+    pub(crate) fn without_dead_letters() -> Self {
+        Self {
+            dead_letter: 0,
+            ..Self::default()
+        }
+    }
+
     /// One act of these.
     pub(crate) fn draw(&self, rng: &mut StdRng) -> Act {
         let acts = [

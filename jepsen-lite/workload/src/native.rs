@@ -298,6 +298,7 @@ fn told(delivery: &Delivery, lease: Duration, ends_by_time: bool) -> history::De
         died_of: dead.as_ref().map(|dead| dead.reason.clone()),
         died_in: dead.as_ref().map(|dead| dead.origin_queue.clone()),
         died_after: dead.map(|dead| dead.attempts),
+        occurrence: history::Occurrence::of(delivery.headers()),
         ..history::Delivery::default()
     }
 }

@@ -4,10 +4,22 @@ use std::time::Duration;
 
 use jepsen_lite_core::history::{Act, Operation, Outcome, Place, Record, View};
 use jepsen_lite_core::view::Settings;
-use quorate_client::{Binding, Client, ExchangeKind, OperateResult, QueueInfo, Result, Schedule, Selector};
+use quorate_client::{
+    Binding, Client, ExchangeKind, OperateResult, QueueInfo, Reason, Result, Schedule, Selector, schedule,
+};
+use tokio::time::{Instant, sleep};
 
+use crate::letter::Letter;
 use crate::native;
 use crate::recorder::Recorder;
+
+/// How long a new cluster may take to reach the newest machine version.
+const UPGRADE_LIMIT: Duration = Duration::from_secs(30);
+/// Between two attempts until then.
+const UPGRADE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Completes the definition of a schedule.
+pub(crate) type Timing = fn(schedule::Schedule) -> schedule::Schedule;
 
 /// An operator with a client and a pen.
 #[derive(Clone, Debug)]
@@ -90,6 +102,26 @@ impl Operator {
         self.operate(queue, Act::Bind(exchange.to_owned()), async {
             let declared = self.client.bind(binding).await?;
             Ok((u64::from(declared.created), Some(native::place(declared.commit))))
+        })
+        .await
+    }
+
+    /// Sets a schedule that publishes this letter to a queue.
+    pub(crate) async fn schedule(
+        &self,
+        name: &str,
+        queue: &str,
+        letter: &Letter,
+        timing: Timing,
+    ) -> Result<()> {
+        let act = Act::Schedule {
+            name: name.to_owned(),
+            key: letter.key(),
+        };
+        let schedule = timing(schedule::Schedule::new(name, queue, letter.message()));
+        self.operate(queue, act, async {
+            let set = self.client.set_schedule(schedule).await?;
+            Ok((u64::from(set.created), Some(native::place(set.commit))))
         })
         .await
     }
@@ -217,6 +249,18 @@ impl Operator {
             }
         });
         result.map(|_| ())
+    }
+}
+
+/// Repeats a call while the cluster has not reached the machine version that it needs.
+pub(crate) async fn once_upgraded<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
+    let give_up = Instant::now() + UPGRADE_LIMIT;
+    loop {
+        match call().await {
+            Err(error) if error.reason() == Some(Reason::UpgradePending) && Instant::now() < give_up => {}
+            result => return result,
+        }
+        sleep(UPGRADE_PAUSE).await;
     }
 }
 

@@ -161,6 +161,16 @@ impl<P: Protocol> Workload for Queue<P> {
     }
 }
 
+/// The posts of a workload with several queues. Each post's `part` is the index of its queue.
+pub(crate) fn posts(parts: &[Queue]) -> Vec<Post> {
+    let parts = parts.iter().enumerate();
+    let posts = parts.flat_map(|(part, queue)| {
+        let posts = queue.posts().into_iter();
+        posts.map(move |post| Post { part, ..post })
+    });
+    posts.collect()
+}
+
 impl<P: Protocol, Q: Protocol> Actor<P, Q> {
     fn work(me: Participant, load: &Queue<Q>) -> BoxFuture<'static, ()> {
         let role = me.post().role;

@@ -58,6 +58,8 @@ scenarios! {
     "chain-failover",
     "groups-failover",
     "fan-out-failover",
+    "schedules-failover",
+    "rate-limits-failover",
     "bulk-power-loss",
     "upgrade-mixed",
     "chaos",

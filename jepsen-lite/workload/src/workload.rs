@@ -27,6 +27,12 @@ pub trait Workload: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(()) })
     }
 
+    /// Ends what [`prepare`](Self::prepare) started, after the participants have ended and before the drain.
+    fn finish<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
+        let _ = caretaker;
+        Box::pin(async { Ok(()) })
+    }
+
     /// Where that goes in the end what is left in a queue; `None` = it is acked and gone.
     fn onward(&self, queue: &str) -> Option<&str> {
         let _ = queue;

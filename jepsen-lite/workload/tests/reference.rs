@@ -148,6 +148,8 @@ workloads! {
     mutex: "mutex",
     bulk: "bulk",
     fan_out: "fan-out",
+    schedules: "schedules",
+    rate_limits: "rate-limits",
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use std::fmt;
 
 use anyhow::{Result, ensure};
 
-use crate::history::{Delivery, History, MessageId, NEVER, Outcome, Publish, Settle, SettleKind};
+use crate::history::{Act, Delivery, History, MessageId, NEVER, Outcome, Publish, Settle, SettleKind};
 use crate::view::Counts;
 
 mod by_key;
@@ -25,6 +25,7 @@ mod late;
 mod life;
 mod limit;
 mod log;
+mod occurrences;
 mod once;
 mod register;
 pub mod replay;
@@ -44,6 +45,7 @@ pub use log::{
     index_order_is_real_time_order, reads_are_fresh, refused_is_not_executed, replicas_agree,
     time_goes_forward, transactions_are_whole, what_is_done_is_in_the_log,
 };
+pub use occurrences::occurrences_are_unique;
 pub use once::each_exactly_once;
 pub use register::a_fence_guards_a_register;
 pub use served::{a_minority_stops_nobody, times_without_a_minority};
@@ -149,7 +151,7 @@ pub fn nothing_is_lost(history: &History) -> Vec<Violation> {
 }
 
 /// Every delivery is a message that somebody published to that queue, with the
-/// very same body, or that was dead-lettered from there.
+/// very same body, or that was dead-lettered from there. A schedule publishes for the client that set it.
 #[must_use]
 pub fn nothing_comes_from_nowhere(history: &History) -> Vec<Violation> {
     let mut finding = Finding::new("what is delivered was published");
@@ -167,6 +169,7 @@ pub fn nothing_comes_from_nowhere(history: &History) -> Vec<Violation> {
             ..
         } = delivery;
         match delivery.key.map(|key| publishes.get(&key)) {
+            Some(None) if occurrences::is_scheduled(history, delivery) => {}
             None => finding.add(format!(
                 "{message:?} of {queue} has a damaged body (lease {token})"
             )),
@@ -220,7 +223,8 @@ pub fn nothing_is_published_twice(history: &History) -> Vec<Violation> {
     let mut finding = Finding::new("a repeated request is applied once");
     let mut messages: BTreeMap<u64, BTreeSet<MessageId>> = BTreeMap::new();
     for delivery in &history.deliveries {
-        if let Some(key) = delivery.key {
+        // The messages of a schedule share their key: see `occurrences_are_unique`.
+        if let Some(key) = delivery.key.filter(|_| delivery.occurrence.is_none()) {
             messages.entry(key).or_default().insert(delivery.message);
         }
     }
@@ -577,10 +581,13 @@ fn by_key(history: &History) -> BTreeMap<u64, &Publish> {
 
 /// Queues to which nobody publishes.
 fn dead_letter_queues(history: &History) -> BTreeSet<&str> {
+    let operations = history.operations.iter();
+    let scheduled = operations.filter(|one| matches!(one.act, Act::Schedule { .. }));
     let published: BTreeSet<&str> = history
         .publishes
         .iter()
         .map(|publish| publish.queue.as_str())
+        .chain(scheduled.map(|one| one.queue.as_str()))
         .collect();
     let delivered = history.deliveries.iter().map(|delivery| delivery.queue.as_str());
     delivered.filter(|queue| !published.contains(queue)).collect()

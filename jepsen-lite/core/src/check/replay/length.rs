@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::Looked;
 use crate::audit::{Entry, Publish};
 use crate::history::{History, QUEUE_FULL};
-use crate::model::{Place, Replay, State};
+use crate::model::Replay;
 
 /// Length of a queue.
 #[derive(Clone, Copy, Default)]
@@ -34,8 +34,8 @@ pub fn length_is_bounded(replay: &Replay<'_>, _: &History) -> Looked {
                 (length.before, length.most) = (length.now, length.now);
             }
             let enters = matches!(step.change.change.as_str(), "published" | "arrived");
-            let from = u64::from(!enters && counts(step.before));
-            length.now = (length.now + u64::from(counts(step.after))).saturating_sub(from);
+            let from = u64::from(!enters && step.before.is_pending());
+            length.now = (length.now + u64::from(step.after.is_pending())).saturating_sub(from);
             length.most = length.most.max(length.now);
             names.insert(&step.change.queue, step.queue);
         }
@@ -109,13 +109,6 @@ fn refusal(
             )
         });
     }
-}
-
-fn counts(state: State) -> bool {
-    matches!(
-        state.place,
-        Place::Ready | Place::Delayed { .. } | Place::Leased(_)
-    )
 }
 
 #[cfg(test)]

@@ -19,6 +19,8 @@ mod exclusive;
 mod fencing;
 mod length;
 mod order;
+mod rate;
+mod schedules;
 mod streams;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -41,6 +43,8 @@ pub use exclusive::leases_are_exclusive;
 pub use fencing::tokens_are_fenced;
 pub use length::length_is_bounded;
 pub use order::queues_are_in_order;
+pub use rate::rates_are_limited;
+pub use schedules::occurrences_are_decided_once;
 pub use streams::streams_get_each_once;
 pub use time::leases_last;
 
@@ -79,7 +83,7 @@ struct Check {
     decide: fn(&Replay<'_>, &History) -> Looked,
 }
 
-const CHECKS: [Check; 14] = [
+const CHECKS: [Check; 16] = [
     Check::new("I3", "one lease at a time", leases_are_exclusive),
     Check::new("I4", "acked is final", acked_is_final),
     Check::new("I5", "attempts and deaths", attempts_are_counted),
@@ -94,6 +98,8 @@ const CHECKS: [Check; 14] = [
     Check::new("I17", "length of queues", length_is_bounded),
     Check::new("I17", "credit of consumers", credit_is_kept),
     Check::new("I26", "each once on a stream", streams_get_each_once),
+    Check::new("I27", "occurrences of schedules", occurrences_are_decided_once),
+    Check::new("I28", "rate limits", rates_are_limited),
 ];
 
 impl Check {
