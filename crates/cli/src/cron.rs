@@ -97,7 +97,7 @@ struct AddArgs {
     #[arg(long, value_name = "TYPE", value_parser = NonEmptyStringValueParser::new())]
     content_type: Option<String>,
     /// AMQP properties as a JSON object, such as '{"correlation_id":"7","headers":{"retries":0}}'
-    #[arg(long, value_name = "JSON", value_parser = json_object)]
+    #[arg(long, value_name = "JSON", value_parser = properties)]
     properties: Option<Map<String, Value>>,
 }
 
@@ -245,6 +245,11 @@ impl AddArgs {
     }
 }
 
-fn json_object(text: &str) -> Result<Map<String, Value>, String> {
-    serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))
+/// Parses with the HTTP API's schema, which refuses a misspelt name.
+fn properties(text: &str) -> Result<Map<String, Value>, String> {
+    let object: Map<_, _> =
+        serde_json::from_str(text).map_err(|error| format!("not a JSON object: {error}"))?;
+    serde_json::from_value(object.into())
+        .map(json::Properties::into_map)
+        .map_err(|error| error.to_string())
 }

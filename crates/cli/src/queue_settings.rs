@@ -257,11 +257,12 @@ fn groups_text(settings: &QueueSettings) -> String {
 }
 
 fn rate_text(rate: Option<String>, burst: Option<u32>) -> String {
-    match (rate.as_deref(), burst) {
-        (None, _) => "-".to_owned(),
-        (Some(""), None | Some(0)) => "unlimited".to_owned(),
-        (Some(""), Some(burst)) => format!("unlimited (burst {burst} has no effect without a rate)"),
-        (Some(rate), None | Some(0)) => rate.to_owned(),
+    // A node that knows rate limits always reports the burst, but omits an empty rate.
+    match (named(&rate), burst) {
+        (_, None) => "-".to_owned(),
+        (None, Some(0)) => "unlimited".to_owned(),
+        (None, Some(burst)) => format!("unlimited (burst {burst} has no effect without a rate)"),
+        (Some(rate), Some(0)) => rate.to_owned(),
         (Some(rate), Some(burst)) => format!("{rate}, burst {burst}"),
     }
 }

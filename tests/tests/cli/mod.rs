@@ -1,12 +1,14 @@
 //! The CLI's contract with scripts: exit codes and JSON. Every command is run at least once.
 
 mod consume;
+mod cron;
 mod dead_letters;
 mod exec;
 mod input;
 mod messages;
 mod mistakes;
 mod policies;
+mod rate_limits;
 mod routing;
 mod settings;
 

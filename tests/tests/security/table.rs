@@ -10,6 +10,7 @@ use lapin::options::{ExchangeDeclareOptions, QueueDeclareOptions};
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, ExchangeKind};
 use prost::Message as _;
+use quorate_client::schedule::Schedule;
 use quorate_client::{Client, Role};
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::broker_client::BrokerClient;
@@ -109,6 +110,13 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         definition: r#"{"max-length":1}"#.to_owned(),
         ..Default::default()
     };
+    let schedule = |name: &str| v1::Schedule {
+        name: name.to_owned(),
+        cron: "@yearly".to_owned(),
+        queue: "q".to_owned(),
+        message: Some(raw::message("")),
+        ..Default::default()
+    };
     let mut rows: Vec<Row> = rows! {
         "ca" broker.declare_queue DeclareQueueRequest { name: "q" };
         "a" broker.declare_queue DeclareQueueRequest { name: "dying", settings: dead_letters() };
@@ -154,6 +162,14 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" admin.set_policy SetPolicyRequest { policy: policy };
         "a" admin.clear_policy ClearPolicyRequest { name: "p" };
         "rwcma" admin.list_policies ListPoliciesRequest {};
+        "wa" admin.set_schedule SetScheduleRequest { schedule: schedule("new") };
+        // The owner of `s` is root.
+        "a" admin.set_schedule SetScheduleRequest { schedule: schedule("s"), replace: true };
+        "rwcma" admin.get_schedule GetScheduleRequest { name: "s" };
+        "rwcma" admin.list_schedules ListSchedulesRequest {};
+        "ca" admin.pause_schedule PauseScheduleRequest { name: "s", paused: true };
+        "a" admin.run_schedule RunScheduleRequest { name: "s" };
+        "ca" admin.delete_schedule DeleteScheduleRequest { name: "s" };
         "a" admin.create_token CreateTokenRequest { user: "reader", name: "t" };
         "a" admin.revoke_token RevokeTokenRequest { user: "reader", name: "t" };
         "a" admin.set_quota SetQuotaRequest { quota: quota };
@@ -247,6 +263,8 @@ async fn every_rpc_admits_those_who_may_call_it_and_no_others() -> Result<()> {
 
     let mut wrong = Vec::new();
     for (letter, user, password) in CALLERS {
+        root.set_schedule(Schedule::new("s", "q", "").cron("@yearly"))
+            .await?;
         // Whoever cannot lease tries the token of one who can.
         root.publish("tokens", "").await?;
         let holder =
