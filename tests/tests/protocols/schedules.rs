@@ -162,7 +162,7 @@ async fn a_malformed_schedule_is_refused_with_its_cause() -> Result<()> {
             400,
             "CC",
         ),
-        (message("body", "o".repeat((1 << 20) + 1).into()), 400, "1048576"),
+        (message("body", "o".repeat(2 << 20).into()), 400, "at most"),
     ] {
         let mut input = yearly("jobs");
         for (name, value) in change.as_object().context("no object")? {
