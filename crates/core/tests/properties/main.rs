@@ -14,10 +14,13 @@
 //! `PROPTEST_CASES` sets the number of logs (default 256); `just layer-0` runs many in a release build. A failure
 //! prints the shrunk log and saves its seed beside this file.
 
+mod grants;
 mod journal;
 mod model;
 mod observer;
+mod occurrences;
 mod promises;
 mod random_log;
+mod random_schedules;
 mod side_by_side;
 mod snapshots;

@@ -15,6 +15,7 @@ use quorate_core::effect::{DeadReason, Effect, Leased};
 use quorate_core::event::{Change, Event, Returned};
 use quorate_core::ids::{MessageId, Millis, QueueId, Timestamp, Token};
 use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply, Settled};
+use quorate_core::schedule::{Occurrence, OccurrenceResult};
 use quorate_core::{Applied, Broker};
 
 use crate::random_log::Entry;
@@ -101,7 +102,8 @@ impl Observer {
             format!("I14: cluster time is {}, not {}", broker.now().0, expected.0)
         })?;
         self.now = expected;
-        self.learn_published(entry);
+        self.published
+            .extend(entry.messages().map(|(id, _, message)| (id, message.clone())));
         self.check_answers(entry, applied)?;
         for event in &applied.events {
             self.see_event(entry, event)?;
@@ -117,22 +119,6 @@ impl Observer {
         ensure(late.is_none(), || {
             format!("I14: at {} a lease goes on: {late:?}", self.now.0)
         })
-    }
-
-    fn learn_published(&mut self, entry: &Entry) {
-        let publishes: &[Publish] = match entry.requests.first().map(|request| &request.command) {
-            Some(Command::Publish(publish)) => std::slice::from_ref(publish),
-            Some(Command::Transact { publishes, .. }) => publishes,
-            _ => return,
-        };
-        let messages = publishes.iter().flat_map(|publish| &publish.messages);
-        for (number, message) in (0..).zip(messages) {
-            let id = MessageId {
-                index: entry.meta.index,
-                number,
-            };
-            self.published.insert(id, message.clone());
-        }
     }
 
     // ------------------------------------------------------------------ answers
@@ -192,6 +178,11 @@ impl Observer {
                 let (publishes, published) = (std::slice::from_ref(publish), std::slice::from_ref(published));
                 ensure(entered_fits(publishes, published, enters), || {
                     format!("I16: {enters} entered, answered {published:?}")
+                })?;
+            }
+            (Command::ChangeSchedule { .. }, _) => {
+                ensure(occurrence(outcome).is_some() == (enters > 0), || {
+                    format!("I27: {enters} entered, answered {reply:?}")
                 })?;
             }
             _ => {}
@@ -662,6 +653,17 @@ fn entered_fits(publishes: &[Publish], published: &[Published], entered: usize) 
     let taken = |p: &Published| p.count as usize - p.duplicates.len() - p.unroutable.len();
     let least = published.iter().map(taken).sum::<usize>();
     entered == least || (!to_queues && entered > least)
+}
+
+/// The message that a schedule has published.
+pub(crate) fn occurrence(outcome: &Outcome) -> Option<MessageId> {
+    match outcome {
+        Ok(Reply::Occurred(Occurrence {
+            result: OccurrenceResult::Published(id),
+            ..
+        })) => Some(*id),
+        _ => None,
+    }
 }
 
 fn ensure(holds: bool, violation: impl FnOnce() -> String) -> Result<(), String> {

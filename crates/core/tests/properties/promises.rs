@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
-use quorate_core::command::Command;
+use quorate_core::browse::Obstacle;
+use quorate_core::command::{Command, Settings};
 use quorate_core::effect::Effect;
-use quorate_core::event::Change;
-use quorate_core::ids::{MessageId, Timestamp};
+use quorate_core::event::{Change, Event};
+use quorate_core::ids::{MessageId, QueueId, QueueName, Timestamp};
 use quorate_core::outcome::{Outcome, Published, Rejection, RemovalReason, Reply};
 use quorate_core::{Applied, Broker, invariants};
 
+use crate::grants::Grants;
 use crate::journal::Journal;
-use crate::observer::Observer;
+use crate::observer::{Observer, occurrence};
+use crate::occurrences::Occurrences;
 use crate::random_log::{Entry, log_of, one_by_one, plan};
 
 proptest! {
@@ -46,6 +49,22 @@ proptest! {
         }
     }
 
+    /// No interval has more grants than a limit allows, and no grant exceeds the cap on leased messages.
+    #[test]
+    fn grants_stay_within_the_limits(plan in plan()) {
+        prop_assert_eq!(check_grants(&log_of(&one_by_one(&plan)), |_| ()), Ok(()));
+    }
+
+    /// However often an advance is proposed, its planned time is published at most once, and not early.
+    #[test]
+    fn no_planned_time_is_published_twice(plan in plan()) {
+        let (mut broker, mut occurrences) = (Broker::new(), Occurrences::default());
+        for entry in log_of(&plan) {
+            let events = entry.apply(&mut broker).events;
+            occurrences.see(&entry, &events).map_err(|found| told(&entry, &found))?;
+        }
+    }
+
     /// Events report every change, and nothing that did not happen.
     #[test]
     fn events_alone_say_where_every_message_is(plan in plan()) {
@@ -75,6 +94,7 @@ proptest! {
                 // A repeated request says again what was published earlier.
                 let new = published.iter().filter(|published| published.first.index == entry.meta.index);
                 live.extend(new.flat_map(taken));
+                live.extend(occurrence(outcome).filter(|id| id.index == entry.meta.index));
             }
             for effect in &applied.effects {
                 if let Effect::ContentDropped { id } = effect {
@@ -90,6 +110,67 @@ proptest! {
 
 fn told(entry: &Entry, found: &str) -> TestCaseError {
     TestCaseError::fail(format!("{found} (entry {})", entry.meta.index))
+}
+
+/// Checks the grants of a log against the broker's settings, after `change` has changed them.
+fn check_grants(log: &[Entry], change: fn(&mut Settings)) -> Result<(), String> {
+    let (mut broker, mut grants) = (Broker::new(), Grants::default());
+    log.iter().try_for_each(|entry| {
+        let events = entry.apply(&mut broker).events;
+        let queues = broker.queues(None, usize::MAX).into_iter();
+        let mut settings = BTreeMap::from_iter(queues.map(|queue| (queue.id, queue.settings)));
+        settings.values_mut().for_each(change);
+        grants.see(entry, &events, &settings)
+    })
+}
+
+/// The same logs in every run, with one command in each entry.
+fn fixed_logs(count: usize) -> Vec<Vec<Entry>> {
+    let mut runner = TestRunner::deterministic();
+    let log = |_| log_of(&one_by_one(&plan().new_tree(&mut runner).unwrap().current()));
+    (0..count).map(log).collect()
+}
+
+/// Checks coverage: each limit holds messages back, and each change of a schedule has each of its results.
+#[test]
+fn random_logs_reach_every_limit_and_every_result_of_a_schedule() {
+    let mut logs_with: BTreeMap<String, usize> = BTreeMap::new();
+    for log in fixed_logs(300) {
+        let (mut broker, mut seen) = (Broker::new(), BTreeSet::new());
+        for entry in log {
+            let applied = entry.apply(&mut broker);
+            for queue in broker.queues(None, usize::MAX) {
+                let obstacles = broker.explain(&queue.name).unwrap();
+                let has_taker = !obstacles
+                    .iter()
+                    .any(|it| matches!(it, Obstacle::NoConsumer { .. } | Obstacle::NoCredit { .. }));
+                seen.extend(obstacles.iter().filter(|_| has_taker).map(first_word));
+            }
+            for (request, outcome) in entry.requests.iter().zip(&applied.outcomes) {
+                if let Command::ChangeSchedule { change, .. } = &request.command
+                    && applied.repeated.is_empty()
+                {
+                    let result = match outcome {
+                        Ok(Reply::Occurred(occurrence)) => occurrence.result.name().to_owned(),
+                        Ok(reply) => format!("{reply:?}"),
+                        Err(Rejection::InvalidArgument { field, .. }) => format!("wrong {field}"),
+                        Err(rejection) => first_word(rejection),
+                    };
+                    seen.insert(format!("{} {result}", first_word(change)));
+                }
+            }
+        }
+        for name in seen {
+            *logs_with.entry(name).or_default() += 1;
+        }
+    }
+    let expected = "RateLimit, GroupRateLimit, MaxLeased, Set Created(true), Set Created(false), Set ScheduleConflict, \
+        Delete Done, Pause Done, Run published, Run pending, Advance Done, Advance published, \
+        Advance pending, Advance duplicate, Advance unroutable, Advance refused, Advance wrong revision, \
+        Advance wrong planned";
+    for name in expected.split(", ") {
+        assert!(logs_with.get(name) >= Some(&3), "{name}: {logs_with:#?}");
+    }
 }
 
 /// Checks coverage: each kind of command succeeds in many logs.
@@ -115,7 +196,7 @@ fn random_logs_do_every_command() {
 }
 
 /// Kinds of commands, and of operations for themselves.
-const COMMANDS: usize = 27 + 5;
+const COMMANDS: usize = 29 + 5;
 
 fn changed_something(outcome: &Outcome) -> bool {
     match outcome {
@@ -125,17 +206,18 @@ fn changed_something(outcome: &Outcome) -> bool {
     }
 }
 
-/// Its name, as Debug says it.
+/// The name of a variant.
+fn first_word(value: &impl std::fmt::Debug) -> String {
+    format!("{value:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+        .collect()
+}
+
 fn kind(command: &Command) -> String {
-    let first_word = |text: String| {
-        text.split(|c: char| !c.is_alphanumeric())
-            .next()
-            .unwrap_or_default()
-            .to_owned()
-    };
     match command {
-        Command::Operate { operation, .. } => format!("Operate {}", first_word(format!("{operation:?}"))),
-        other => first_word(format!("{other:?}")),
+        Command::Operate { operation, .. } => format!("Operate {}", first_word(operation)),
+        other => first_word(other),
     }
 }
 
@@ -310,13 +392,7 @@ fn change(applied: &mut Applied, change: impl FnMut(&mut Change) -> bool) -> boo
 /// Tests the checker: each anomaly, injected into a correct log, is reported as the right violation.
 #[test]
 fn the_witness_refuses_each_anomaly() {
-    let mut runner = TestRunner::deterministic();
-    let mut logs = Vec::new();
-    for _ in 0..40 {
-        logs.push(log_of(&one_by_one(
-            &plan().new_tree(&mut runner).unwrap().current(),
-        )));
-    }
+    let logs = fixed_logs(40);
     for Anomaly {
         name,
         found_as,
@@ -335,6 +411,55 @@ fn the_witness_refuses_each_anomaly() {
             found.iter().find(wrong),
             None,
             "{name} is taken for something else"
+        );
+    }
+}
+
+/// Tests the checker of grants: correct logs violate limits that are one lower than the broker's.
+#[test]
+fn grants_beyond_a_limit_are_found() {
+    fn lower(count: &mut u32) {
+        *count -= u32::from(*count > 1);
+    }
+    let logs = fixed_logs(100);
+    let is_found = |name: &str, change| {
+        let mut found = logs.iter().filter_map(|log| check_grants(log, change).err());
+        found.any(|found| found.starts_with(name))
+    };
+    assert!(is_found("I28: queue", |settings| lower(&mut settings.rate_burst)));
+    assert!(is_found("I28: group", |settings| lower(
+        &mut settings.group_rate_burst
+    )));
+    assert!(is_found("I28: max_leased", |settings| lower(
+        &mut settings.leased_max
+    )));
+}
+
+/// Tests the checker of occurrences: it refuses a broker that publishes every advance.
+#[test]
+fn repeated_and_early_occurrences_are_found() {
+    let published = |message| Event {
+        message,
+        queue: QueueId(1),
+        queue_name: QueueName::new("a").unwrap(),
+        change: Change::Published {
+            exchange: None,
+            delayed_until: None,
+            dedup_id: String::new(),
+        },
+    };
+    let find = |log: &Vec<Entry>| {
+        let mut occurrences = Occurrences::default();
+        log.iter().find_map(|entry| {
+            let events = Vec::from_iter(entry.messages().map(|(id, ..)| published(id)));
+            occurrences.see(entry, &events).err()
+        })
+    };
+    let found = Vec::from_iter(fixed_logs(40).iter().filter_map(find));
+    for name in ["I27: twice", "I27: early"] {
+        assert!(
+            found.iter().any(|found| found.starts_with(name)),
+            "{name}: {found:#?}"
         );
     }
 }

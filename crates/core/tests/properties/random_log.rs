@@ -20,7 +20,10 @@ use quorate_core::ids::{
     SessionId, Timestamp, Token,
 };
 use quorate_core::outcome::Reply;
+use quorate_core::rate_limit::Rate;
 use quorate_core::{Applied, Broker, Meta};
+
+use crate::random_schedules::{self, Leader, PlannedChange};
 
 /// An entry of the log.
 #[derive(Clone, Debug)]
@@ -33,6 +36,18 @@ pub(crate) struct Entry {
 impl Entry {
     pub(crate) fn apply(&self, broker: &mut Broker) -> Applied {
         broker.apply(self.meta, &self.requests, &self.contents)
+    }
+
+    /// The messages of its commands, each with the id that it gets if it is published.
+    pub(crate) fn messages(&self) -> impl Iterator<Item = (MessageId, &Command, &NewMessage)> {
+        let messages = self.requests.iter().flat_map(|Request { command, .. }| {
+            let messages = command.publishes().iter().flat_map(|publish| &publish.messages);
+            messages.map(move |message| (command, message))
+        });
+        let index = self.meta.index;
+        (0..)
+            .zip(messages)
+            .map(move |(number, (command, message))| (MessageId { index, number }, command, message))
     }
 }
 
@@ -82,14 +97,131 @@ enum Planned {
     Operate(QueueName, Vec<(prop::sample::Index, bool)>, Operation),
     /// With the epoch of the n-th last attach.
     Close(SessionId, prop::sample::Index),
+    /// With its current epoch.
+    Abort(SessionId),
+    Schedule(PlannedChange),
 }
 
 pub(crate) fn plan() -> impl Strategy<Value = Vec<PlannedEntry>> {
-    (setting_up(), prop::collection::vec(planned_entry(), 1..80))
-        .prop_map(|(first, rest)| [vec![first], rest].concat())
+    let upgrade = || {
+        at_once([Planned::Command(
+            Command::Upgrade {
+                to: MachineVersion::V3,
+            }
+            .into(),
+        )])
+    };
+    let entries = prop::collection::vec(planned_entry(planned()), 1..80);
+    let general = (
+        prop::option::weighted(0.3, Just(upgrade())),
+        setting_up(),
+        entries,
+    )
+        .prop_map(|(upgrade, first, rest)| upgrade.into_iter().chain([first]).chain(rest).collect());
+    let entries = prop_oneof![
+        4 => planned_entry(planned()),
+        5 => planned_entry(planned_for_busy_queue()),
+        1 => crash(),
+    ];
+    let busy = (
+        busy_queue(),
+        setting_up(),
+        crash(),
+        prop::collection::vec(entries, 1..60),
+    )
+        .prop_map(move |(queue, first, consumer, rest)| {
+            [vec![upgrade(), queue, first, consumer], rest].concat()
+        });
+    // Boxed here and below, because the nested value trees would overflow the stack of a test.
+    prop_oneof![3 => general.boxed(), 1 => busy.boxed()]
 }
 
-/// Most logs begin with queues and consumers, so that the rest has a meaning.
+/// The queue of a log that concentrates on limits. Two attempts make a suspect of a message after one crash.
+fn busy_queue() -> impl Strategy<Value = PlannedEntry> {
+    (patch(), prop::option::of(Just(4))).prop_map(|(patch, length_max)| {
+        let settings = SettingsPatch {
+            deliveries_max: Some(2),
+            length_max,
+            group_rate_limit: patch.group_rate_limit.or(Rate::parse("1/s")),
+            ..patch
+        };
+        at_once([Planned::Command(
+            Command::DeclareQueue {
+                name: busy(),
+                settings,
+            }
+            .into(),
+        )])
+    })
+}
+
+fn busy() -> QueueName {
+    QueueName::new("a").unwrap()
+}
+
+fn planned_for_busy_queue() -> impl Strategy<Value = Planned> {
+    let get = Command::Get {
+        session: SessionId(1),
+        consumer: ConsumerId::GET,
+        queue: busy(),
+    };
+    let pull = Command::Lease {
+        queue: busy(),
+        count_max: 3,
+        lease: None,
+        wait: Millis(5_000),
+        node: NodeId(1),
+    };
+    let update = patch_of_limits().prop_map(|settings| Command::UpdateQueue {
+        name: busy(),
+        settings,
+    });
+    prop_oneof![
+        4 => publish().prop_map(|(_, messages)| Planned::Publish { target: Target::Queue(busy()), messages }),
+        4 => settlements(1).prop_map(Planned::Settle),
+        3 => prop_oneof![update, Just(get), Just(pull)].prop_map(|command| Planned::Command(command.into())),
+        2 => random_schedules::change().prop_map(Planned::Schedule),
+    ]
+}
+
+/// A consumer of the busy queue loses its connection, if it has one, and comes back.
+fn crash() -> impl Strategy<Value = PlannedEntry> {
+    (3..5_u64, 1..6_u32).prop_map(|(number, credit)| {
+        let (session, node, incarnation) = (SessionId(number), NodeId(3), Incarnation(1));
+        let attach = Command::AttachSession {
+            session,
+            node,
+            incarnation,
+        };
+        let consume = Command::Consume {
+            session,
+            consumer: ConsumerId(1),
+            queue: busy(),
+            credit,
+            lease: None,
+            name: String::new(),
+            priority: 0,
+        };
+        at_once([
+            Planned::Abort(session),
+            Planned::Command(attach.into()),
+            Planned::Command(consume.into()),
+        ])
+    })
+}
+
+fn at_once(requests: impl IntoIterator<Item = Planned>) -> PlannedEntry {
+    PlannedEntry {
+        passes: 0,
+        behind: 0,
+        requests: requests
+            .into_iter()
+            .map(|planned| (PlannedId::None, planned))
+            .collect(),
+    }
+}
+
+/// Most logs begin with queues, consumers and schedules, so that the rest has a meaning.
 fn setting_up() -> impl Strategy<Value = PlannedEntry> {
     let declare = |name: &'static str| {
         patch().prop_map(move |settings| Command::DeclareQueue {
@@ -112,17 +244,15 @@ fn setting_up() -> impl Strategy<Value = PlannedEntry> {
         .prop_map(move |(a, b, c, consumes, routing)| {
             [vec![a, b, c, attach(1), attach(2)], routing, consumes].concat()
         });
-    commands.prop_map(|commands| PlannedEntry {
-        passes: 0,
-        behind: 0,
-        requests: commands
+    (commands, ["s", "t"].map(random_schedules::addition)).prop_map(|(commands, schedules)| {
+        let commands = commands
             .into_iter()
-            .map(|c| (PlannedId::None, Planned::Command(c.into())))
-            .collect(),
+            .map(|command| Planned::Command(command.into()));
+        at_once(commands.chain(schedules.map(Planned::Schedule)))
     })
 }
 
-fn planned_entry() -> impl Strategy<Value = PlannedEntry> {
+fn planned_entry(planned: impl Strategy<Value = Planned> + 'static) -> impl Strategy<Value = PlannedEntry> {
     let passes = prop_oneof![
         12 => Just(0_u64),
         8 => 1..300_u64,
@@ -131,7 +261,7 @@ fn planned_entry() -> impl Strategy<Value = PlannedEntry> {
         1 => select(vec![60_000_u64, 599_999, 610_000]),
     ];
     let behind = prop_oneof![9 => Just(0_u64), 1 => 1..5_000_u64];
-    let requests = prop::collection::vec((planned_id(), planned()), 0..4);
+    let requests = prop::collection::vec((planned_id(), planned.boxed()), 0..4);
     (passes, behind, requests).prop_map(|(passes, behind, requests)| PlannedEntry {
         passes,
         behind,
@@ -180,7 +310,7 @@ fn planned_id() -> impl Strategy<Value = PlannedId> {
 
 fn planned() -> impl Strategy<Value = Planned> {
     prop_oneof![
-        8 => command().prop_map(|command| Planned::Command(command.into())),
+        10 => command().prop_map(|command| Planned::Command(command.into())),
         8 => publish().prop_map(|(target, messages)| Planned::Publish { target, messages }),
         10 => settlements(1).prop_map(Planned::Settle),
         5 => (settlements(0), prop::collection::vec(publish(), 0..3))
@@ -188,6 +318,9 @@ fn planned() -> impl Strategy<Value = Planned> {
         6 => (queue(), prop::collection::vec((any::<prop::sample::Index>(), prop::bool::weighted(0.8)), 1..4), operation())
             .prop_map(|(queue, messages, operation)| Planned::Operate(queue, messages, operation)),
         1 => (session(), any::<prop::sample::Index>()).prop_map(|(s, n)| Planned::Close(s, n)),
+        5 => random_schedules::change().prop_map(Planned::Schedule),
+        2 => (queue(), patch_of_limits())
+            .prop_map(|(name, settings)| Planned::Command(Command::UpdateQueue { name, settings }.into())),
     ]
 }
 
@@ -233,6 +366,8 @@ fn command() -> impl Strategy<Value = Command> {
             incarnation: Incarnation(life),
         }),
         8 => consume(),
+        4 => (session(), queue())
+            .prop_map(|(session, queue)| Command::Get { session, consumer: ConsumerId::GET, queue }),
         1 => (session(), consumer())
             .prop_map(|(session, consumer)| Command::CancelConsumer { session, consumer }),
         3 => (session(), consumer(), 0..4_u32)
@@ -334,7 +469,7 @@ fn binding() -> impl Strategy<Value = Binding> {
     })
 }
 
-fn target() -> impl Strategy<Value = Target> {
+pub(crate) fn target() -> impl Strategy<Value = Target> {
     prop_oneof![
         3 => queue().prop_map(Target::Queue),
         2 => (exchange(), prop::bool::weighted(0.2))
@@ -378,7 +513,7 @@ fn lease() -> impl Strategy<Value = Option<Millis>> {
     prop::option::of(select(vec![Millis(100), Millis(1_000), Millis(20_000)]))
 }
 
-fn new_message() -> impl Strategy<Value = NewMessage> {
+pub(crate) fn new_message() -> impl Strategy<Value = NewMessage> {
     let span = || prop_oneof![6 => Just(0), 1 => select(vec![1_u64, 1_000, 5_000])].prop_map(Millis);
     let priority = prop_oneof![3 => Just(0), 1 => 0..10_u8];
     let deliver_at = prop_oneof![6 => Just(0), 1 => 1_000..3_000_u64].prop_map(Timestamp);
@@ -430,13 +565,43 @@ fn letters() -> impl Strategy<Value = SettingsPatch> {
 }
 
 fn patch() -> impl Strategy<Value = SettingsPatch> {
-    (patch_of_bounds(), patch_of_order()).prop_map(|(bounds, order)| SettingsPatch {
+    let all = (patch_of_bounds(), patch_of_order(), patch_of_limits());
+    all.prop_map(|(bounds, order, limits)| SettingsPatch {
         priority_ageing: order.priority_ageing,
         group_concurrency: order.group_concurrency,
         group_weights: order.group_weights,
         single_active_consumer: order.single_active_consumer,
-        ..bounds
+        ..with_limits(bounds, &limits)
     })
+    .boxed()
+}
+
+fn with_limits(patch: SettingsPatch, limits: &SettingsPatch) -> SettingsPatch {
+    SettingsPatch {
+        rate_limit: limits.rate_limit,
+        rate_burst: limits.rate_burst,
+        group_rate_limit: limits.group_rate_limit,
+        group_rate_burst: limits.group_rate_burst,
+        leased_max: limits.leased_max,
+        ..patch
+    }
+}
+
+fn patch_of_limits() -> impl Strategy<Value = SettingsPatch> {
+    let rates =
+        ["none", "none", "1/s", "3/s", "25/s", "2/7s", "1/min"].map(|text| Rate::parse(text).unwrap());
+    let rate = |chance| prop::option::weighted(chance, select(rates.to_vec()));
+    let count = || prop::option::weighted(0.25, 0..4_u32);
+    (rate(0.3), count(), rate(0.5), count(), count()).prop_map(
+        |(rate_limit, rate_burst, group_rate_limit, group_rate_burst, leased_max)| SettingsPatch {
+            rate_limit,
+            rate_burst,
+            group_rate_limit,
+            group_rate_burst,
+            leased_max,
+            ..SettingsPatch::default()
+        },
+    )
 }
 
 fn patch_of_order() -> impl Strategy<Value = SettingsPatch> {
@@ -593,12 +758,21 @@ fn operate(
     }
 }
 
+/// A command without the limits that snapshots of versions 1 and 2 cannot hold.
+fn before_version_3(mut command: Command) -> Command {
+    if let Command::DeclareQueue { settings, .. } | Command::UpdateQueue { settings, .. } = &mut command {
+        *settings = with_limits(std::mem::take(settings), &SettingsPatch::default());
+    }
+    command
+}
+
 /// Turns a plan into a log, by running it.
 pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
     let mut broker = Broker::new();
     let mut tokens: Vec<Token> = Vec::new();
     let mut epochs: Vec<u64> = vec![0];
     let mut asked = [0_u64; 4];
+    let mut leader = Leader::default();
     let mut log = Vec::new();
     let mut at = 1_000;
     for (n, planned) in plan.iter().enumerate() {
@@ -607,11 +781,20 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
             // All clients were forgotten, and come under new ids.
             asked = [0; 4];
         }
+        let stamp = Timestamp(at - at.min(planned.behind));
+        let is_v3 = broker.machine_version() >= MachineVersion::V3;
         let mut contents = Vec::new();
         let mut requests = Vec::new();
         for (id, planned) in &planned.requests {
             let command = match planned {
-                Planned::Command(command) => (**command).clone(),
+                Planned::Command(command) if is_v3 => (**command).clone(),
+                Planned::Command(command) => before_version_3((**command).clone()),
+                Planned::Schedule(_) if !is_v3 => Command::Tick,
+                Planned::Schedule(change) => {
+                    let command = leader.propose(change, &broker, stamp.max(broker.now()));
+                    contents.extend(vec![20; command.as_ref().map_or(0, Command::contents)]);
+                    command.unwrap_or(Command::Tick)
+                }
                 Planned::Publish { target, messages } => {
                     contents.extend(messages.iter().map(|(_, bytes)| *bytes));
                     let messages = messages.iter().map(|(message, _)| message.clone()).collect();
@@ -654,6 +837,10 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
                     }
                 }
                 Planned::Operate(queue, messages, operation) => operate(&broker, queue, messages, operation),
+                Planned::Abort(session) => Command::AbortSession {
+                    session: *session,
+                    epoch: broker.session(*session).map_or(0, |view| view.epoch),
+                },
                 Planned::Close(session, n) => {
                     let recent = &epochs[epochs.len().saturating_sub(2)..];
                     Command::CloseSession {
@@ -671,7 +858,7 @@ pub(crate) fn log_of(plan: &[PlannedEntry]) -> Vec<Entry> {
         let entry = Entry {
             meta: Meta {
                 index,
-                at: Timestamp(at - at.min(planned.behind)),
+                at: stamp,
                 digest: index,
             },
             requests,

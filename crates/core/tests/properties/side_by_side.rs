@@ -1,11 +1,14 @@
 //! Runs the broker and the reference model side by side and compares them.
 
+use std::collections::BTreeSet;
+
 use proptest::prelude::*;
 use quorate_core::browse::{Filter, MessageView};
 use quorate_core::command::Selector;
 use quorate_core::effect::Effect;
 use quorate_core::ids::Timestamp;
 use quorate_core::outcome::{Outcome, Rejection, Reply};
+use quorate_core::schedule::Refusal;
 use quorate_core::{Applied, Broker};
 
 use crate::model::{self, Model};
@@ -128,6 +131,45 @@ fn compare_views(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
             .collect();
         prop_assert_eq!(consumers, model.consumers_of(session.id));
     }
+    compare_schedules(broker, model)
+}
+
+fn compare_schedules(broker: &Broker, model: &Model) -> Result<(), TestCaseError> {
+    let coarse = |(occurrence, refusal)| match refusal {
+        Refusal::Rejected(rejection) => (occurrence, Refusal::Rejected(coarse_rejection(rejection))),
+        by_leader @ Refusal::ByLeader { .. } => (occurrence, by_leader),
+    };
+    prop_assert_eq!(broker.schedules(None).count(), model.schedules.len());
+    for expected in &model.schedules {
+        let schedule = broker.schedule(&expected.name).unwrap();
+        prop_assert_eq!(&*schedule.definition, &expected.definition);
+        prop_assert_eq!(&schedule.owner, &expected.owner);
+        prop_assert_eq!(
+            (schedule.revision, schedule.next),
+            (expected.revision, expected.next)
+        );
+        prop_assert_eq!(schedule.counts, expected.counts());
+        prop_assert_eq!(schedule.last, expected.occurrences.last().map(|last| last.0));
+        let mut latest_first = expected.occurrences.iter().rev();
+        let refused = latest_first.find_map(|(occurrence, refusal)| Some((*occurrence, refusal.clone()?)));
+        prop_assert_eq!(schedule.last_refused.clone().map(coarse), refused);
+    }
+    let times = model
+        .schedules
+        .iter()
+        .filter_map(|schedule| Some((schedule.due()?, &schedule.name)));
+    let times = BTreeSet::from_iter(times);
+    prop_assert_eq!(broker.next_advance(), times.first().map(|(at, _)| *at));
+    let due = times
+        .into_iter()
+        .filter(|(at, _)| *at <= broker.now())
+        .map(|(_, name)| name);
+    prop_assert!(
+        broker
+            .due_schedules(broker.now())
+            .map(|schedule| &schedule.name)
+            .eq(due)
+    );
     Ok(())
 }
 

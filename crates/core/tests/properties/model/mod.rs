@@ -11,7 +11,9 @@ mod operate;
 mod order;
 mod poison;
 mod publish;
+mod rate_limit;
 mod routing;
+mod schedule;
 
 use std::collections::BTreeMap;
 
@@ -26,6 +28,7 @@ use quorate_core::ids::{
     ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueId, QueueName,
     RequestId, SessionId, Timestamp, Token,
 };
+use quorate_core::limits::SESSION_LEASE;
 use quorate_core::outcome::{Outcome, Rejection, RemovalReason, Reply, Settled};
 use quorate_core::{Applied, MachineVersion, QueueCounts, Repeated};
 
@@ -44,6 +47,7 @@ pub(crate) struct Model {
     pub(crate) queues: Vec<Queue>,
     pub(crate) exchanges: Vec<routing::Exchange>,
     pub(crate) messages: Vec<Message>,
+    pub(crate) schedules: Vec<schedule::Schedule>,
     /// Messages and bytes reserved for pending publishes.
     promised: Vec<publish::Need>,
     /// Dead letters that have left their queue and are still to enter another.
@@ -69,6 +73,8 @@ pub(crate) struct Queue {
     gone: QueueCounts,
     retry: Option<dead_letter::Retry>,
     suspected_at: Option<u64>,
+    /// By group.
+    buckets: BTreeMap<String, rate_limit::Bucket>,
 }
 
 #[derive(Clone)]
@@ -180,6 +186,7 @@ enum Due {
     Backlog(QueueId),
     QueueWindow(QueueId),
     ExchangeWindow(ExchangeName),
+    Bucket(QueueId, String),
 }
 
 impl Model {
@@ -317,6 +324,7 @@ impl Model {
             if let Some(retry) = queue.retry {
                 deadlines.push((retry.at, Due::Backlog(queue.id)));
             }
+            deadlines.extend(queue.bucket_deadlines());
         }
         deadlines.extend(self.window_ends());
         deadlines
@@ -346,6 +354,7 @@ impl Model {
             Due::Orphan(session) => self.end_session(session),
             Due::Backlog(queue) => self.retry(queue),
             Due::QueueWindow(_) | Due::ExchangeWindow(_) => self.forget(&due),
+            Due::Bucket(queue, name) => self.review_bucket(queue, &name),
         }
     }
 
@@ -423,6 +432,7 @@ impl Model {
                 if self.queues[q].settings.dedup_window.0 == 0 {
                     self.queues[q].remembered.clear();
                 }
+                self.follow_limits(q);
                 self.settings_changed(q, &before);
                 self.set_retry(self.queues[q].id, self.now, 0, 0);
                 Ok(Reply::Done)
@@ -454,6 +464,12 @@ impl Model {
             Command::Bind(binding) => self.bind(binding),
             Command::Unbind(binding) => self.unbind(binding),
             Command::Lease { .. } => self.lease(request),
+            Command::Get {
+                session,
+                consumer,
+                queue,
+            } => self.get(*session, *consumer, queue),
+            Command::ChangeSchedule { name, change } => self.change_schedule(name, change, first, contents),
             Command::Settle { settlements } => {
                 if settlements.is_empty() {
                     return Err(invalid());
@@ -556,7 +572,6 @@ impl Model {
             }
             Command::Tick | Command::Upgrade { .. } | Command::BeginLeadership => Ok(Reply::Done),
             Command::Subscribe { .. }
-            | Command::Get { .. }
             | Command::SetSharedCredit { .. }
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
@@ -568,7 +583,6 @@ impl Model {
             | Command::DeleteExchangeIfNoSource { .. }
             | Command::SetPolicy(_)
             | Command::ClearPolicy(_)
-            | Command::ChangeSchedule { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
@@ -613,6 +627,7 @@ impl Model {
             gone: QueueCounts::default(),
             retry: None,
             suspected_at: None,
+            buckets: BTreeMap::new(),
         });
         Ok(Reply::Declared { created: true })
     }
@@ -877,9 +892,23 @@ impl Model {
         Ok(Reply::Waiting)
     }
 
+    fn get(&mut self, session: SessionId, consumer: ConsumerId, name: &QueueName) -> Outcome {
+        self.session(session)?;
+        let queue = &self.queues[self.queue(name)?];
+        if queue.settings.single_active_consumer {
+            return Err(Rejection::SingleActiveConsumer(name.clone()));
+        }
+        let first = self
+            .first_ready(queue.id)
+            .filter(|_| self.may_take(queue.id, None));
+        let leased = first.map(|i| self.grant(i, Some(SESSION_LEASE), Some((session, consumer))));
+        Ok(Reply::Leased(leased.into_iter().collect()))
+    }
+
     fn grant(&mut self, i: usize, lease: Option<Millis>, holder: Option<(SessionId, ConsumerId)>) -> Leased {
         self.grants += 1;
         self.take_turn(i);
+        self.take_tokens(i);
         let q = self.by_id(self.messages[i].queue);
         let until = self.now + lease.unwrap_or(self.queues[q].settings.lease).0;
         let message = &mut self.messages[i];

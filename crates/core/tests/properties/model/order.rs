@@ -64,12 +64,12 @@ impl Model {
         messages.filter(move |(_, message)| message.queue == queue)
     }
 
-    fn ready(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
+    pub(super) fn ready(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
         self.in_queue(queue)
             .filter(|(_, message)| message.state == State::Ready)
     }
 
-    fn is_busy(&self, queue: &Queue, group: &str) -> bool {
+    pub(super) fn is_busy(&self, queue: &Queue, group: &str) -> bool {
         let its = self
             .in_queue(queue.id)
             .filter(|(_, message)| message.group == group);
@@ -83,10 +83,17 @@ impl Model {
 
     /// The message that is given out next.
     pub(super) fn first_ready(&self, queue: QueueId) -> Option<usize> {
-        let settings = &self.queues[self.by_id(queue)].settings;
-        let suspects = self.ready(queue).filter(|(_, m)| m.suspect.is_some());
-        let first = suspects.min_by_key(|(_, m)| (Reverse(m.subset()), rank(m, settings), m.position));
-        first.map(|(i, _)| i).or_else(|| self.first_unsuspected(queue))
+        let held = &self.queues[self.by_id(queue)];
+        self.first_suspect(held, |m| held.throttled_until(&m.group).is_none())
+            .or_else(|| self.first_unsuspected(queue))
+    }
+
+    fn first_suspect(&self, queue: &Queue, among: impl Fn(&Message) -> bool) -> Option<usize> {
+        let suspects = self
+            .ready(queue.id)
+            .filter(|(_, m)| m.suspect.is_some() && among(m));
+        let first = suspects.min_by_key(|(_, m)| (Reverse(m.subset()), rank(m, &queue.settings), m.position));
+        first.map(|(i, _)| i)
     }
 
     fn unsuspected(&self, queue: QueueId) -> impl Iterator<Item = (usize, &Message)> {
@@ -109,14 +116,19 @@ impl Model {
         let firsts = self
             .unsuspected(queue.id)
             .filter(|(_, message)| is_first(message));
-        let open = firsts.filter(|(_, message)| !self.is_busy(queue, &message.group));
+        let open = firsts
+            .filter(|(_, m)| !self.is_busy(queue, &m.group) && queue.throttled_until(&m.group).is_none());
         open.min_by_key(|(_, message)| (level(message, settings), queue.turns.of(&message.group)))
             .map(|(i, _)| i)
     }
 
     /// The ready message to evict first.
     pub(super) fn first_droppable(&self, queue: QueueId) -> Option<usize> {
+        let held = &self.queues[self.by_id(queue)];
+        let order = |(until, i): &(u64, usize)| (*until, held.turns.number(&self.messages[*i].group), *i);
         self.first_ready(queue)
+            .or_else(|| self.first_suspect(held, |_| true))
+            .or_else(|| self.throttled(held).into_iter().min_by_key(order).map(|(_, i)| i))
             .or_else(|| self.ready(queue).map(|(i, _)| i).next())
     }
 
@@ -150,24 +162,28 @@ impl Model {
         }
     }
 
-    /// A message left.
+    /// A message left, or a bucket was dropped.
     pub(super) fn leave_group(&mut self, queue: QueueId, group: &str) {
-        if self.in_queue(queue).any(|(_, message)| message.group == group) {
+        let q = self.by_id(queue);
+        if self.has_messages(queue, group) || self.queues[q].buckets.contains_key(group) {
             return;
         }
-        let q = self.by_id(queue);
         let turns = &mut self.queues[q].turns;
         if let Some(number) = turns.number(group) {
             turns.groups[number] = None;
         }
     }
 
+    fn has_messages(&self, queue: QueueId, group: &str) -> bool {
+        self.in_queue(queue).any(|(_, message)| message.group == group)
+    }
+
     // --------------------------------------------------------------- recipients
 
-    /// Whether a pause or a single active consumer allows this recipient a message.
+    /// Whether a pause, the limits and a single active consumer allow this recipient a message.
     pub(super) fn may_take(&self, queue: QueueId, consumer: Option<&Consumer>) -> bool {
         let queue = &self.queues[self.by_id(queue)];
-        if queue.paused {
+        if queue.paused || !self.is_within_limits(queue) {
             return false;
         }
         if !queue.settings.single_active_consumer {
@@ -275,7 +291,10 @@ impl Model {
     // -------------------------------------------------------------------- views
 
     pub(super) fn groups(&self, queue: &Queue) -> u64 {
-        queue.turns.groups.iter().flatten().count() as u64
+        let groups = queue.turns.groups.iter().flatten();
+        groups
+            .filter(|(name, _)| self.has_messages(queue.id, name))
+            .count() as u64
     }
 
     pub(crate) fn active_consumer(&self, queue: &Queue) -> Option<String> {
@@ -322,6 +341,7 @@ impl Model {
             obstacles.push(Obstacle::Empty);
         }
         if ready > 0 {
+            obstacles.extend(self.reached_limits(queue, ready));
             obstacles.extend(self.nobody_takes(queue, ready));
         }
         obstacles.extend(self.busy_groups(queue));

@@ -95,40 +95,8 @@ impl Model {
         claimed: &[Need],
         acked: &[usize],
     ) -> Result<Plan<'a>, Rejection> {
-        let messages = &publish.messages;
-        if messages.is_empty() {
-            return Err(invalid());
-        }
-        let (exchange, mut routes) = match &publish.target {
-            Target::Queue(name) => {
-                let queue = self.queues[self.queue(name)?].id;
-                (None, vec![vec![queue]; messages.len()])
-            }
-            Target::Exchange { name, .. } => (Some(name), self.route_all(name, messages, false)?),
-            Target::ExchangeWithKeys { .. } => unreachable!("random logs have none"),
-        };
-        let places = 0..messages.len();
-        let unroutable: Vec<u32> = places
-            .clone()
-            .filter(|n| routes[*n].is_empty())
-            .map(|n| n as u32)
-            .collect();
-        if let (
-            Target::Exchange {
-                name,
-                mandatory: true,
-            },
-            Some(n),
-        ) = (&publish.target, unroutable.first())
-        {
-            let routing_fields = messages[*n as usize].routing_fields.as_deref();
-            return Err(Rejection::Unroutable {
-                exchange: name.clone(),
-                routing_key: routing_fields
-                    .map_or(String::new(), |routing_fields| routing_fields.routing_key.clone()),
-            });
-        }
-        let duplicates = self.deduplicate(windows, exchange, messages, first, &mut routes);
+        let (routes, answer) = self.routes(publish, first, windows)?;
+        let places = 0..routes.len();
         let mut queues: Vec<QueueId> = routes.iter().flatten().copied().collect();
         queues.sort();
         queues.dedup();
@@ -150,6 +118,55 @@ impl Model {
             }
             needs.push(need);
         }
+        Ok(Plan {
+            publish,
+            first,
+            bytes,
+            routes,
+            needs,
+            answer,
+        })
+    }
+
+    /// The queues of each message, whether or not they have capacity, and the answer if they do.
+    pub(super) fn routes(
+        &mut self,
+        publish: &Publish,
+        first: usize,
+        windows: &mut Windows,
+    ) -> Result<(Vec<Vec<QueueId>>, Published), Rejection> {
+        let messages = &publish.messages;
+        if messages.is_empty() {
+            return Err(invalid());
+        }
+        let (exchange, mut routes) = match &publish.target {
+            Target::Queue(name) => {
+                let queue = self.queues[self.queue(name)?].id;
+                (None, vec![vec![queue]; messages.len()])
+            }
+            Target::Exchange { name, .. } => (Some(name), self.route_all(name, messages, false)?),
+            Target::ExchangeWithKeys { .. } => unreachable!("random logs have none"),
+        };
+        let unroutable: Vec<u32> = (0..messages.len())
+            .filter(|n| routes[*n].is_empty())
+            .map(|n| n as u32)
+            .collect();
+        if let (
+            Target::Exchange {
+                name,
+                mandatory: true,
+            },
+            Some(n),
+        ) = (&publish.target, unroutable.first())
+        {
+            let routing_fields = messages[*n as usize].routing_fields.as_deref();
+            return Err(Rejection::Unroutable {
+                exchange: name.clone(),
+                routing_key: routing_fields
+                    .map_or(String::new(), |routing_fields| routing_fields.routing_key.clone()),
+            });
+        }
+        let duplicates = self.deduplicate(windows, exchange, messages, first, &mut routes);
         let answer = Published {
             first: MessageId {
                 index: self.index,
@@ -159,14 +176,7 @@ impl Model {
             unroutable,
             duplicates,
         };
-        Ok(Plan {
-            publish,
-            first,
-            bytes,
-            routes,
-            needs,
-            answer,
-        })
+        Ok((routes, answer))
     }
 
     fn carry_out(&mut self, plan: Plan<'_>) -> Published {

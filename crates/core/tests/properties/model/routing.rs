@@ -167,7 +167,7 @@ impl Model {
         ids
     }
 
-    fn exchange(&self, name: &ExchangeName) -> Result<usize, Rejection> {
+    pub(super) fn exchange(&self, name: &ExchangeName) -> Result<usize, Rejection> {
         let place = self.exchanges.iter().position(|exchange| exchange.name == *name);
         place.ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))
     }
