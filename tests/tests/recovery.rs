@@ -107,6 +107,13 @@ async fn a_backup_taken_under_load_restores_and_a_damaged_one_is_refused() -> Re
         client.declare_queue(queue).send().await?;
     }
     program::run(&cluster, &["publish", "jobs", "--count", &messages.to_string()])?.exits(0)?;
+    for command in [
+        "queue declare ticks --rate-limit 1/day",
+        "cron add tick --queue ticks --every 100ms --body tick",
+        "lease ticks --wait 30s",
+    ] {
+        program::run(&cluster, &Vec::from_iter(command.split(' ')))?.exits(0)?;
+    }
     let load = tokio::spawn(async move {
         for number in 0_u64.. {
             client.publish("load", number.to_string()).await?;
@@ -148,6 +155,17 @@ async fn a_backup_taken_under_load_restores_and_a_damaged_one_is_refused() -> Re
     assert_ne!(cluster.status(0).await?.cluster_id, before);
     grow(&mut cluster).await?;
     cluster.kill(0).await?;
+
+    // The schedule goes on, and the queue's only token stays used.
+    let ticks = ready_messages(&cluster, "ticks").await?;
+    let has_ticked = async || {
+        ready_messages(&cluster, "ticks")
+            .await
+            .ok()
+            .filter(|now| *now > ticks)
+    };
+    cluster.wait_until("the next occurrence", has_ticked).await?;
+    assert!(cluster.client().await?.lease("ticks").send().await?.is_empty());
 
     let read = |queue| {
         program::run(&cluster, &["consume", queue, "--until-empty"])?

@@ -257,7 +257,7 @@ fn groups_text(settings: &QueueSettings) -> String {
 }
 
 fn rate_text(rate: Option<String>, burst: Option<u32>) -> String {
-    // A node that knows rate limits always reports the burst, but omits an empty rate.
+    // Only a node that does not know rate limits omits the burst.
     match (named(&rate), burst) {
         (_, None) => "-".to_owned(),
         (None, Some(0)) => "unlimited".to_owned(),

@@ -29,7 +29,7 @@ pub const GROUP_WEIGHTS_MAX: usize = 1_000;
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
 /// Longest period of a rate: 366 days.
 pub const RATE_PERIOD_MAX: Millis = Millis(366 * 24 * 60 * 60 * 1_000);
-/// The default burst is the tokens of this span, so that entries that come this late lose none.
+/// The default burst is the tokens of this span, so that an entry that is a few milliseconds late loses few or none.
 pub const DEFAULT_BURST_SPAN: Millis = Millis(100);
 /// A full bucket is dropped at the next multiple of this in cluster time.
 pub const BUCKET_SWEEP: Millis = Millis(1_000);

@@ -17,6 +17,7 @@ impl Nested {
             "Publish" => Some(&PUBLISH),
             "PublishStream" => Some(&Self(&[(1, PUBLISH)])),
             "Transact" => Some(&Self(&[(3, PUBLISH)])),
+            "SetSchedule" => Some(&Self(&[(2, Self(&[(8, FLAT)]))])),
             "ImportDefinitions" => Some(&FLAT),
             _ => None,
         }
@@ -68,6 +69,14 @@ mod tests {
                 .collect(),
             ..Default::default()
         };
+        let schedule = v1::SetScheduleRequest {
+            schedule: Some(v1::Schedule {
+                message: Some(message.clone()),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        assert_eq!(count(&schedule.encode_to_vec(), Nested::of("SetSchedule")), 13);
         let publish = v1::PublishRequest {
             messages: vec![message; 100],
             ..Default::default()

@@ -19,6 +19,9 @@ pub(crate) fn queue_settings(settings: &SettingValues) -> QueueSettings {
     for setting in QUEUE_SETTINGS.iter().filter(|setting| !setting.is_added()) {
         fields.entry(setting.name).or_insert(Value::Null);
     }
+    for cleared in fields.values_mut().filter(|value| *value == "") {
+        *cleared = Value::Null;
+    }
     QueueSettings(fields)
 }
 

@@ -133,8 +133,8 @@ pub mod types {
         RequestId, ScheduleName, SessionId, Timestamp, Token, TokenName, UserName, VhostName,
     };
     pub use quorate_core::limits::{
-        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, RATE_COUNT_MAX, REASON_BYTES_MAX,
-        ROUTING_KEY_BYTES_MAX, SPAN_MAX,
+        ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, RATE_COUNT_MAX,
+        REASON_BYTES_MAX, ROUTING_KEY_BYTES_MAX, SPAN_MAX,
     };
     pub use quorate_core::outcome::{Duplicate, MessageState, Rejection, RemovalReason, Reply, Settled};
     pub use quorate_core::pattern::Pattern;

@@ -1,10 +1,13 @@
 //! AMQP features beyond RabbitMQ's, and features shared with native clients.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use lapin::options::{BasicNackOptions, BasicRejectOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use lapin::{BasicProperties, ExchangeKind};
 use quorate_client::Message;
+use quorate_client::schedule::Schedule;
 use quorate_tests::program;
 
 use super::{AmqpCluster, consume, declare, next, publish, table, text};
@@ -98,6 +101,75 @@ async fn delays_dedup_ids_groups_and_backoff_are_honoured() -> Result<()> {
     declare(&channel, "jobs", backoff).await?;
     let counts = client.describe_queue("jobs").await?.counts;
     assert_eq!((counts.delayed, counts.duplicates, counts.leased), (2, 1, 1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rate_limit_holds_over_all_nodes_and_a_wrong_one_is_refused() -> Result<()> {
+    let cluster = AmqpCluster::start(3).await?;
+    let limit = |rate| {
+        table([
+            ("x-rate-limit", text(rate)),
+            ("x-rate-burst", AMQPValue::LongInt(2)),
+        ])
+    };
+    let mut got = Vec::new();
+    for node in 0..3 {
+        let (_connection, channel) = cluster.channel(node).await?;
+        declare(&channel, "mail", limit("1/day")).await?;
+        publish(&channel, "mail", "hello", table([])).await?;
+        // The message goes back when the connection closes, and its next delivery needs a token too.
+        got.push(
+            channel
+                .basic_get("mail".into(), Default::default())
+                .await?
+                .is_some(),
+        );
+    }
+    assert_eq!(got, [true, true, false]);
+    for (rate, expected) in [("2/day", "x-rate-limit: is 1/day"), ("fast", "such as 20/s")] {
+        let (_connection, channel) = cluster.channel(0).await?;
+        let error = declare(&channel, "mail", limit(rate)).await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_occurrence_has_its_own_headers_beside_the_typed_ones_of_its_schedule() -> Result<()> {
+    let cluster = AmqpCluster::start(1).await?;
+    let (client, (_connection, channel)) = (cluster.nodes.client().await?, cluster.channel(0).await?);
+    declare(&channel, "jobs", table([])).await?;
+    let properties =
+        r#"{"content_type": "application/json", "headers": {"urgent": true, "x-schedule": "forged"}}"#;
+    let schedule = Schedule::new("poll", "jobs", "{}").every(Duration::from_millis(100));
+    let misspelt = client.set_schedule(schedule.properties_json(r#"{"colour": 1}"#));
+    assert!(misspelt.await.unwrap_err().to_string().contains("colour"));
+    // A schedule that was read back has its typed headers as text too.
+    let message = Message::new("{}").header("urgent", "true");
+    let schedule = Schedule::new("poll", "jobs", message).every(Duration::from_millis(100));
+    client.set_schedule(schedule.properties_json(properties)).await?;
+
+    let mut consumer = consume(&channel, "jobs").await?;
+    let mut planned = Vec::new();
+    for _ in 0..2 {
+        let properties = next(&mut consumer).await?.properties;
+        assert_eq!(properties.content_type(), &Some("application/json".into()));
+        let mut headers = properties
+            .headers()
+            .clone()
+            .context("no headers")?
+            .inner()
+            .clone();
+        let at = headers.remove("x-scheduled-at").context("no planned time")?;
+        planned.push(at.as_long_string().context("no text")?.to_string());
+        let others = table([("urgent", AMQPValue::Boolean(true)), ("x-schedule", text("poll"))]);
+        assert_eq!(&headers, others.inner());
+    }
+    assert!(
+        planned[0] < planned[1] && planned[0].ends_with("00Z"),
+        "{planned:?}"
+    );
     Ok(())
 }
 

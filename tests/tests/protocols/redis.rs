@@ -39,6 +39,27 @@ async fn pubsub_crosses_nodes_without_a_majority() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_gets_the_occurrences_that_are_published_and_not_those_that_are_skipped() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let mut subscriber = nodes.connect(0, "redis").await?;
+    subscribe(&mut subscriber, "news").await?;
+    for command in [
+        "queue declare archive",
+        "bind amq.pubsub archive --key news",
+        "cron add tick --exchange amq.pubsub --routing-key news --every 365d --skip-if-pending --body tick",
+        "cron run tick",
+        "cron run tick",
+        "publish --exchange amq.pubsub --routing-key news end",
+    ] {
+        quorate_tests::program::run(nodes.cluster(), &Vec::from_iter(command.split(' ')))?.exits(0)?;
+    }
+    for body in [&b"tick"[..], b"end"] {
+        subscriber.expect(resp(&[b"message", b"news", body])).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_subscriber_that_never_reads_is_dropped_and_others_go_on() -> Result<()> {
     let nodes = Nodes::start(1).await?;
     let (mut stalled, mut reading) = (nodes.connect(0, "redis").await?, nodes.connect(0, "redis").await?);

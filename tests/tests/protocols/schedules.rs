@@ -354,10 +354,7 @@ async fn delivery_limits_are_settings_arguments_and_policy_keys() -> Result<()> 
     )
     .await?;
     let settings = &http("GET /api/v1/queues/native").await?["settings"];
-    assert!(
-        settings["rate_limit"].as_str().is_none_or(str::is_empty),
-        "{settings}"
-    );
+    assert_eq!(settings.get("rate_limit"), Some(&Value::Null), "{settings}");
     assert_eq!(settings["max_leased"], 0);
     Ok(())
 }

@@ -108,7 +108,7 @@ setting_types! {
     Overflow as i32: |policy, _, _| overflow(policy), |policy| Some(wire_overflow(*policy).into());
     Option<Rate> as String:
         |text, field, _| Rate::parse(&text).map(Some).ok_or_else(|| invalid(field, format!("expected {}", Rate::EXPECTED))),
-        |rate| rate.map(|rate| rate.to_string());
+        |rate| Some(rate.map(|rate| rate.to_string()).unwrap_or_default());
     Option<String> as String:
         |text, _, _| cleared_if_empty(Some(text), |text| Ok(text.to_owned())),
         |text| text.clone();

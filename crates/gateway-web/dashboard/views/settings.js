@@ -44,9 +44,7 @@ export async function loadSettings() {
  * @returns {[name: string, label: string, kind: Kind][]} Without those that an older leader does not report.
  */
 function fieldsOf(settings) {
-  // A rate that is not set may be missing too.
-  const known = table.filter(({ name, kind }) => name in settings || kind === "text");
-  return known.map(({ name, label, kind }) => [name, label, KINDS[kind]]);
+  return table.filter(({ name }) => name in settings).map(({ name, label, kind }) => [name, label, KINDS[kind]]);
 }
 
 /**

@@ -95,7 +95,16 @@ impl Broker {
 
     /// Publishes an additional occurrence now, with the caller's permissions.
     pub async fn run_schedule(&self, id: Option<RequestId>, name: &ScheduleName) -> Answered<Occurrence> {
-        let (_, schedule, _) = self.find_schedule(name).await?;
+        let is_retry = |id| {
+            self.consensus()
+                .with_state(|state| state.knows_request(self.scoped_request(id)))
+        };
+        let (_, schedule, _) = self.find_schedule(name).await.map_err(|error| match error {
+            BrokerError::Rejected(_) if id.is_some_and(is_retry) => {
+                BrokerError::Unknown("the schedule was deleted after an earlier attempt".to_owned())
+            }
+            error => error,
+        })?;
         let planned = self.cluster_time();
         let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
         let change = ScheduleChange::Run { planned, publish };

@@ -194,7 +194,8 @@ fn abbreviated(expression: &str) -> String {
             &piece[word.len()..],
         ]
     });
-    shortened.collect()
+    // The parser reads a `sun` that ends a range as 7, which would turn this one into the whole week.
+    shortened.collect::<String>().replace("0-sun", "0-0")
 }
 
 /// The system's rules come first, because operators can update those without a new release.

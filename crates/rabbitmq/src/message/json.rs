@@ -9,7 +9,7 @@ use crate::table::{field_table, json_object};
 
 /// In the order of their encoding.
 #[rustfmt::skip]
-const NAMES: [&str; SIZES.len()] = [
+pub(super) const NAMES: [&str; SIZES.len()] = [
     "content_type", "content_encoding", "headers", "delivery_mode", "priority", "correlation_id", "reply_to",
     "expiration", "message_id", "timestamp", "type", "user_id", "app_id", "cluster_id",
 ];

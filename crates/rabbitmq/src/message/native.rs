@@ -8,10 +8,12 @@ use quorate_node::content::Content;
 use quorate_node::types::{DeadLetter, GUEST, LeaseDetails, Leased, QueueName, UserName};
 use serde_json::{Map, Value};
 
+use super::json::NAMES;
 use super::properties::{of_native, outbound_from};
 use super::property_list::{Property, PropertyList};
 use super::{Error, Inbound, Result, from_json, inbound, to_json};
 use crate::arguments::PROPERTY_PREFIX;
+use crate::table::{field, field_table, text};
 
 /// The properties that identify a message.
 const IDS: [(&str, Property); 2] = [
@@ -89,7 +91,18 @@ pub fn set_properties(
     message: &mut Publication,
     mut properties: Map<String, Value>,
 ) -> Result<()> {
+    if let Some(name) = properties.keys().find(|name| !NAMES.contains(&name.as_str())) {
+        let known = NAMES.join(", ");
+        return Err(Error::Invalid(format!("{name:?} is not one of {known}")));
+    }
     let content = &mut message.content;
+    // A message that was read back has each typed header as text too.
+    if let Some(Value::Object(typed)) = properties.get("headers") {
+        let typed = field_table(typed);
+        content
+            .headers
+            .retain(|name, own| field(&typed, name).is_none_or(|value| text(value) != *own));
+    }
     if content.headers.keys().any(|name| name.len() > u8::MAX.into()) {
         return Err(Error::Invalid(
             "with properties, a header name has at most 255 bytes".to_owned(),
