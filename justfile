@@ -85,6 +85,10 @@ management:
     cargo build --release
     tests/interop/run --suite amqpstorm,rabbitmq-http-client,rabbitmqadmin,tools,policies --node follower
 
+# Compares the times of COUNT generated cron expressions, in twelve zones, with those of cronsim
+cron-oracle SEED="1" COUNT="20000":
+    tests/interop/cron-oracle {{SEED}} {{COUNT}}
+
 # A rolling upgrade from each release, and its commands against this build
 upgrade:
     cargo test --workspace --no-run

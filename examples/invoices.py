@@ -1,6 +1,7 @@
-"""A Celery app that sends invoices, with retries and ETAs.
+"""A Celery app that sends invoices, with retries and ETAs, at a rate that all workers share.
 
-Start `celery --app invoices worker`, then `python invoices.py 100`.
+Start `celery --app invoices worker` a few times, then `python invoices.py 100`. A schedule in the
+broker triggers `send_reminders`; README.md has the command.
 """
 
 import os
@@ -9,7 +10,11 @@ import sys
 import time
 from datetime import UTC, datetime, timedelta
 
-from celery import Celery
+from celery import Celery, Task
+from kombu import Queue
+
+# What the mail server allows. Celery's own `rate_limit` would hold per worker.
+LIMITS = {"x-rate-limit": os.environ.get("MAIL_RATE", "20/s"), "x-rate-burst": 5}
 
 # With several URLs separated by `;`, Celery moves to the next node when its own fails.
 app = Celery("invoices", broker=os.environ.get("AMQP_URL", "amqp://guest:guest@localhost:5672"))
@@ -19,6 +24,10 @@ app.conf.update(
     task_publish_retry_policy={"max_retries": None, "interval_start": 0.2, "interval_max": 1},
     # A task leaves the queue after it ran, so it can run twice but cannot be lost.
     task_acks_late=True,
+    task_queues=[Queue("invoices", routing_key="invoices", queue_arguments=LIMITS)],
+    task_default_queue="invoices",
+    # The broker limits deliveries, so a worker should not collect tasks before it runs them.
+    worker_prefetch_multiplier=1,
 )
 
 
@@ -28,6 +37,13 @@ def send_invoice(number: int) -> str:
     if random.random() < 0.1:
         raise TimeoutError("the mail server did not answer")
     return f"sent invoice {number}"
+
+
+@app.task(bind=True)
+def send_reminders(self: "Task[[], str]") -> str:
+    # Every occurrence has the same task id. Its planned time tells it from the others.
+    headers = self.request.headers or {}
+    return f"sent the reminders of {headers['x-scheduled-at']}"
 
 
 def submit(count: int) -> None:

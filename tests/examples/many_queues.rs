@@ -1,4 +1,5 @@
 //! Measures the cost of ten thousand queues: declaring them, a policy for all, idling, and restarting all nodes at once.
+//! Then it adds schedules, and measures idling again.
 //!
 //! ```text
 //! cargo run --release -p quorate-tests --example many_queues -- --queues 10000
@@ -10,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::Policy;
+use quorate_client::schedule::Schedule;
 use quorate_test_cluster::Cluster;
 use quorate_tests::many_queues;
 
@@ -19,6 +22,9 @@ struct Arguments {
     /// How many queues
     #[arg(long, default_value_t = 10_000)]
     queues: usize,
+    /// How many schedules, each due once a day
+    #[arg(long, default_value_t = 10_000)]
+    schedules: usize,
     /// Seconds without any request, in which CPU time is measured
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..))]
     idle: u64,
@@ -26,7 +32,11 @@ struct Arguments {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { queues, idle } = Arguments::parse();
+    let Arguments {
+        queues,
+        schedules,
+        idle,
+    } = Arguments::parse();
     let mut cluster = Cluster::start(3).await?;
     let client = cluster.client().await?;
 
@@ -72,6 +82,22 @@ async fn main() -> Result<()> {
     println!("list      all of them in {:.2} s", start.elapsed().as_secs_f64());
 
     println!("idle      again, after the restart");
+    idle_cpu(&cluster, Duration::from_secs(idle)).await?;
+
+    client.declare_queue("scheduled").send().await?;
+    let add = |number: usize| {
+        let daily = format!("{} {} * * *", number % 60, number / 60 % 24);
+        let schedule = Schedule::new(format!("schedule {number}"), "scheduled", "{}");
+        client.set_schedule(schedule.cron(daily).zone("Europe/Berlin"))
+    };
+    let start = Instant::now();
+    let added = stream::iter(0..schedules).map(add).buffer_unordered(200);
+    added.try_collect::<Vec<_>>().await?;
+    println!(
+        "add       {schedules} schedules in {:.2} s",
+        start.elapsed().as_secs_f64()
+    );
+    println!("idle      with the schedules");
     idle_cpu(&cluster, Duration::from_secs(idle)).await
 }
 

@@ -1,8 +1,11 @@
 """The programs in examples/ finish their work although the leader is killed."""
 
+import json
 import re
+import shlex
 import signal
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -42,7 +45,7 @@ def test_pipeline_gathers_every_result(cluster: Cluster, logs: Path) -> None:
 def test_celery_runs_every_task(cluster: Cluster, logs: Path) -> None:
     count = 2000
     follower = cluster.nodes[0]
-    env = {"AMQP_URL": ";".join(node.url for node in cluster.nodes)}
+    env = {"AMQP_URL": ";".join(node.url for node in cluster.nodes), "MAIL_RATE": "none"}
     with ExitStack() as stack:
 
         def start(name: str, *arguments: str) -> Process:
@@ -73,6 +76,48 @@ def test_celery_runs_every_task(cluster: Cluster, logs: Path) -> None:
         wait_until_sent(count)
         assert client.wait(120) == 0, client.output()
         assert any("Retry in" in worker.output() for worker in workers), "no task was retried"
+
+
+def test_celery_workers_share_one_limit_and_need_no_beat(cluster: Cluster, logs: Path) -> None:
+    count = 200
+    follower = cluster.nodes[0]
+    env = {"AMQP_URL": follower.url}
+    readme = (EXAMPLES / "README.md").read_text().replace("\\\n", "")
+    add = shlex.split(re.findall(r"^quorate (cron add .*)", readme, re.M)[0].replace("5s", "500ms"))
+    with ExitStack() as stack:
+
+        def start(name: str, *arguments: str) -> Process:
+            process = Process([sys.executable, *arguments], logs / f"{name}.log", env, EXAMPLES)
+            return stack.enter_context(process)
+
+        def sent() -> set[int]:
+            return logged_numbers(workers, r"succeeded in \S+ 'sent invoice (\d+)'")
+
+        def reminders() -> list[str]:
+            return [at for worker in workers for at in re.findall(r"reminders of (\S+)'", worker.output())]
+
+        worker = ["-m", "celery", "--app=invoices", "worker", "--concurrency=2", "--loglevel=INFO"]
+        workers = [start(f"worker-{index}", *worker, f"--hostname=worker-{index}") for index in range(3)]
+        wait_for("the workers", lambda: all(" ready." in worker.output() for worker in workers))
+        cluster.cli(*add)
+        wait_for("two reminders", lambda: len(reminders()) >= 2)
+
+        began = time.monotonic()
+        client = start("client", "invoices.py", str(count))
+        wait_for("half of the invoices", lambda: len(sent()) >= count // 2)
+        # A slow machine only makes this bound easier to keep.
+        assert len(sent()) <= 5 + 20 * (time.monotonic() - began)
+        cluster.start(cluster.kill_leader(spare=follower))
+        wait_for("all invoices", lambda: len(sent()) == count)
+        assert client.wait(120) == 0, client.output()
+        assert all("sent invoice" in worker.output() for worker in workers), "a worker got nothing"
+
+        before = len(reminders())
+        wait_for("reminders under the new leader", lambda: len(reminders()) >= before + 2)
+        paused = json.loads(cluster.cli("cron", "pause", "reminders", "--json"))
+        published = paused["schedule"]["counts"]["published"]
+        wait_for("every published reminder", lambda: len(set(reminders())) == published)
+        assert len(reminders()) == published, "a reminder ran twice"
 
 
 def logged_numbers(workers: list[Process], pattern: str) -> set[int]:

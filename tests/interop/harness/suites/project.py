@@ -35,7 +35,7 @@ def _suite(
 
 
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
-DASHBOARD = _suite("dashboard", 24, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
+DASHBOARD = _suite("dashboard", 27, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)
 GRPC = _suite("grpc", 2)
 OPENAPI = _suite("openapi", 2)
@@ -45,7 +45,7 @@ POLICIES = _suite("policies", 162, download=rabbitmq.install)
 TOOLS = _suite("tools", 4, download=lambda: (tools.rabbitmqadmin(), tools.ansible()))
 ZEROMQ = _suite("zeromq", 3)
 CELERY_CRASHES = _suite("celery-crashes", 2)
-EXAMPLES = _suite("examples", 2)
+EXAMPLES = _suite("examples", 3)
 FAILOVER = _suite("failover", 2)
 TLS = _suite("tls", 2)
 MONITORING = _suite("monitoring", 3, download=prometheus.programs)
