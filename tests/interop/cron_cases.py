@@ -15,7 +15,13 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 # Their clocks change at midnight, by half an hour, or off the hour.
-UNUSUAL_ZONES = ["America/Santiago", "America/Havana", "Africa/Cairo", "Australia/Lord_Howe", "Pacific/Chatham"]
+UNUSUAL_ZONES = [
+    "America/Santiago",
+    "America/Havana",
+    "Africa/Cairo",
+    "Australia/Lord_Howe",
+    "Pacific/Chatham",
+]
 ZONES = [
     *UNUSUAL_ZONES,
     "UTC",
@@ -26,8 +32,8 @@ ZONES = [
     "Australia/Sydney",
     "Asia/Kolkata",
 ]
-DAYS = "sun mon tue wed thu fri sat".split()
-MONTHS = "jan feb mar apr may jun jul aug sep oct nov dec".split()
+DAYS = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"]
+MONTHS = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"]
 START = datetime(2027, 1, 1, tzinfo=UTC)
 HOURS = 2 * 365 * 24
 TIMES_PER_CASE = 6
@@ -42,7 +48,9 @@ def field(rng: random.Random, low: int, high: int, star: float, names: list[str]
 
     def term() -> str:
         first, last = sorted(rng.randint(low, high) for _ in range(2))
-        return rng.choice([text(first), text(last), f"{text(first)}-{text(last)}", f"{first}-{last}/{rng.randint(1, 4)}"])
+        return rng.choice(
+            [text(first), text(last), f"{text(first)}-{text(last)}", f"{first}-{last}/{rng.randint(1, 4)}"]
+        )
 
     if rng.random() < star:
         return "*"
@@ -54,7 +62,11 @@ def field(rng: random.Random, low: int, high: int, star: float, names: list[str]
 def expression(rng: random.Random) -> str:
     hour = field(rng, 0, rng.choice([3, 3, 23]), 0.25)
     day = "L" if rng.random() < 0.03 else field(rng, 1, 31, 0.75)
-    weekday = f"{rng.randint(0, 7)}{rng.choice(['L', '#1', '#5'])}" if rng.random() < 0.03 else field(rng, 0, 7, 0.7, DAYS)
+    weekday = (
+        f"{rng.randint(0, 7)}{rng.choice(['L', '#1', '#5'])}"
+        if rng.random() < 0.03
+        else field(rng, 0, 7, 0.7, DAYS)
+    )
     return " ".join([field(rng, 0, 59, 0.05), hour, day, field(rng, 1, 12, 0.8, MONTHS), weekday])
 
 
@@ -62,13 +74,19 @@ def expression(rng: random.Random) -> str:
 def clock_changes(zone: str) -> list[datetime]:
     hours = [START + timedelta(hours=hour) for hour in range(HOURS)]
     offsets = [hour.astimezone(ZoneInfo(zone)).utcoffset() for hour in hours]
-    return [hour for hour, offset, following in zip(hours, offsets, offsets[1:], strict=False) if offset != following]
+    return [
+        hour
+        for hour, offset, following in zip(hours, offsets, offsets[1:], strict=False)
+        if offset != following
+    ]
 
 
 def start(rng: random.Random, zone: str) -> datetime:
     """Mostly shortly before a clock change."""
     if clock_changes(zone) and rng.random() < 0.8:
-        return rng.choice(clock_changes(zone)) - timedelta(minutes=rng.randint(1, rng.choice([30, 180, 1500])))
+        return rng.choice(clock_changes(zone)) - timedelta(
+            minutes=rng.randint(1, rng.choice([30, 180, 1500]))
+        )
     return START + timedelta(minutes=rng.randrange(HOURS * 60))
 
 
