@@ -114,6 +114,8 @@ async fn a_backup_taken_under_load_restores_and_a_damaged_one_is_refused() -> Re
     ] {
         program::run(&cluster, &Vec::from_iter(command.split(' ')))?.exits(0)?;
     }
+    let export = program::run(&cluster, &["definitions", "export"])?.exits(0)?;
+    assert!(export.error.contains("schedules are not exported"), "{export:?}");
     let load = tokio::spawn(async move {
         for number in 0_u64.. {
             client.publish("load", number.to_string()).await?;

@@ -347,7 +347,12 @@ impl<'a> Reader<'a> {
     }
 
     fn rate(&mut self, name: &str) -> Result<Option<Option<Rate>>> {
-        self.get(name, Rate::EXPECTED, |value| Rate::parse(&text(value)))
+        let rate = self.get(name, Rate::EXPECTED, |value| Rate::parse(&text(value)))?;
+        // A redeclare may spell it differently.
+        if let Some(Some(rate)) = rate {
+            self.read.insert(name.to_owned(), rate.to_string());
+        }
+        Ok(rate)
     }
 
     pub(crate) fn string(&mut self, name: &str) -> Result<Option<&'a str>> {

@@ -310,10 +310,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=26 {
+        for number in 1..=28 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I27"), None);
+        assert_eq!(promise("I29"), None);
     }
 
     #[test]

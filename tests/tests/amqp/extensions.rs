@@ -114,9 +114,9 @@ async fn a_rate_limit_holds_over_all_nodes_and_a_wrong_one_is_refused() -> Resul
         ])
     };
     let mut got = Vec::new();
-    for node in 0..3 {
+    for (node, rate) in ["1/day", "1/24h", "1 per day"].into_iter().enumerate() {
         let (_connection, channel) = cluster.channel(node).await?;
-        declare(&channel, "mail", limit("1/day")).await?;
+        declare(&channel, "mail", limit(rate)).await?;
         publish(&channel, "mail", "hello", table([])).await?;
         // The message goes back when the connection closes, and its next delivery needs a token too.
         got.push(

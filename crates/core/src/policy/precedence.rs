@@ -15,7 +15,7 @@ use crate::command::{
     DEFAULT_EXCHANGE, ExchangeSettings, ExchangeSettingsPatch, Overflow, REPLY_TO, Settings, SettingsPatch,
 };
 use crate::ids::PolicyName;
-use crate::rate_limit::Rate;
+use crate::rate_limit::{Rate, RateLimit};
 
 /// What policies have changed in some settings. Persisted with those.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +167,8 @@ impl Settings {
         let (declared, asked) = (self.declared_names(), current.patched(&policy.queue));
         let is_operator = policy.id.kind == PolicyKind::Operator;
         let wins = |name: &&str| match (*name, asked.limit(name)) {
+            ("rate_burst", _) if loosens(current.queue_limit(), asked.queue_limit()) => false,
+            ("group_rate_burst", _) if loosens(current.group_limit(), asked.group_limit()) => false,
             (_, limit @ Some(_)) => limit < current.limit(name) || !is_operator && !declared.contains(name),
             ("overflow" | "dead_letter_overflow", _) => self.is_quorum() || !declared.contains(&"overflow"),
             ("dead_letter_queue" | "dead_letter_exchange", _) => is_operator || !self.sends_dead_letters(),
@@ -204,6 +206,13 @@ impl Settings {
         };
         Some(limit.unwrap_or(u64::MAX))
     }
+}
+
+/// Whether a policy's rate and burst are both above the current ones. Its burst must not replace a smaller default then.
+fn loosens(current: Option<RateLimit>, asked: Option<RateLimit>) -> bool {
+    current.zip(asked).is_some_and(|(current, asked)| {
+        asked.rate.magnitude() > current.rate.magnitude() && asked.burst >= current.burst
+    })
 }
 
 impl SettingsPatch {

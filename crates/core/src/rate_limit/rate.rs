@@ -33,6 +33,10 @@ impl Rate {
     /// text is not [a rate](Self::EXPECTED).
     #[must_use]
     pub fn parse(text: &str) -> Option<Option<Self>> {
+        // People write `M` for minutes and for months.
+        if text.trim().ends_with("/M") {
+            return None;
+        }
         let text = text.trim().to_lowercase();
         if matches!(text.as_str(), "" | "0" | "none" | "off" | "unlimited") {
             return Some(None);
@@ -140,6 +144,7 @@ mod tests {
             "é/é",
             ".",
             "20s",
+            "20/M",
             huge,
         ] {
             assert_eq!(Rate::parse(text), None, "{text}");

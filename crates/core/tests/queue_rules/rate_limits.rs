@@ -199,6 +199,12 @@ fn the_stricter_of_a_declared_limit_and_a_policy_applies() {
             (all("2/s", 3), all("100/min", 2), all("100/min", 2)),
             (all("100/min", 2), all("2/s", 3), all("100/min", 2)),
             (all("2/s", 2), all("100/min", 3), all("100/min", 2)),
+            (
+                all("1/min", 0),
+                all("100/s", 50),
+                patch!(rate_burst: 0, group_rate_burst: 0),
+            ),
+            (all("1000/s", 0), all("2000/s", 50), all("1000/s", 50)),
             (all("2/s", 2), all("none", 0), all("2/s", 2)),
             (all("none", 0), all("2/s", 2), all("2/s", 2)),
         ] {

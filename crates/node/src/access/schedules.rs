@@ -36,7 +36,7 @@ impl Broker {
                 None => "the schedule was added without a login, and authentication is enabled".to_owned(),
             };
             BrokerError::AccessRefused(format!(
-                "{problem}; add it again as a user who may publish its message"
+                "{problem}; add it again as a user who may publish its message and configure its target"
             ))
         })?;
         rights.command(command)

@@ -149,6 +149,13 @@ impl Broker {
         ))
     }
 
+    /// Whether any vhost has a schedule, in this node's state.
+    #[must_use]
+    pub fn has_schedules(&self) -> bool {
+        self.consensus()
+            .with_state(|state| state.schedules(None).next().is_some())
+    }
+
     /// Returns the read index, a schedule that the caller may see, and whether it may see the message too.
     async fn find_schedule(&self, name: &ScheduleName) -> Result<(u64, Arc<Schedule>, bool), BrokerError> {
         let found = self.look(false, |state, rights| {

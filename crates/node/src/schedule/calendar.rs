@@ -89,7 +89,8 @@ impl Calendar {
                     .saturating_add(SEARCH_YEARS);
                 let cron = parse(expression, last_year).map_err(|problem| {
                     let hint =
-                        "write minute, hour, day of month, month and day of week, as in '30 2 * * mon-fri'";
+                        "write minute (0-59), hour (0-23), day of month (1-31), month (1-12) and day of week (0-7), \
+                                with ranges from low to high, as in '30 2 * * mon-fri'";
                     invalid(
                         "cron",
                         format!("{expression:?}: {}; {hint}", problem.trim_end_matches('.')),

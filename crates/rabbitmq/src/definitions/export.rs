@@ -24,7 +24,7 @@ const FORMAT_VERSION: &str = "4.2.0";
 pub struct Exported {
     /// Its content.
     pub json: String,
-    /// One line for each queue or exchange with settings that the format cannot express.
+    /// What the format cannot express: a line for each such queue or exchange, and one for all schedules.
     pub notes: Vec<String>,
 }
 
@@ -42,11 +42,12 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
     let topology = broker
         .audited("export definitions", Topology::read(broker))
         .await?;
-    super::off_runtime(move || write(topology)).await
+    let schedules = "schedules are not exported: the format cannot express them, but a backup has them";
+    let notes = Vec::from_iter(broker.has_schedules().then(|| schedules.to_owned()));
+    super::off_runtime(move || write(topology, notes)).await
 }
 
-fn write(mut topology: Topology) -> Exported {
-    let mut notes = Vec::new();
+fn write(mut topology: Topology, mut notes: Vec<String>) -> Exported {
     topology.queues.retain(|_, settings| settings.owner.is_none());
     let is_exported = |binding: &&Binding| match &binding.destination {
         Destination::Queue(queue) => topology.queues.contains_key(queue),
