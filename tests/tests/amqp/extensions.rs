@@ -127,7 +127,7 @@ async fn a_rate_limit_holds_over_all_nodes_and_a_wrong_one_is_refused() -> Resul
         );
     }
     assert_eq!(got, [true, true, false]);
-    for (rate, expected) in [("2/day", "x-rate-limit: is 1/day"), ("fast", "such as 20/s")] {
+    for (rate, expected) in [("2/day", "is 1/day, asked 2/day"), ("fast", "such as 20/s")] {
         let (_connection, channel) = cluster.channel(0).await?;
         let error = declare(&channel, "mail", limit(rate)).await.unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
