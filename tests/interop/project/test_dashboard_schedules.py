@@ -79,7 +79,7 @@ def test_a_rate_limit_is_set_explained_and_lifted(cluster: Cluster, page: Dashbo
     page.click("Edit settings")
     page.type("max_leased", "8")
     page.type("rate_limit", "fast", Keys.ENTER)
-    page.wait_for("fast", "dialog [role=alert]")
+    page.wait_for("expected a rate", "dialog [role=alert]")
     page.type("rate_limit", "1 per hour", Keys.ENTER)
     page.wait_for("1/h", ".tiles")
     page.wait_for("Max leased\n8", ".tiles")
