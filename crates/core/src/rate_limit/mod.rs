@@ -1,10 +1,10 @@
 //! Limits on deliveries: a rate for the queue, a rate for each of its groups, and a cap on leased messages.
 //!
-//! Each rate is a token [bucket](bucket) on cluster time, and every grant takes a token. So no interval has more than
+//! Each rate is a token bucket on cluster time, and every grant takes a token. So no interval has more than
 //! `burst + rate × length` grants. Buckets are state, and a failover or a restart adds no tokens.
 //!
 //! An empty bucket has a deadline at which it has a token again. Until then the queue delivers nothing, or the group
-//! leaves the rotation of [groups](crate::queue). A group's bucket outlives the group's last message, because a new
+//! leaves the rotation of groups. A group's bucket outlives the group's last message, because a new
 //! message must not get a new burst, and is dropped when it is full.
 
 mod bucket;
