@@ -15,6 +15,9 @@ use quorate_client::Client;
 use quorate_test_cluster::Cluster;
 use tokio::sync::mpsc;
 
+/// The default lease of a queue.
+const LEASE_MS: u64 = 30_000;
+
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The rates, in deliveries per minute
@@ -65,22 +68,25 @@ async fn main() -> Result<()> {
 
         let minutes = (deliveries[count - 1].0 - deliveries[burst - 1].0).as_secs_f64() / 60.0;
         let reached = 100.0 * (count - burst) as f64 / minutes / f64::from(per_minute);
-        let excess = excess(deliveries.iter().map(|(_, at)| *at).collect(), per_minute);
+        let excess = excess(deliveries.iter().filter_map(|(_, at)| *at).collect(), per_minute);
         println!("{per_minute:>6}/min  {burst:>5}   {reached:5.1} %   {excess:.2}");
     }
     Ok(())
 }
 
-/// Reports each delivery with the time of its arrival and the cluster time of its entry.
+/// Reports each delivery with the time of its arrival and the cluster time of its lease. That is unknown for one
+/// that is sent again after a failover, which has the position of the resume.
 async fn work(
     client: Client,
     queue: String,
-    deliveries: mpsc::UnboundedSender<(Instant, u64)>,
+    deliveries: mpsc::UnboundedSender<(Instant, Option<u64>)>,
 ) -> Result<()> {
     let mut consumer = client.consume(queue).prefetch(500).open().await?;
     while let Some(delivery) = consumer.next().await {
         let delivery = delivery?;
-        deliveries.send((Instant::now(), delivery.commit().cluster_time_ms))?;
+        let at =
+            Some(delivery.commit().cluster_time_ms).filter(|at| at + LEASE_MS == delivery.leased_until_ms());
+        deliveries.send((Instant::now(), at))?;
         drop(delivery.ack());
     }
     Ok(())
