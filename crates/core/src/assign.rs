@@ -19,6 +19,7 @@ use crate::ids::{
 };
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::placement::PARTITION_BITS;
 use crate::poison::Allowed;
 use crate::queue::{Holder, Lease, Queue, Recipient, Record, State, Turn, check_lease, invalid};
 use crate::version::MachineVersion;
@@ -92,6 +93,13 @@ impl Waiters {
 }
 
 impl Broker {
+    /// Whether a new recipient would get a message of a queue at once.
+    #[must_use]
+    pub fn can_deliver(&self, name: &QueueName) -> bool {
+        let queue = self.names.get(name).map(|id| self.held(*id));
+        queue.is_some_and(|queue| queue.may_deliver() && queue.next_ready().is_some())
+    }
+
     pub(crate) fn pull(&mut self, pull: &Pull<'_>) -> Outcome {
         if !(1..=limits::LEASE_COUNT_MAX).contains(&pull.count_max) {
             let problem = format!("1 to {}, not {}", limits::LEASE_COUNT_MAX, pull.count_max);
@@ -331,7 +339,11 @@ impl Broker {
     }
 
     fn grant(&mut self, id: QueueId, position: u64, holder: LeasedBy, lease: Option<Millis>) -> Leased {
-        self.grants += 1;
+        self.grants += if self.shard_role.is_some() {
+            1 << PARTITION_BITS
+        } else {
+            1
+        };
         self.held_mut(id).take_turn(position);
         let queue = self.held(id);
         let until = self.now.after(lease.unwrap_or(queue.head.settings.lease));

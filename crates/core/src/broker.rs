@@ -21,6 +21,7 @@ use crate::leadership::LeadershipStart;
 use crate::limits::{DUE_PER_ENTRY_MAX, LEASE_MIN, REQUESTS_PER_ENTRY_MAX, SESSION_LEASE};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::pending_deletes::PendingDeletes;
+use crate::placement::{Placements, ShardRole};
 use crate::policy::PolicyTable;
 use crate::queue::{Queue, State, check_lease};
 use crate::requests::{Admission, Executed, Requests};
@@ -93,6 +94,9 @@ pub struct Broker {
     pub(crate) access: Access,
     pub(crate) policies: PolicyTable,
     pub(crate) schedules: Schedules,
+    pub(crate) placements: Placements,
+    /// Set if this broker is a shard.
+    pub(crate) shard_role: Option<ShardRole>,
     /// The latest ones, oldest first.
     pub(crate) leaderships: VecDeque<LeadershipStart>,
     /// Index.
@@ -268,6 +272,12 @@ impl Broker {
         match admission {
             Admission::New => {
                 let outcome = self.execute(request, ordinal, contents);
+                // A lease call polls the partitions under one id, and may come back to this one.
+                if self.shard_role.is_some()
+                    && matches!(&outcome, Ok(Reply::Leased(leased)) if leased.is_empty())
+                {
+                    return outcome;
+                }
                 let executed = Executed {
                     outcome: outcome.clone(),
                     index: self.index,
@@ -397,6 +407,8 @@ impl Broker {
             Command::SetPolicy(policy) => self.set_policy(policy),
             Command::ClearPolicy(id) => self.clear_policy(id),
             Command::ChangeSchedule { name, change } => self.change_schedule(name, change, contents),
+            Command::ChangePlacement(change) => self.change_placement(change),
+            Command::Define(define) => self.define(define),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
             Command::SetCredit {
                 session,

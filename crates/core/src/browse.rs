@@ -8,6 +8,8 @@ mod cause;
 use std::collections::BTreeSet;
 
 pub use self::cause::{Cause, ErrorPattern};
+use serde::{Deserialize, Serialize};
+
 use crate::broker::Broker;
 use crate::command::{CopyId, Selector};
 use crate::effect::{DeadLetter, DeadReason};
@@ -19,7 +21,7 @@ use crate::queue::{Holder, Lease, Queue, Record, State};
 use crate::rate_limit::RateLimit;
 
 /// A message in a queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageView {
     /// The queue that holds it.
     pub queue: QueueName,
@@ -64,7 +66,7 @@ pub struct MessageView {
 }
 
 /// A current lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseView {
     /// Its broker-wide sequence number.
     pub grant: u64,
@@ -77,7 +79,7 @@ pub struct LeaseView {
 }
 
 /// Selects messages. All conditions that are set must hold.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// Empty = any.
     pub states: Vec<MessageState>,
@@ -138,7 +140,7 @@ pub struct ExchangeView {
 }
 
 /// One thing that keeps messages of a queue from being delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Obstacle {
     /// The queue is paused.
     Paused,

@@ -62,6 +62,7 @@ impl Broker {
         more: Tally,
         reservations: &Reservations,
     ) -> Result<(), Rejection> {
+        self.check_unplaced(queue, "takes no messages from outside it")?;
         let claimed = reservations.more.get(&queue).copied().unwrap_or_default();
         let freed = reservations.freed.get(&queue).copied().unwrap_or_default();
         let queue = self.held(queue);

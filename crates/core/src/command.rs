@@ -10,6 +10,7 @@ use crate::ids::{
     ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, QueueName, RequestId, ScheduleName,
     SessionId, Timestamp, Token, VhostName,
 };
+use crate::placement::{Define, PlacementChange};
 use crate::policy::{Policy, PolicyId};
 use crate::schedule::ScheduleChange;
 pub use crate::setting_value::Given;
@@ -20,6 +21,9 @@ use crate::version::MachineVersion;
 
 /// The name of a vhost's exchange that routes by queue name.
 pub const DEFAULT_EXCHANGE: &str = "amq.default";
+
+/// The topic exchange whose routing keys are the pub/sub channels of its vhost.
+pub const PUBSUB_EXCHANGE: &str = "amq.pubsub";
 
 /// The queues of direct replies have this name, a dot and a random suffix.
 pub const REPLY_TO: &str = "amq.rabbitmq.reply-to";
@@ -341,6 +345,10 @@ pub enum Command {
         /// What to do.
         change: Box<ScheduleChange>,
     },
+    /// In the root: changes a placement or the replicas of a shard.
+    ChangePlacement(Box<PlacementChange>),
+    /// In a shard: applies definitions of the root.
+    Define(Box<Define>),
 }
 
 impl Command {

@@ -154,7 +154,8 @@ impl Broker {
         let full = |target: &QueueId| {
             let reserved = evictions.reserved.get(target).copied().unwrap_or_default();
             let more = Tally::of(letter).plus(reserved);
-            self.held(*target).limit_against(more, Tally::default()).is_some()
+            let target = self.held(*target);
+            target.head.settings.placement.is_some() || target.limit_against(more, Tally::default()).is_some()
         };
         if queues.iter().any(full) {
             return Err(Blocked::TargetFull);

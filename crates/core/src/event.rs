@@ -3,6 +3,8 @@
 //! The journal stores events. They are derived from log entries and are not part of the state, so a caller without a
 //! journal can drop them.
 
+use serde::{Deserialize, Serialize};
+
 use crate::broker::Broker;
 use crate::effect::DeadReason;
 use crate::ids::{
@@ -11,7 +13,7 @@ use crate::ids::{
 use crate::outcome::{MessageState, RemovalReason};
 
 /// Something happened to a message, at the index and time of its entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The message.
     pub message: MessageId,
@@ -24,7 +26,7 @@ pub struct Event {
 }
 
 /// What happened.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
     /// It entered the queue by a publish.
     Published {
@@ -117,7 +119,7 @@ pub enum Change {
 }
 
 /// Who holds a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeasedBy {
     /// The client that pulled it; None if the request had no id.
     Puller(Option<ClientId>),
@@ -133,7 +135,7 @@ pub enum LeasedBy {
 }
 
 /// Why a leased message is requeued.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Returned {
     /// Its holder failed.
     Nacked,

@@ -108,6 +108,9 @@ fn code(rejection: &Rejection) -> u8 {
         Rejection::AdminRequired => 24,
         Rejection::ScheduleNotFound(_) => 25,
         Rejection::ScheduleConflict(_) => 26,
+        Rejection::CrossPlacement(_) => 27,
+        Rejection::PlacementNotFound(_) => 28,
+        Rejection::PlacementConflict { .. } => 29,
     }
 }
 

@@ -57,14 +57,35 @@ pub struct Death {
 }
 
 /// What is known of a leased message beside its [`Leased`](crate::effect::Leased).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseDetails {
     /// Its leases in this queue, the current one included.
     pub deliveries: u32,
     /// Its queue is neither transient nor owned by a session.
     pub is_durable: bool,
     /// None if no queue has kept one.
+    #[serde(with = "whole")]
     pub history: Option<History>,
+}
+
+/// Encodes a history with the field that its stored form leaves out.
+mod whole {
+    use serde::{Deserialize as _, Deserializer, Serialize as _, Serializer};
+
+    use super::History;
+
+    #[allow(clippy::ref_option, reason = "serde passes the field by reference")]
+    pub(super) fn serialize<S: Serializer>(history: &Option<History>, to: S) -> Result<S::Ok, S::Error> {
+        history.as_ref().map(|it| (it, &it.last_exchange)).serialize(to)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<History>, D::Error> {
+        let parts = Option::<(History, _)>::deserialize(from)?;
+        Ok(parts.map(|(history, last_exchange)| History {
+            last_exchange,
+            ..history
+        }))
+    }
 }
 
 impl Broker {

@@ -6,7 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use crate::names::{
-    ExchangeName, NAME_BYTES_MAX, PolicyName, QueueName, ScheduleName, TokenName, UserName, VhostName,
+    ExchangeName, NAME_BYTES_MAX, PlacementName, PolicyName, QueueName, ScheduleName, TokenName, UserName,
+    VhostName,
 };
 
 /// Cluster time: milliseconds since the Unix epoch, as stamped by a leader and
@@ -25,7 +26,8 @@ pub struct QueueId(pub u64);
 
 /// A message: the index of the log entry that published it, and its number
 /// among the contents of that entry. Also the key of its content in storage.
-/// Text form `index-number`.
+/// Text form `index-number`. Outside the state machine, the id of a message in a shard is
+/// [qualified](MessageId::in_shard), and its text is like `s3:17-0`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MessageId {
     /// Index of the log entry.
@@ -33,6 +35,10 @@ pub struct MessageId {
     /// Number of the content in the entry, from 0.
     pub number: u32,
 }
+
+/// A Raft group: the root, or one partition of a placement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ShardId(pub u16);
 
 /// Identifies a client for request deduplication: a random number chosen by the client. Never zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -143,7 +149,39 @@ impl Timestamp {
     }
 }
 
+impl ShardId {
+    /// The group of all definitions, and of the messages of unplaced queues.
+    pub const ROOT: Self = Self(0);
+}
+
+impl QueueId {
+    /// The index of the root's entry that declared the queue.
+    #[must_use]
+    pub fn declared_at(self) -> u64 {
+        self.0 >> 16
+    }
+}
+
 impl MessageId {
+    /// A log index has at most this many bits, as a [`QueueId`] requires.
+    const INDEX_BITS: u32 = 48;
+
+    /// The id that clients see of a message in this shard. The shard is in the upper bits of `index`.
+    #[must_use]
+    pub fn in_shard(self, shard: ShardId) -> Self {
+        let index = self.index % (1 << Self::INDEX_BITS) | u64::from(shard.0) << Self::INDEX_BITS;
+        Self { index, ..self }
+    }
+
+    /// The shard of a qualified id, and the id within it.
+    #[must_use]
+    pub fn split(self) -> (ShardId, Self) {
+        (
+            ShardId((self.index >> Self::INDEX_BITS) as u16),
+            self.in_shard(ShardId::ROOT),
+        )
+    }
+
     /// Greater than every message id.
     pub(crate) const MAX: Self = Self {
         index: u64::MAX,
@@ -163,7 +201,16 @@ fn shortened(text: &str) -> String {
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.index, self.number)
+        match self.split() {
+            (ShardId::ROOT, _) => write!(f, "{}-{}", self.index, self.number),
+            (shard, Self { index, number }) => write!(f, "s{shard}:{index}-{number}"),
+        }
+    }
+}
+
+impl fmt::Display for ShardId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }
 
@@ -185,11 +232,22 @@ impl FromStr for MessageId {
             what: "a message id, which is like 17-0",
             text: shortened(text),
         };
-        let (index, number) = text.split_once('-').ok_or_else(malformed)?;
-        Ok(Self {
+        let qualified = text
+            .strip_prefix(['s', 'S'])
+            .and_then(|rest| rest.split_once(':'));
+        let (index, number) = qualified
+            .map_or(text, |(_, id)| id)
+            .split_once('-')
+            .ok_or_else(malformed)?;
+        let id = Self {
             index: index.parse().map_err(|_| malformed())?,
             number: number.parse().map_err(|_| malformed())?,
-        })
+        };
+        match qualified.map(|(shard, _)| shard.parse()) {
+            None => Ok(id),
+            Some(Ok(shard)) if id.split().0 == ShardId::ROOT => Ok(id.in_shard(ShardId(shard))),
+            Some(_) => Err(malformed()),
+        }
     }
 }
 

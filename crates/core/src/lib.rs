@@ -49,7 +49,8 @@
 //! belongs to a session, which can move to another node; a pulled lease is tied to no session and ends when it is
 //! settled or expires.
 //!
-//! A [schedule] publishes a message repeatedly, each occurrence once.
+//! A [schedule] publishes a message repeatedly, each occurrence once. The messages of a queue with a [placement]
+//! are in other brokers, its shards.
 //!
 //! A request with a [request id](ids::RequestId) is executed once, however often it is retried. Every retry gets the
 //! same outcome and the same [log position](Repeated).
@@ -120,6 +121,7 @@ mod operate;
 pub mod outcome;
 pub mod pattern;
 mod pending_deletes;
+pub mod placement;
 mod poison;
 pub mod policy;
 mod positions;

@@ -196,3 +196,15 @@ pub const OLDEST_EVERY: u64 = 3;
 pub const LEADERSHIPS_KEPT: usize = 64;
 /// Most requests in one entry.
 pub const REQUESTS_PER_ENTRY_MAX: usize = 1 << 16;
+
+/// Most partitions of a placement.
+pub const PARTITIONS_MAX: usize = 64;
+
+/// Most replicas of shards that new placements may put on one node. Each has a log, threads and connections of its own.
+pub const REPLICAS_PER_NODE_MAX: usize = 16;
+
+/// Most changes of a shard's definitions in one entry.
+pub const DEFINITIONS_PER_ENTRY_MAX: usize = 256;
+
+/// Most evicted clients whose last request is remembered where unknown clients are accepted.
+pub const EVICTED_CLIENTS_MAX: usize = 16 * 1024;

@@ -162,6 +162,11 @@ name! {
     PolicyName, "a policy name", new
 }
 
+name! {
+    /// Name of a placement; the same rules as for queues. All vhosts share these names.
+    PlacementName, "a placement name", new
+}
+
 impl std::borrow::Borrow<str> for VhostName {
     fn borrow(&self) -> &str {
         &self.0

@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::Selector;
 use crate::effect::Leased;
-use crate::ids::{ExchangeName, MessageId, QueueName, ScheduleName, Timestamp, UserName, VhostName};
+use crate::ids::{
+    ExchangeName, MessageId, PlacementName, QueueName, ScheduleName, Timestamp, UserName, VhostName,
+};
 use crate::schedule::Occurrence;
 
 /// The result of one command.
@@ -274,6 +276,20 @@ pub enum Rejection {
     /// A schedule of that name has another definition.
     #[error("schedule {0} exists with another timing, target or message; replace it, or choose another name")]
     ScheduleConflict(ScheduleName),
+    /// The request needs two placements or partitions to act as one.
+    #[error("{0}")]
+    CrossPlacement(String),
+    /// There is no placement of that name.
+    #[error("there is no placement {0}")]
+    PlacementNotFound(PlacementName),
+    /// A placement differs from the one asked for, is in use, or is not ready.
+    #[error("placement {placement} {problem}")]
+    PlacementConflict {
+        /// The placement.
+        placement: PlacementName,
+        /// What is wrong, and what to do.
+        problem: String,
+    },
 }
 
 impl MessageState {

@@ -9,9 +9,13 @@ use crate::exchange::Node;
 use crate::ids::{ConsumerId, Millis, QueueId, QueueName, SessionId};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::placement;
 use crate::queue::{Head, Queue, Recipient, State, Totals};
 use crate::session::Ending;
 use crate::version::MachineVersion;
+
+const NO_IF_EMPTY: &str =
+    "cannot be checked for messages and deleted in one step; delete it without if_empty";
 
 impl Broker {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
@@ -30,7 +34,11 @@ impl Broker {
         if patch.owner.is_some_and(|owner| owner != settings.owner) {
             return Err(Rejection::QueueLocked(name.clone()));
         }
-        let differing = settings.conflicts(patch);
+        let mut differing = settings.conflicts(patch);
+        differing.extend(placement::differing(
+            settings.placement.as_ref(),
+            patch.placement.as_ref(),
+        ));
         if !differing.is_empty() {
             let queue = name.clone();
             return Err(Rejection::QueueConflict { queue, differing });
@@ -63,14 +71,23 @@ impl Broker {
             return Err(Rejection::LimitExceeded(format!("{} queues", limits::QUEUES_MAX)));
         }
         self.check_queue_quotas(name, &settings)?;
+        let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
+        self.place_queue(name, &mut settings)?;
         let id = QueueId(self.index << 16 | ordinal as u64);
         if let Some(owner) = settings.owner {
             self.sessions.get_mut(owner)?.owned.insert(id);
         }
+        self.insert_queue(id, name, settings);
+        Ok(Reply::Declared { created: true })
+    }
+
+    /// Adds a queue whose settings include its policies.
+    pub(crate) fn insert_queue(&mut self, id: QueueId, name: &QueueName, settings: Settings) {
+        self.placements.revise(settings.placement.as_ref(), self.index);
         let head = Head {
             name: name.clone(),
             id,
-            settings: Arc::new(self.policies.effective(name.vhost(), name.as_str(), settings)),
+            settings: Arc::new(settings),
             next_position: 0,
             next_turn: 0,
             totals: Totals::default(),
@@ -86,17 +103,23 @@ impl Broker {
         self.queues.insert(id, Queue::new(head));
         self.count_queue(id, 1);
         self.note_use(id);
-        Ok(Reply::Declared { created: true })
     }
 
     pub(crate) fn update_queue(&mut self, name: &QueueName, patch: &SettingsPatch) -> Outcome {
         let id = self.queue_id(name)?;
         let before = &self.held(id).head.settings;
-        let settings = before.declared().patched(patch);
+        placement::check_unchanged(before.placement.as_ref(), patch.placement.as_ref())?;
+        let settings = Settings {
+            placement: before.placement.clone(),
+            ..before.declared().patched(patch)
+        };
         settings.check()?;
         self.check_scope(name.vhost(), &settings.target_vhosts())?;
         if settings.owner != before.owner {
             return Err(Rejection::QueueLocked(name.clone()));
+        }
+        if settings != *before.declared() {
+            self.check_queue_placement(name, &settings)?;
         }
         self.configure_queue(id, settings);
         self.note_use(id);
@@ -118,6 +141,9 @@ impl Broker {
         }
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
         let before = Arc::clone(before);
+        if settings != *before {
+            self.placements.revise(settings.placement.as_ref(), self.index);
+        }
         // The update may name another user as the one who declared it.
         self.count_queue(id, -1);
         self.change_queue_window(id, |queue| {
@@ -138,6 +164,8 @@ impl Broker {
     pub(crate) fn pause_queue(&mut self, name: &QueueName, paused: bool) -> Outcome {
         let queue = self.queue_id(name)?;
         self.held_mut(queue).head.paused = paused;
+        self.placements
+            .revise(self.queues[&queue].head.settings.placement.as_ref(), self.index);
         self.dirty_queues.insert(queue);
         Ok(Reply::Done)
     }
@@ -185,6 +213,9 @@ impl Broker {
         if_empty: bool,
         if_unused: bool,
     ) -> Outcome {
+        if if_empty {
+            self.check_unplaced(self.queue_id(name)?, NO_IF_EMPTY)?;
+        }
         let tallies = self.held(self.queue_id(name)?).tallies;
         let count = tallies.all().count - tallies.leased.count;
         if if_empty && count > 0 {
@@ -196,6 +227,7 @@ impl Broker {
     }
 
     pub(crate) fn check_empty(&self, name: &QueueName) -> Result<(), Rejection> {
+        self.check_unplaced(self.queue_id(name)?, NO_IF_EMPTY)?;
         match self.held(self.queue_id(name)?).tallies.all().count {
             0 => Ok(()),
             count => Err(Rejection::QueueNotEmpty {
@@ -241,6 +273,8 @@ impl Broker {
         if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
             owner.owned.remove(&id);
         }
+        self.placements
+            .revise(self.queues[&id].head.settings.placement.as_ref(), self.index);
         self.count_queue(id, -1);
         self.queues.remove(&id);
         self.names.remove(&name);

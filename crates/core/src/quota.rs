@@ -38,7 +38,8 @@ pub enum QuotaOwner {
 }
 
 impl QuotaOwner {
-    fn of_queue(name: &QueueName, settings: &Settings) -> impl Iterator<Item = Self> + use<> {
+    /// The vhost of a queue, and the user who declared it.
+    pub fn of_queue(name: &QueueName, settings: &Settings) -> impl Iterator<Item = Self> + use<> {
         let vhost = VhostName::new(name.vhost()).expect("it was checked with its name");
         [
             Some(Self::Vhost(vhost)),
@@ -87,6 +88,19 @@ impl Broker {
                 .is_some_and(|quota| quota.bytes.is_some())
         };
         self.usage.bytes.is_some() && QuotaOwner::of_queue(name, settings).any(limits_bytes)
+    }
+
+    /// The bytes of the messages of an owner. Walks through the queues, unless this broker has a byte quota.
+    #[must_use]
+    pub fn bytes_held_by(&self, owner: &QuotaOwner) -> u64 {
+        if let Some(bytes) = &self.usage.bytes {
+            return bytes.of(owner).cast_unsigned();
+        }
+        let owned = self
+            .queues
+            .values()
+            .filter(|queue| owner.owns(&queue.head.name, &queue.head.settings));
+        owned.map(|queue| queue.tallies.all().bytes).sum()
     }
 
     /// One more queue is allowed.

@@ -10,6 +10,10 @@
 //! client has been evicted together with its outcomes: it is rejected and must continue under a new id. One case goes
 //! undetected: a client that was silent for [`CLIENT_TTL`] and whose first requests are all unanswered. It must not
 //! retry them.
+//!
+//! With placements, a client's requests go to several brokers, so it is normal that one does not know it. Such a broker
+//! accepts an unknown client at any sequence, and remembers the last sequences of evicted clients to refuse their late
+//! retries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClientId, RequestId, Timestamp};
-use crate::limits::{CLIENT_SWEEP, CLIENT_TTL, CLIENTS_MAX, OUTCOMES_PER_CLIENT_MAX};
+use crate::limits::{CLIENT_SWEEP, CLIENT_TTL, CLIENTS_MAX, EVICTED_CLIENTS_MAX, OUTCOMES_PER_CLIENT_MAX};
 use crate::outcome::{Outcome, Rejection, Reply};
 use crate::queue::invalid;
 
@@ -28,6 +32,8 @@ pub(crate) struct Requests {
     /// Index: clients by their last use, the longest silent first.
     by_use: BTreeMap<u64, ClientId>,
     uses: u64,
+    /// The last sequence of each client that was evicted lately, oldest first. Set once unknown clients are accepted.
+    pub(crate) evicted: Option<VecDeque<(ClientId, u64)>>,
 }
 
 /// The window of one client; shared with snapshots, copied on write.
@@ -85,12 +91,16 @@ impl Requests {
                 return Admission::Refused(Rejection::RequestForgotten);
             }
             Some(_) => {}
-            None if id.oldest_unanswered > 1 => return Admission::Refused(Rejection::RequestForgotten),
             None => {
+                let Some(floor) = self.floor_of_unknown(id).filter(|floor| id.sequence >= *floor) else {
+                    return Admission::Refused(Rejection::RequestForgotten);
+                };
                 if self.clients.len() >= CLIENTS_MAX {
                     given_up.extend(self.forget_longest_silent());
                 }
-                self.clients.insert(id.client, Arc::default());
+                let mut client = Client::default();
+                client.head.floor = floor;
+                self.clients.insert(id.client, Arc::new(client));
             }
         }
         let client = self.touch(id.client, now);
@@ -106,6 +116,21 @@ impl Requests {
             )));
         }
         Admission::New
+    }
+
+    /// The lowest sequence of an unknown client that cannot have been executed here, if any.
+    fn floor_of_unknown(&self, id: RequestId) -> Option<u64> {
+        match &self.evicted {
+            None => (id.oldest_unanswered <= 1).then_some(0),
+            Some(evicted) => {
+                let last = evicted.iter().rev().find(|(client, _)| *client == id.client);
+                last.map_or(Some(0), |(_, sequence)| sequence.checked_add(1))
+            }
+        }
+    }
+
+    pub(crate) fn accept_unknown_clients(&mut self) {
+        self.evicted.get_or_insert_default();
     }
 
     /// Of a request that was admitted as new.
@@ -144,6 +169,13 @@ impl Requests {
             .clients
             .remove(&id)
             .expect("every client in the order of use is known");
+        if let Some(evicted) = &mut self.evicted {
+            if evicted.len() == EVICTED_CLIENTS_MAX {
+                evicted.pop_front();
+            }
+            let last = client.outcomes.back().map(|(sequence, _)| *sequence);
+            evicted.push_back((id, last.unwrap_or(client.head.floor.saturating_sub(1))));
+        }
         client.waiting().map(|sequence| (id, sequence)).collect()
     }
 
@@ -162,16 +194,12 @@ impl Requests {
         self.uses
     }
 
-    pub(crate) fn restore(uses: u64, clients: BTreeMap<ClientId, Arc<Client>>) -> Self {
-        let by_use = clients
+    pub(crate) fn restore(&mut self, uses: u64, clients: BTreeMap<ClientId, Arc<Client>>) {
+        self.by_use = clients
             .iter()
             .map(|(id, client)| (client.head.last_use, *id))
             .collect();
-        Self {
-            clients,
-            by_use,
-            uses,
-        }
+        (self.clients, self.uses) = (clients, uses);
     }
 
     /// Whether the LRU index agrees with the clients.

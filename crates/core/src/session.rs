@@ -365,6 +365,7 @@ impl Broker {
         }
         let held = self.sessions.get(session)?;
         let queue_id = self.queue_id(queue)?;
+        self.check_partitions(queue, &self.held(queue_id).head.settings)?;
         if let Some(consumer) = held.consumers.get(&id) {
             if consumer.queue != queue_id {
                 let problem = format!("consumer {} of this session consumes another queue", id.0);

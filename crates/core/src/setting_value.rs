@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::command::{DelayedRetry, DelayedReturns, Overflow};
-use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName, VhostName};
+use crate::ids::{ExchangeName, Millis, PlacementName, QueueName, SessionId, UserName, VhostName};
 use crate::rate_limit::Rate;
 
 /// A value that a policy gives a setting.
@@ -49,7 +49,7 @@ values! {
     bool: "true or false", ToString::to_string, |given| given.text.parse().ok();
     String: "a string", Clone::clone, |given| given.fields.is_empty().then(|| given.text.clone());
     QueueName, ExchangeName: "a name", ToString::to_string, |given| Self::in_vhost(given.vhost, &given.text).ok();
-    UserName: "a name", ToString::to_string, |given| Self::new(&given.text).ok();
+    UserName, PlacementName: "a name", ToString::to_string, |given| Self::new(&given.text).ok();
     Millis: "a whole number of milliseconds", |span| span.0.to_string(), |given| u64::parse(given).map(Self);
     SessionId: "a number", |id| id.0.to_string(), |given| u64::parse(given).map(Self);
     Overflow: "reject or drop-head", |overflow| overflow.name().to_owned(),

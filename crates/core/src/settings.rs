@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::tagged::tagged;
 use crate::command::Overflow;
-use crate::ids::{ExchangeName, Millis, QueueName, SessionId, UserName};
+use crate::ids::{ExchangeName, Millis, PlacementName, QueueName, SessionId, UserName};
 use crate::limits::PRIORITY_MAX;
 use crate::policy::Overrides;
 use crate::rate_limit::Rate;
@@ -101,6 +101,7 @@ macro_rules! settings {
             pub fn set(&mut self, name: &str, given: &Given<'_>) -> Result<bool, &'static str> {
                 match name {
                     $($name => self.$field = Some(Value::parse(given).ok_or(<$type>::EXPECTED)?),)*
+                    "placement" => self.placement = Value::parse(given).ok_or(PlacementName::EXPECTED)?,
                     _ => return Ok(false),
                 }
                 Ok(true)
@@ -201,6 +202,8 @@ settings! {
         100 declared_arguments: String,
         /// Messages before this position came while it had no dead-letter exchange, so their routing keys were not kept.
         101 keys_kept_from: u64,
+        /// The [placement](crate::placement) that holds its messages. Only the first declare sets it.
+        102 placement: PlacementName,
     }
 }
 
@@ -227,6 +230,8 @@ settings! {
     unlisted {
         /// All arguments of its AMQP declare, as a JSON object.
         100 declared_arguments: String,
+        /// The [placement](crate::placement) in which it routes. Only the first declare sets it.
+        102 placement: PlacementName,
     }
 }
 

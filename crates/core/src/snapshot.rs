@@ -27,6 +27,7 @@ use crate::exchange::Head as ExchangeHead;
 use crate::ids::{ClientId, ConsumerId, MessageId, SessionId, Timestamp};
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeletes;
+use crate::placement::{Placements, ShardRole};
 use crate::poison::Period;
 use crate::policy::PolicyTable;
 use crate::queue::{GroupHead, Head, Pages, Record};
@@ -55,6 +56,9 @@ pub struct Snapshot {
     access: Access,
     policies: PolicyTable,
     schedules: Vec<Arc<Schedule>>,
+    placements: Placements,
+    shard_role: Option<ShardRole>,
+    evicted: Option<VecDeque<(ClientId, u64)>>,
     bytes: u64,
 }
 
@@ -157,6 +161,9 @@ impl Broker {
             access: self.access.clone(),
             policies: self.policies.clone(),
             schedules: self.schedules(None).cloned().collect(),
+            placements: self.placements.clone(),
+            shard_role: self.shard_role,
+            evicted: self.requests.evicted.clone(),
             bytes: self.approximate_bytes(),
         }
     }

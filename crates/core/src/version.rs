@@ -108,13 +108,17 @@ impl Command {
             | Self::SetPolicy(_)
             | Self::ClearPolicy(_)
             | Self::ChangeSchedule { .. }
+            | Self::ChangePlacement(_)
+            | Self::Define(_)
             | Self::AttachConnection { .. }
             | Self::InterruptSession { .. }
             | Self::NodeGone { .. }
             | Self::DeleteQueueIgnoringLeases { .. }
             | Self::DeleteExchangeIfNoSource { .. } => MachineVersion::V3,
             Self::DeclareExchange { settings, .. } | Self::UpdateExchange { settings, .. }
-                if settings.hash_header.is_some() || settings.declared_arguments.is_some() =>
+                if settings.hash_header.is_some()
+                    || settings.placement.is_some()
+                    || settings.declared_arguments.is_some() =>
             {
                 MachineVersion::V3
             }
@@ -223,6 +227,7 @@ impl SettingsPatch {
             || self.group_rate_limit.is_some()
             || self.group_rate_burst.is_some()
             || self.leased_max.is_some()
+            || self.placement.is_some()
             || self.adopted() != Self::default()
     }
 }

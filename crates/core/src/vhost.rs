@@ -108,6 +108,7 @@ impl Broker {
         self.access.vhost_infos.remove(name);
         self.policies.remove_vhost(name);
         self.remove_schedules_in(name);
+        self.placements.defaults.remove(name);
         self.access.quotas.remove(&QuotaOwner::Vhost(name.clone()));
         self.follow_quotas();
         for user in self

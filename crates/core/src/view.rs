@@ -19,7 +19,7 @@ use crate::queue::{Holder, Queue, Recipient};
 use crate::session::Consumer;
 
 /// A queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueView {
     /// Its name.
     pub name: QueueName,
@@ -89,7 +89,7 @@ pub struct QueueCounts {
 }
 
 /// The recipients that could take a message of a queue now, ignoring a pause or a single active consumer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
     /// Consumers with free credit, in sessions that are attached.
     pub consumers: u64,
@@ -98,7 +98,7 @@ pub struct Demand {
 }
 
 /// What went through an exchange since it was declared.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExchangeCounts {
     /// Its name.
     pub name: ExchangeName,
@@ -132,7 +132,7 @@ pub struct Totals {
 }
 
 /// A session.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionView {
     /// Its id.
     pub id: SessionId,
@@ -151,7 +151,7 @@ pub struct SessionView {
 }
 
 /// A consumer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerView {
     /// Within its session.
     pub id: ConsumerId,
@@ -168,7 +168,7 @@ pub struct ConsumerView {
 }
 
 /// The leases of one queue that a session holds under one consumer id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLeases {
     /// The node of the session.
     pub node: NodeId,

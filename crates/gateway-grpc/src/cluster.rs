@@ -134,6 +134,42 @@ impl v1::cluster_server::Cluster for Service {
         Ok(Response::new(v1::SnapshotResponse { snapshot_index }))
     }
 
+    async fn create_placement(
+        &self,
+        _: Request<v1::CreatePlacementRequest>,
+    ) -> Answer<v1::CreatePlacementResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
+    async fn delete_placement(
+        &self,
+        _: Request<v1::DeletePlacementRequest>,
+    ) -> Answer<v1::DeletePlacementResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
+    async fn set_default_placement(
+        &self,
+        _: Request<v1::SetDefaultPlacementRequest>,
+    ) -> Answer<v1::SetDefaultPlacementResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
+    async fn list_placements(
+        &self,
+        _: Request<v1::ListPlacementsRequest>,
+    ) -> Answer<v1::ListPlacementsResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
+    async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
+    async fn recover_shard(&self, _: Request<v1::RecoverShardRequest>) -> Answer<v1::RecoverShardResponse> {
+        Err(Status::unimplemented("this node runs no shards"))
+    }
+
     type BackupStream = ReceiverStream<Result<v1::BackupResponse, Status>>;
 
     async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {

@@ -129,8 +129,9 @@ pub mod types {
     pub use quorate_core::event::{Change, Event, LeasedBy, Returned};
     pub use quorate_core::history::{Death, History, LeaseDetails, Route};
     pub use quorate_core::ids::{
-        ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PolicyName, QueueName,
-        RequestId, ScheduleName, SessionId, Timestamp, Token, TokenName, UserName, VhostName,
+        ClientId, ConsumerId, ExchangeName, MessageId, Millis, NodeId, ParseError, PlacementName, PolicyName,
+        QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, TokenName, UserName,
+        VhostName,
     };
     pub use quorate_core::limits::{
         ARGUMENT_BYTES_MAX, CREDIT_MAX, DELIVERIES_MAX, LABEL_BYTES_MAX, PRIORITY_MAX, RATE_COUNT_MAX,

@@ -118,6 +118,9 @@ reasons! {
     AdminRequired "ADMIN_REQUIRED" Conflict,
     ScheduleNotFound "SCHEDULE_NOT_FOUND" NotFound,
     ScheduleConflict "SCHEDULE_CONFLICT" Exists,
+    CrossPlacement "CROSS_PLACEMENT" Conflict,
+    PlacementNotFound "PLACEMENT_NOT_FOUND" NotFound,
+    PlacementConflict "PLACEMENT_CONFLICT" Conflict,
 }
 
 impl Reason {
@@ -155,6 +158,9 @@ impl Reason {
             Rejection::AdminRequired => Self::AdminRequired,
             Rejection::ScheduleNotFound(_) => Self::ScheduleNotFound,
             Rejection::ScheduleConflict(_) => Self::ScheduleConflict,
+            Rejection::CrossPlacement(_) => Self::CrossPlacement,
+            Rejection::PlacementNotFound(_) => Self::PlacementNotFound,
+            Rejection::PlacementConflict { .. } => Self::PlacementConflict,
         }
     }
 }
@@ -201,6 +207,9 @@ impl BrokerError {
 
 fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
     let pairs = match rejection {
+        Rejection::PlacementNotFound(placement) | Rejection::PlacementConflict { placement, .. } => {
+            vec![pair("placement", placement)]
+        }
         Rejection::VhostNotFound(vhost) => vec![pair("vhost", vhost)],
         Rejection::UserNotFound(user) | Rejection::UserExists(user) => vec![pair("user", user)],
         Rejection::ScheduleNotFound(name) | Rejection::ScheduleConflict(name) => vec![pair("schedule", name)],
@@ -223,6 +232,7 @@ fn rejection_context(rejection: &Rejection) -> BTreeMap<String, String> {
         Rejection::StaleLease
         | Rejection::RequestForgotten
         | Rejection::SessionNotFound
+        | Rejection::CrossPlacement(_)
         | Rejection::AdminRequired => vec![],
         Rejection::ExchangeNotFound(exchange) => vec![pair("exchange", exchange)],
         Rejection::ExchangeConflict { exchange, differing } => {

@@ -1,5 +1,7 @@
 //! The origin, reason and error of a dead letter. Filters and groups both use these, so they always agree.
 
+use serde::{Deserialize, Serialize};
+
 use super::MessageView;
 use crate::effect::{DeadLetter, DeadReason};
 use crate::ids::{QueueName, Timestamp};
@@ -24,7 +26,7 @@ pub struct Cause<'a> {
 }
 
 /// An error text with `#` for each number, UUID and long hexadecimal id. The pattern of a pattern is itself.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ErrorPattern(String);
 
 impl MessageView {

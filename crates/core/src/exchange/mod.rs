@@ -26,6 +26,7 @@ use crate::dedup::Window;
 use crate::ids::{ExchangeName, Millis, Timestamp};
 use crate::limits;
 use crate::outcome::{Outcome, Rejection, Reply};
+use crate::placement;
 use crate::queue::invalid;
 
 /// One exchange, among all that ever had its name; made as a
@@ -205,21 +206,45 @@ impl Broker {
                 limits::EXCHANGES_MAX
             )));
         }
+        let mut settings = self.policies.effective(name.vhost(), name.as_str(), settings);
+        self.place_exchange(name, &mut settings)?;
+        self.insert_exchange(
+            ExchangeId(self.index << 16 | ordinal as u64),
+            name,
+            kind,
+            settings,
+        );
+        Ok(Reply::Created(true))
+    }
+
+    /// Adds an exchange whose settings include its policies.
+    pub(crate) fn insert_exchange(
+        &mut self,
+        id: ExchangeId,
+        name: &ExchangeName,
+        kind: ExchangeKind,
+        settings: ExchangeSettings,
+    ) {
+        self.revise_for_exchange(name, settings.placement.as_ref());
         self.exchanges.insert(Exchange::new(Head {
             name: name.clone(),
-            id: ExchangeId(self.index << 16 | ordinal as u64),
+            id,
             kind,
-            settings: self.policies.effective(name.vhost(), name.as_str(), settings),
+            settings,
             received: 0,
             unroutable: 0,
             duplicates: 0,
         }));
-        Ok(Reply::Created(true))
     }
 
     pub(crate) fn update_exchange(&mut self, name: &ExchangeName, patch: &ExchangeSettingsPatch) -> Outcome {
         let id = self.exchanges.id(name)?;
-        let settings = self.exchanges.held(id).head.settings.declared().patched(patch);
+        let before = &self.exchanges.held(id).head.settings;
+        placement::check_unchanged(before.placement.as_ref(), patch.placement.as_ref())?;
+        let settings = ExchangeSettings {
+            placement: before.placement.clone(),
+            ..before.declared().patched(patch)
+        };
         if patch.hash_header.is_some() {
             return Err(invalid("hash_header", "only a declare sets it".to_owned()));
         }
@@ -228,6 +253,7 @@ impl Broker {
             name.vhost(),
             &[settings.alternate.as_ref().map(ExchangeName::vhost)],
         )?;
+        self.check_alternate(name, &settings)?;
         self.configure_exchange(id, settings);
         Ok(Reply::Done)
     }
@@ -236,6 +262,7 @@ impl Broker {
     pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
         let name = &self.exchanges.held(id).head.name;
         let settings = self.policies.effective(name.vhost(), name.as_str(), declared);
+        self.placements.revise(settings.placement.as_ref(), self.index);
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();
@@ -283,6 +310,7 @@ impl Broker {
         self.exchanges
             .count_header_names(&removed.head.settings.hash_header, -1);
         self.exchanges.names.remove(&name);
+        self.revise_for_exchange(&name, removed.head.settings.placement.as_ref());
     }
 
     pub(crate) fn bind(&mut self, binding: &Binding) -> Outcome {
@@ -313,6 +341,8 @@ impl Broker {
                 limits::BINDINGS_MAX
             )));
         }
+        let placement = self.placement_of_binding(binding)?;
+        self.placements.revise(placement.as_ref(), self.index);
         self.exchanges.bind(source, node, Arc::new(binding.clone()));
         Ok(Reply::Created(true))
     }
@@ -325,6 +355,8 @@ impl Broker {
         );
         if let (Ok(source), Ok(node)) = ends {
             self.exchanges.unbind(source, node, &Arc::new(binding.clone()));
+            let placement = self.exchanges.held(source).head.settings.placement.as_ref();
+            self.placements.revise(placement, self.index);
         }
         Ok(Reply::Done)
     }

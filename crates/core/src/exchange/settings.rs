@@ -4,6 +4,7 @@ use crate::command::{Binding, ExchangeKind, ExchangeSettings, ExchangeSettingsPa
 use crate::dedup::Span;
 use crate::limits;
 use crate::outcome::Rejection;
+use crate::placement;
 use crate::queue::{check_label, invalid};
 
 impl ExchangeSettings {
@@ -22,6 +23,10 @@ impl ExchangeSettings {
             hash_header,
             ..declared.patched(patch)
         });
+        differing.extend(placement::differing(
+            self.placement.as_ref(),
+            patch.placement.as_ref(),
+        ));
         if asked != kind {
             differing.insert(0, format!("kind: is {}, asked {}", kind.name(), asked.name()));
         }

@@ -88,7 +88,7 @@ pub enum QueueType {
 }
 
 /// The policies that apply to a queue or an exchange.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policies {
     /// Its regular policy.
     pub regular: Option<Arc<Policy>>,
@@ -128,6 +128,9 @@ impl Broker {
     pub(crate) fn set_policy(&mut self, policy: &Policy) -> Outcome {
         let PolicyId { vhost, kind, name } = &policy.id;
         policy.check()?;
+        policy
+            .placements()
+            .try_for_each(|name| self.placements.get(name).map(drop))?;
         self.check_scope(
             vhost.as_str(),
             &Settings::default().patched(&policy.queue).target_vhosts(),

@@ -7,7 +7,7 @@ use crate::ids::{Millis, Timestamp};
 use crate::limits::{BUCKET_SWEEP, DEFAULT_BURST_SPAN};
 
 /// A rate with its burst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RateLimit {
     /// The rate at which tokens return.
     pub rate: Rate,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use quorate_mutants::mutant;
 use serde::{Deserialize, Serialize};
 
-use super::{Definition, Next, Occurrence, Owner, Refusal, Schedule, ScheduleCounts, Timing};
+use super::{
+    Definition, Next, Occurrence, OccurrenceResult, Owner, Refusal, Schedule, ScheduleCounts, Timing,
+};
 use crate::access::check_count;
 use crate::broker::{Broker, Contents};
 use crate::command::{Publish, Target};
@@ -42,6 +44,17 @@ pub enum ScheduleChange {
     },
     /// The leader's step when it is due.
     Advance(Advance),
+    /// An occurrence whose message the leader has already published to a shard.
+    Placed {
+        /// As in [`Attempt`].
+        planned: Timestamp,
+        /// As in [`Attempt`].
+        missed: u64,
+        /// What the shard did with it.
+        result: OccurrenceResult,
+        /// Without an attempt. None for an additional occurrence.
+        advance: Option<Advance>,
+    },
 }
 
 /// Moves a schedule to its next time.
@@ -72,7 +85,7 @@ impl ScheduleChange {
         match self {
             Self::Run { publish, .. } => Some(publish),
             Self::Advance(advance) => advance.attempt.as_ref()?.publish.as_ref().ok(),
-            Self::Set { .. } | Self::Delete | Self::Pause(_) => None,
+            Self::Set { .. } | Self::Delete | Self::Pause(_) | Self::Placed { .. } => None,
         }
     }
 }
@@ -129,6 +142,20 @@ impl Broker {
                 let mut schedule = existing?;
                 let occurrence = self.advance(&mut schedule, advance, contents)?;
                 (schedule, occurrence.map_or(Reply::Done, Reply::Occurred))
+            }
+            ScheduleChange::Placed {
+                planned,
+                missed,
+                result,
+                advance,
+            } => {
+                let mut schedule = existing?;
+                if let Some(advance) = advance {
+                    self.advance(&mut schedule, advance, contents)?;
+                }
+                schedule.counts.missed = schedule.counts.missed.saturating_add(*missed);
+                let occurrence = schedule.record(*planned, self.now, Ok(*result));
+                (schedule, Reply::Occurred(occurrence))
             }
         };
         self.schedules.insert(schedule);

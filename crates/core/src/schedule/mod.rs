@@ -79,7 +79,7 @@ pub struct Schedule {
     /// Its last occurrence that was refused.
     pub last_refused: Option<(Occurrence, Refusal)>,
     /// The last message that it published.
-    last_message: Option<MessageId>,
+    pub last_message: Option<MessageId>,
 }
 
 /// The next occurrence of a schedule.

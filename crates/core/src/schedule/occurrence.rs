@@ -6,7 +6,7 @@ use super::Schedule;
 use crate::broker::{Broker, Contents};
 use crate::command::Publish;
 use crate::ids::{MessageId, QueueId, Timestamp};
-use crate::outcome::Rejection;
+use crate::outcome::{Published, Rejection};
 use crate::queue::State;
 
 /// A past occurrence.
@@ -80,14 +80,13 @@ impl Broker {
         {
             return Ok(OccurrenceResult::Pending);
         }
-        let published = self.publish(publish, first, contents)?;
-        Ok(if !published.duplicates.is_empty() {
-            OccurrenceResult::Duplicate
-        } else if !published.unroutable.is_empty() {
-            OccurrenceResult::Unroutable
-        } else {
-            OccurrenceResult::Published(published.first)
-        })
+        Ok(OccurrenceResult::of(&self.publish(publish, first, contents)?))
+    }
+
+    /// Whether a message is ready, delayed or leased in any queue. Walks through the queues.
+    #[must_use]
+    pub fn is_pending_anywhere(&self, message: MessageId) -> bool {
+        self.queues.keys().any(|queue| self.is_pending(*queue, message))
     }
 
     /// A message in the dead set is not pending, because it would stop its schedule until an operator acts.
@@ -125,6 +124,18 @@ impl Schedule {
 }
 
 impl OccurrenceResult {
+    /// The result of an occurrence whose publish was accepted.
+    #[must_use]
+    pub fn of(published: &Published) -> Self {
+        if !published.duplicates.is_empty() {
+            Self::Duplicate
+        } else if !published.unroutable.is_empty() {
+            Self::Unroutable
+        } else {
+            Self::Published(published.first)
+        }
+    }
+
     /// As the public API spells it.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -1,7 +1,7 @@
 //! The frames of a snapshot's stream. They are a stored format.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,7 @@ use crate::ids::{
 };
 use crate::leadership::LeadershipStart;
 use crate::pending_deletes::PendingDeleteHead;
+use crate::placement::{Placements, ShardRole};
 use crate::poison::{Period, Suspect, Trial};
 use crate::policy::{Policy, Sweep};
 use crate::quantum::Quantum;
@@ -117,6 +118,11 @@ pub(super) enum Frame<'a> {
     /// The number and the items of a page of the buckets of the queue before it.
     Buckets(u64, Cow<'a, Page<Bucket>>),
     Schedule(Box<Cow<'a, Schedule>>),
+    /// Unless there has never been one.
+    Placements(Cow<'a, Placements>),
+    ShardRole(ShardRole),
+    /// Where unknown clients are accepted: the last sequences of evicted ones.
+    Evicted(Cow<'a, VecDeque<(ClientId, u64)>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -25,7 +25,7 @@ use crate::pending_deletes::PendingDelete;
 use crate::poison::{Period, Trial};
 use crate::quantum::Quantum;
 use crate::queue::{Page, Pages, Queue, Recipient, Record, Turn};
-use crate::requests::{Client, Requests};
+use crate::requests::Client;
 use crate::session::{Consumer, Session};
 use crate::shared_credit::SharedCredit;
 use crate::version::{MachineVersion, UnsupportedVersion};
@@ -263,6 +263,16 @@ impl Restoring {
                 .queue()
                 .is_some_and(|queue| queue.buckets.restore(number, page.into_owned())),
             Frame::Schedule(schedule) => self.broker.schedules.insert(schedule.into_owned()),
+            Frame::Placements(placements) => {
+                std::mem::replace(&mut self.broker.placements, placements.into_owned()).changed_at == 0
+            }
+            Frame::ShardRole(role) => self.broker.shard_role.replace(role).is_none(),
+            Frame::Evicted(evicted) => self
+                .broker
+                .requests
+                .evicted
+                .replace(evicted.into_owned())
+                .is_none(),
             Frame::Isolated(position) => self.queue().is_some_and(|queue| queue.isolated.insert(position)),
             Frame::Suspect(position, suspect) => {
                 let record = self.queue().and_then(|queue| queue.records.get_mut(position));
@@ -395,7 +405,7 @@ impl Restoring {
         };
         broker.epochs = root.epochs;
         broker.nodes = root.nodes;
-        broker.requests = Requests::restore(root.uses, clients);
+        broker.requests.restore(root.uses, clients);
         check_references(&broker)?;
         build_indexes(&mut broker);
         match invariants::check(&broker).first() {

@@ -152,6 +152,15 @@ impl Snapshot {
         for schedule in &self.schedules {
             writer.frame(&Frame::Schedule(Box::new(Cow::Borrowed(schedule))))?;
         }
+        if self.placements.changed_at != 0 {
+            writer.frame(&Frame::Placements(Cow::Borrowed(&self.placements)))?;
+        }
+        if let Some(role) = self.shard_role {
+            writer.frame(&Frame::ShardRole(role))?;
+        }
+        if let Some(evicted) = &self.evicted {
+            writer.frame(&Frame::Evicted(Cow::Borrowed(evicted)))?;
+        }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;
         }

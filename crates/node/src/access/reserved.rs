@@ -76,6 +76,8 @@ impl Rights<'_> {
             | Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
             | Command::ChangeAccess(_)
+            | Command::ChangePlacement(_)
+            | Command::Define(_)
             | Command::SetPolicy(_)
             | Command::ClearPolicy(_)
             | Command::NodeUp { .. }

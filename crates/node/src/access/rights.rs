@@ -256,6 +256,8 @@ impl Rights<'_> {
             Command::DeclareVhost { .. }
             | Command::DeleteVhost { .. }
             | Command::ChangeAccess(_)
+            | Command::ChangePlacement(_)
+            | Command::Define(_)
             | Command::NodeUp { .. }
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }

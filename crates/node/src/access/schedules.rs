@@ -71,7 +71,9 @@ impl Rights<'_> {
     /// Checks all but the [publish](authorized_publishes) of a change. Locks the state.
     pub(super) fn schedule_change(&self, name: &ScheduleName, change: &ScheduleChange) -> Checked {
         match (change, self.look(|state| state.schedule(name).cloned())) {
-            (ScheduleChange::Advance(_), _) => self.role(Role::Admin),
+            (ScheduleChange::Advance(_) | ScheduleChange::Placed { advance: Some(_), .. }, _) => {
+                self.role(Role::Admin)
+            }
             (_, Ok(schedule)) => self.schedule(Action::Configure, &schedule),
             (_, Err(_)) => self.vhost(&VhostName::new(name.vhost()).expect("it was checked with the name")),
         }

@@ -302,6 +302,12 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
         Command::ClearPolicy(id) => AuditCommand::ChangeAccess {
             change: format!("clear {id}"),
         },
+        Command::ChangePlacement(change) => AuditCommand::ChangeAccess {
+            change: change.to_string(),
+        },
+        Command::Define(_) => AuditCommand::ChangeAccess {
+            change: "apply the root's definitions".to_owned(),
+        },
         Command::ChangeSchedule { name, change } => schedule_change(name.to_string(), change, reply),
         Command::Upgrade { to } => AuditCommand::Upgrade {
             machine_version: to.0,
@@ -329,6 +335,27 @@ fn schedule_change(schedule: String, change: &ScheduleChange, reply: Option<&Rep
             }
         }
         ScheduleChange::Delete => AuditCommand::DeleteSchedule { schedule },
+        ScheduleChange::Placed {
+            planned,
+            advance: None,
+            ..
+        } => AuditCommand::RunSchedule {
+            schedule,
+            planned_ms: planned.0,
+            occurrence: occurrence(None, reply),
+        },
+        ScheduleChange::Placed {
+            planned,
+            missed,
+            advance: Some(advance),
+            ..
+        } => AuditCommand::AdvanceSchedule {
+            schedule,
+            planned_ms: Some(planned.0),
+            missed: *missed,
+            next_ms: advance.next.map(|next| next.0),
+            occurrence: occurrence(None, reply),
+        },
         &ScheduleChange::Pause(paused) => AuditCommand::PauseSchedule { schedule, paused },
         ScheduleChange::Run { planned, publish } => AuditCommand::RunSchedule {
             schedule,

@@ -16,7 +16,7 @@ use crate::content::Content;
 use crate::error::BrokerError;
 
 /// The topic exchange whose routing keys are the channels of its vhost. Permissions for it are those for pub/sub.
-pub const EXCHANGE: &str = "amq.pubsub";
+pub const EXCHANGE: &str = quorate_core::command::PUBSUB_EXCHANGE;
 /// How long a caller waits for it to be declared.
 const DECLARE_WITHIN: Duration = Duration::from_secs(2);
 /// A step of routing in the core, in the [steps](pace) of matching.

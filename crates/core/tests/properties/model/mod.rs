@@ -583,6 +583,8 @@ impl Model {
             | Command::DeleteExchangeIfNoSource { .. }
             | Command::SetPolicy(_)
             | Command::ClearPolicy(_)
+            | Command::ChangePlacement(_)
+            | Command::Define(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;

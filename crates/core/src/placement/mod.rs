@@ -1,0 +1,211 @@
+//! Placements: sets of queues and exchanges whose messages live in Raft groups of their own.
+//!
+//! The same state machine runs in two roles. The *root* has all definitions, the placements, and the nodes that should
+//! have each shard's replicas. Its copy of a placed queue never holds a message. A *shard* is one partition of a
+//! placement. It has the messages, and gets its definitions only from [`Define`].
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | `change` | the root's commands for placements and replicas |
+//! | `rules` | which placement a declare gets, and what cannot cross placements or partitions |
+//! | `define` | derives a shard's definitions from the root's, and applies them |
+
+mod change;
+mod define;
+mod rules;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+pub use self::change::PlacementChange;
+pub(crate) use self::define::ShardRole;
+pub use self::define::{Define, Definitions};
+pub(crate) use self::rules::{check_unchanged, differing};
+use crate::broker::Broker;
+use crate::command::Destination;
+use crate::ids::{ExchangeName, NodeId, PlacementName, QueueId, QueueName, ShardId, Token, VhostName};
+use crate::outcome::Rejection;
+
+/// As the name of a placement, it keeps a queue or an exchange in the root despite a policy or a vhost's default.
+pub const ROOT: &str = "root";
+
+/// The grants of a partition are its number plus multiples of 2 to this power, so no two partitions share a fence.
+pub(crate) const PARTITION_BITS: u32 = 8;
+
+/// A named list of shards. Persisted in snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placement {
+    /// Its name.
+    pub name: PlacementName,
+    /// The shard of each partition.
+    pub shards: Vec<ShardId>,
+    /// Grows with each change of the definitions that its shards need.
+    pub revision: u64,
+}
+
+/// What the root knows of a shard. Persisted in snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardRecord {
+    /// The placement that it is a partition of.
+    pub placement: PlacementName,
+    /// The preferred leader first.
+    pub replicas: Vec<Replica>,
+    /// The Raft id of the only replica that may initialize the group.
+    pub founder: Option<NodeId>,
+    /// The index of the last entry that changed `replicas`.
+    pub changed_at: u64,
+    /// Its voters are exactly `replicas`.
+    pub is_settled: bool,
+    /// It has been settled once, so it may take messages.
+    pub is_ready: bool,
+    /// Its only replica must drop all other members before it registers.
+    pub is_recovering: bool,
+}
+
+/// The assignment of a shard to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replica {
+    /// The node, by its id in the root.
+    pub node: NodeId,
+    /// The index of the entry that assigned it. A node that gets the shard again starts with a new directory.
+    pub since: u64,
+    /// Its Raft id in the shard, once the node has opened its store.
+    pub id: Option<NodeId>,
+    /// It is removed once the others are voters.
+    pub is_leaving: bool,
+}
+
+/// All placements, in the root. Persisted in snapshots.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Placements {
+    /// The placements.
+    pub by_name: BTreeMap<PlacementName, Placement>,
+    /// Their shards.
+    pub shards: BTreeMap<ShardId, ShardRecord>,
+    /// The placement of what is declared in a vhost without one.
+    pub defaults: BTreeMap<VhostName, PlacementName>,
+    /// Nodes that leave the cluster once their replicas have moved.
+    pub draining: BTreeSet<NodeId>,
+    /// Replicas and leaders are being spread evenly.
+    pub is_rebalancing: bool,
+    /// The index of the last entry that changed anything here.
+    pub changed_at: u64,
+    /// Shard ids are never reused.
+    last_shard: u16,
+}
+
+impl Placements {
+    /// The placement of this name.
+    ///
+    /// # Errors
+    ///
+    /// If there is none.
+    pub fn get(&self, name: &PlacementName) -> Result<&Placement, Rejection> {
+        let found = self.by_name.get(name);
+        found.ok_or_else(|| Rejection::PlacementNotFound(name.clone()))
+    }
+
+    /// The placement that a shard belongs to.
+    #[must_use]
+    pub fn of_shard(&self, shard: ShardId) -> Option<&Placement> {
+        self.by_name.get(&self.shards.get(&shard)?.placement)
+    }
+
+    /// Records that the definitions of a placement have changed.
+    pub(crate) fn revise(&mut self, name: Option<&PlacementName>, index: u64) {
+        if let Some(placement) = name.and_then(|name| self.by_name.get_mut(name)) {
+            placement.revision += 1;
+            self.changed_at = index;
+        }
+    }
+}
+
+impl Placement {
+    /// The shard of a group, a dedup id or a publisher. Stored messages depend on this function, so it never changes.
+    #[must_use]
+    pub fn shard_of_key(&self, key: &[u8]) -> ShardId {
+        self.shard_of_number(xxh3_64(key))
+    }
+
+    /// Consecutive numbers take the partitions in turn.
+    #[must_use]
+    pub fn shard_of_number(&self, number: u64) -> ShardId {
+        self.shards[(number % self.shards.len() as u64) as usize]
+    }
+
+    /// The shard that granted a lease. Any other refuses the token.
+    #[must_use]
+    pub fn shard_of_token(&self, token: Token) -> ShardId {
+        self.shard_of_number(token.grant % (1 << PARTITION_BITS))
+    }
+}
+
+impl ShardRecord {
+    /// The replicas that stay, the preferred leader first.
+    pub fn wanted(&self) -> impl Iterator<Item = &Replica> {
+        self.replicas.iter().filter(|replica| !replica.is_leaving)
+    }
+
+    /// The replica on a node.
+    #[must_use]
+    pub fn on(&self, node: NodeId) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.node == node)
+    }
+}
+
+impl Broker {
+    /// The placements and their shards. Empty in a shard.
+    #[must_use]
+    pub fn placements(&self) -> &Placements {
+        &self.placements
+    }
+
+    /// The placement of a queue. None if the queue is in the root, or does not exist.
+    #[must_use]
+    pub fn placement_of_queue(&self, name: &QueueName) -> Option<&Placement> {
+        self.placement_of_queue_id(*self.names.get(name)?)
+    }
+
+    /// As [`placement_of_queue`](Self::placement_of_queue), by id.
+    #[must_use]
+    pub fn placement_of_queue_id(&self, id: QueueId) -> Option<&Placement> {
+        let name = self.queues.get(&id)?.head.settings.placement.as_ref()?;
+        self.placements.by_name.get(name)
+    }
+
+    /// The placement of an exchange. None if the exchange is in the root, or does not exist.
+    #[must_use]
+    pub fn placement_of_exchange(&self, name: &ExchangeName) -> Option<&Placement> {
+        let name = self.exchange_settings(name)?.1.placement.as_ref()?;
+        self.placements.by_name.get(name)
+    }
+
+    /// The queues and exchanges of a placement. Walks through all of them.
+    pub fn placed_in<'a>(&'a self, name: &'a PlacementName) -> impl Iterator<Item = Destination> + 'a {
+        let queues = self.queues.values().map(|queue| &queue.head);
+        let queues = queues.filter(move |head| head.settings.placement.as_ref() == Some(name));
+        let exchanges = self.exchanges.by_id.values().map(|exchange| &exchange.head);
+        let exchanges = exchanges.filter(move |head| head.settings.placement.as_ref() == Some(name));
+        let queues = queues.map(|head| Destination::Queue(head.name.clone()));
+        queues.chain(exchanges.map(|head| Destination::Exchange(head.name.clone())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_partition_of_a_key_never_changes() {
+        let placement = Placement {
+            name: PlacementName::new("orders").unwrap(),
+            shards: (0..6).map(ShardId).collect(),
+            revision: 1,
+        };
+        let partitions =
+            ["a", "customer-17", "customer-18"].map(|key| placement.shard_of_key(key.as_bytes()).0);
+        assert_eq!(partitions, [0, 0, 0]);
+    }
+}
