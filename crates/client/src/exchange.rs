@@ -15,6 +15,7 @@ use crate::message::{Commit, commit, given, millis};
 use crate::pages::pages;
 use crate::policy::AppliedPolicies;
 use crate::queue::Declared;
+use crate::setting::WithSettings;
 
 /// How an exchange matches messages to bindings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -69,7 +70,7 @@ pub struct ExchangeInfo {
     pub bindings: Vec<Binding>,
 }
 
-/// An [`ExchangeInfo`] plus its policy.
+/// An [`ExchangeInfo`] plus its policy and placement.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ExchangeDetails {
@@ -77,6 +78,8 @@ pub struct ExchangeDetails {
     pub info: ExchangeInfo,
     /// The exchange's policy, and the sources of its settings.
     pub policies: AppliedPolicies,
+    /// The [placement](crate::placement) in which it routes.
+    pub placement: Option<String>,
 }
 
 /// Builder for a request that declares an exchange; see [`Client::declare_exchange`].
@@ -87,6 +90,7 @@ pub struct DeclareExchange {
     name: String,
     kind: ExchangeKind,
     settings: ExchangeSettings,
+    placement: Option<String>,
 }
 
 /// Builder for a request that updates an exchange; see [`Client::update_exchange`].
@@ -96,6 +100,7 @@ pub struct UpdateExchange {
     client: Client,
     name: String,
     settings: ExchangeSettings,
+    placement: Option<String>,
 }
 
 /// Builder for a request that deletes an exchange; see [`Client::delete_exchange`].
@@ -137,6 +142,7 @@ impl Client {
             name: name.into(),
             kind,
             settings: ExchangeSettings::default(),
+            placement: None,
         }
     }
 
@@ -146,6 +152,7 @@ impl Client {
             client: self.clone(),
             name: name.into(),
             settings: ExchangeSettings::default(),
+            placement: None,
         }
     }
 
@@ -240,7 +247,7 @@ impl Client {
 macro_rules! settings_setters {
     ($builder:ident) => {
         impl $builder {
-            /// Replaces all settings given so far.
+            /// Replaces all settings given so far, except the placement.
             pub fn settings(mut self, settings: ExchangeSettings) -> Self {
                 self.settings = settings;
                 self
@@ -263,6 +270,14 @@ macro_rules! settings_setters {
                 self.settings.dedup_max_ids = Some(ids);
                 self
             }
+
+            /// Sets the [placement](crate::placement) in which it routes, or `root` for none. Only the first declare
+            /// sets it; a later call is refused if it names another one. The default is that of its policy, or else of
+            /// its vhost.
+            pub fn placement(mut self, name: impl Into<String>) -> Self {
+                self.placement = Some(name.into());
+                self
+            }
         }
     };
 }
@@ -280,12 +295,16 @@ impl DeclareExchange {
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives.
     pub async fn send(self) -> Result<Declared> {
-        let request = v1::DeclareExchangeRequest {
+        let settings = v1::ExchangeSettings {
+            placement: self.placement,
+            ..self.settings.into()
+        };
+        let request = WithSettings::of_exchange(settings, |settings| v1::DeclareExchangeRequest {
             request_id: None,
             name: self.name,
             kind: self.kind.to_wire().into(),
-            settings: Some(self.settings.into()),
-        };
+            settings,
+        });
         let answer = self.client.call(request).await?;
         Ok(Declared {
             commit: commit(answer.commit),
@@ -303,11 +322,15 @@ impl UpdateExchange {
     /// [`Unknown`](crate::Error::Unknown) or [`Unreachable`](crate::Error::Unreachable) if no response
     /// arrives.
     pub async fn send(self) -> Result<Commit> {
-        let request = v1::UpdateExchangeRequest {
+        let settings = v1::ExchangeSettings {
+            placement: self.placement,
+            ..self.settings.into()
+        };
+        let request = WithSettings::of_exchange(settings, |settings| v1::UpdateExchangeRequest {
             request_id: None,
             name: self.name,
-            settings: Some(self.settings.into()),
-        };
+            settings,
+        });
         Ok(commit(self.client.call(request).await?.commit))
     }
 }
@@ -391,6 +414,7 @@ impl From<ExchangeSettings> for v1::ExchangeSettings {
             alternate_exchange: settings.alternate_exchange,
             dedup_window_ms: settings.dedup_window.map(millis),
             dedup_max_ids: settings.dedup_max_ids,
+            placement: None,
         }
     }
 }
@@ -409,6 +433,10 @@ impl From<v1::ExchangeInfo> for ExchangeDetails {
     fn from(mut wire: v1::ExchangeInfo) -> Self {
         Self {
             policies: wire.policies.take().unwrap_or_default().into(),
+            placement: wire
+                .settings
+                .as_mut()
+                .and_then(|settings| settings.placement.take()),
             info: wire.into(),
         }
     }

@@ -189,6 +189,17 @@ reasons! {
     /// A different schedule has that name.
     ScheduleConflict "SCHEDULE_CONFLICT" Conflict
         "Compare with `quorate cron show {schedule}`; to replace it, repeat the command with --replace.";
+    /// The request needs two placements, or two partitions of one, to act as one.
+    CrossPlacement "CROSS_PLACEMENT" Conflict
+        "`quorate queue show` and `quorate exchange show` name the placement, and `quorate placement list` its \
+         partitions.";
+    /// There is no placement of that name.
+    PlacementNotFound "PLACEMENT_NOT_FOUND" NotFound
+        "Create it with `quorate placement create {placement}`, or list the placements with `quorate \
+         placement list`.";
+    /// The placement has another number of partitions, is still in use, or is not ready.
+    PlacementConflict "PLACEMENT_CONFLICT" Conflict
+        "`quorate placement show {placement}` shows its shards and what uses it.";
 }
 
 impl Reason {

@@ -143,11 +143,24 @@ impl From<SettingValues> for QueueSettings {
     }
 }
 
-/// A request with queue settings. A node ignores the fields that it does not know, so each attempt first checks
+/// A request with settings. A node ignores the fields that it does not know, so each attempt first checks
 /// that the node knows the `added` settings.
 pub(crate) struct WithSettings<C> {
     added: Vec<&'static str>,
     request: C,
+}
+
+impl<C> WithSettings<C> {
+    /// A request with the settings of an exchange. Queues and exchanges got `placement` in the same release.
+    pub(crate) fn of_exchange(
+        settings: v1::ExchangeSettings,
+        request: impl FnOnce(Option<v1::ExchangeSettings>) -> C,
+    ) -> Self {
+        Self {
+            added: Vec::from_iter(settings.placement.is_some().then_some("placement")),
+            request: request(Some(settings)),
+        }
+    }
 }
 
 impl<C: Call> Call for WithSettings<C> {

@@ -128,6 +128,7 @@ async fn exchanges_are_declared_changed_and_deleted() {
         alternate_exchange: Some("unmatched".to_owned()),
         dedup_window_ms: None,
         dedup_max_ids: None,
+        placement: None,
     };
     assert_eq!(declare.settings, Some(settings));
 
@@ -139,6 +140,7 @@ async fn exchanges_are_declared_changed_and_deleted() {
         alternate_exchange: None,
         dedup_window_ms: Some(3_600_000),
         dedup_max_ids: Some(10),
+        placement: None,
     };
     assert_eq!(update.settings, Some(settings));
 

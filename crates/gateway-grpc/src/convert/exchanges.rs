@@ -10,7 +10,7 @@ use quorate_node::types::{
 use quorate_proto::v1;
 
 use super::policies::applied;
-use super::queues::cleared_if_empty;
+use super::queues::{cleared_if_empty, placement};
 use super::{exchange_name, named, queue_name};
 use crate::error::invalid;
 
@@ -43,6 +43,7 @@ pub(crate) fn exchange_settings_patch(
         alternate: cleared_if_empty(settings.alternate_exchange, alternate)?,
         dedup_window: settings.dedup_window_ms.map(Millis),
         dedup_count_max: settings.dedup_max_ids,
+        placement: placement(settings.placement)?,
         ..Default::default()
     })
 }
@@ -109,6 +110,7 @@ fn exchange_settings(settings: &ExchangeSettings) -> v1::ExchangeSettings {
         alternate_exchange: settings.alternate.as_ref().map(ToString::to_string),
         dedup_window_ms: Some(settings.dedup_window.0),
         dedup_max_ids: Some(settings.dedup_count_max),
+        placement: settings.placement.as_ref().map(ToString::to_string),
     }
 }
 

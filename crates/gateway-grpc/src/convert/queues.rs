@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_node::BrokerError;
 use quorate_node::types::{
-    ExchangeName, Millis, Overflow, PurgeStates, QueueCounts, QueueName, QueueView, Rate, Settings,
-    SettingsPatch, VhostName,
+    ExchangeName, Millis, Overflow, PlacementName, PurgeStates, QueueCounts, QueueName, QueueView, Rate,
+    Settings, SettingsPatch, VhostName,
 };
 use quorate_proto::v1;
 
@@ -17,7 +17,7 @@ use crate::error::invalid;
 macro_rules! settings {
     ($($wire:ident => $core:ident,)*) => {
         /// The fields of `v1::QueueSettings`.
-        pub(crate) const QUEUE_SETTINGS: &[&str] = &[$(stringify!($wire),)*];
+        pub(crate) const QUEUE_SETTINGS: &[&str] = &[$(stringify!($wire),)* "placement"];
 
         pub(crate) fn settings_patch(
             vhost: &VhostName,
@@ -29,12 +29,16 @@ macro_rules! settings {
                     Some(wire) => Setting::parse(wire, stringify!($wire), vhost)?,
                     None => None,
                 },)*
+                placement: placement(settings.placement)?,
                 ..Default::default()
             })
         }
 
         pub(crate) fn settings(settings: &Settings) -> v1::QueueSettings {
-            v1::QueueSettings { $($wire: settings.$core.wire(),)* }
+            v1::QueueSettings {
+                $($wire: settings.$core.wire(),)*
+                placement: settings.placement.as_ref().map(ToString::to_string),
+            }
         }
     };
 }
@@ -130,6 +134,13 @@ pub(super) fn cleared_if_empty<T>(
     parse: impl FnOnce(&str) -> Result<T, BrokerError>,
 ) -> Result<Option<Option<T>>, BrokerError> {
     text.map(|text| optional(&text, parse)).transpose()
+}
+
+/// A placement cannot be cleared, so empty means unset.
+pub(super) fn placement(name: Option<String>) -> Result<Option<PlacementName>, BrokerError> {
+    optional(&name.unwrap_or_default(), |name| {
+        named("placement", name, PlacementName::new)
+    })
 }
 
 fn overflow(overflow: i32) -> Result<Option<Overflow>, BrokerError> {
@@ -255,6 +266,11 @@ mod tests {
             ..v1::QueueSettings::default()
         });
         assert_eq!(priority, "max_priority: 0 to 255, not 256");
+        let placement = named(v1::QueueSettings {
+            placement: Some(" x".to_owned()),
+            ..v1::QueueSettings::default()
+        });
+        assert!(placement.starts_with("placement: "), "{placement}");
     }
 
     #[test]
@@ -288,6 +304,7 @@ mod tests {
             group_rate_limit: Some("5/10min".to_owned()),
             group_rate_burst: Some(15),
             max_leased: Some(16),
+            placement: Some("orders".to_owned()),
         };
         let patch = settings_patch(&VhostName::default(), Some(asked.clone())).unwrap();
         let kept = Settings::default().patched(&patch);

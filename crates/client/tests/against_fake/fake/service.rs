@@ -272,4 +272,43 @@ impl Cluster for Node {
     async fn usage(&self, _: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
         Ok(Response::new(v1::UsageResponse::default()))
     }
+
+    async fn create_placement(
+        &self,
+        request: Request<v1::CreatePlacementRequest>,
+    ) -> Answer<v1::CreatePlacementResponse> {
+        self.reply(request)
+    }
+
+    async fn delete_placement(
+        &self,
+        request: Request<v1::DeletePlacementRequest>,
+    ) -> Answer<v1::DeletePlacementResponse> {
+        self.reply(request)
+    }
+
+    async fn set_default_placement(
+        &self,
+        request: Request<v1::SetDefaultPlacementRequest>,
+    ) -> Answer<v1::SetDefaultPlacementResponse> {
+        self.reply(request)
+    }
+
+    async fn list_placements(
+        &self,
+        request: Request<v1::ListPlacementsRequest>,
+    ) -> Answer<v1::ListPlacementsResponse> {
+        self.reply(request)
+    }
+
+    async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
+        self.reply(request)
+    }
+
+    async fn recover_shard(
+        &self,
+        request: Request<v1::RecoverShardRequest>,
+    ) -> Answer<v1::RecoverShardResponse> {
+        self.reply(request)
+    }
 }
