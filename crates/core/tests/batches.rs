@@ -14,13 +14,16 @@ use quorate_core::command::{
     SettingsPatch, Settlement, Target, Verdict,
 };
 use quorate_core::ids::{
-    ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PolicyName, QueueId,
-    QueueName, RequestId, ScheduleName, SessionId, Timestamp, Token, UserName, VhostName,
+    ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PlacementName, PolicyName,
+    QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, UserName, VhostName,
 };
 use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::placement::PlacementChange;
 use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
 use quorate_core::rate_limit::Rate;
-use quorate_core::schedule::{Advance, Attempt, Definition, Owner, Refusal, ScheduleChange, Timing};
+use quorate_core::schedule::{
+    Advance, Attempt, Definition, OccurrenceResult, Owner, Refusal, ScheduleChange, Timing,
+};
 use quorate_core::vhost::VhostInfo;
 use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 
@@ -715,6 +718,118 @@ fn version_3_can_be_read_and_its_snapshot_restored() {
         broker.counts(&QueueName::new("limited").unwrap()).unwrap().leased,
         1
     );
+}
+
+/// Each change of a placement, each use of one, and definitions that are added and then removed.
+#[test]
+fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
+    let (shard, node, name) = (ShardId(2), NodeId(4), |text| PlacementName::new(text).unwrap());
+    let create = |text| PlacementChange::Create {
+        name: name(text),
+        partitions: vec![vec![NodeId(1)]; 2],
+    };
+    let changes = [
+        create("orders"),
+        create("unused"),
+        PlacementChange::Delete(name("unused")),
+        PlacementChange::Settle(ShardId(1), 2),
+        PlacementChange::Settle(shard, 2),
+        PlacementChange::SetDefault(VhostName::default(), Some(name("orders"))),
+        PlacementChange::Assign(shard, vec![node]),
+        PlacementChange::Register {
+            shard,
+            node,
+            since: 2,
+            id: NodeId(40),
+            revision: 3,
+        },
+        PlacementChange::Recover {
+            shard: ShardId(1),
+            node,
+            since: None,
+        },
+        PlacementChange::Drain(node, true),
+        PlacementChange::Rebalance(true),
+    ];
+    let (queue, placement) = (QueueName::new("jobs").unwrap(), Some(name("orders")));
+    let uses = [
+        Command::DeclareQueue {
+            name: queue.clone(),
+            settings: SettingsPatch {
+                placement: placement.clone(),
+                ..SettingsPatch::default()
+            },
+        },
+        Command::DeclareExchange {
+            name: exchange("x"),
+            kind: ExchangeKind::Topic,
+            settings: ExchangeSettingsPatch {
+                placement,
+                ..ExchangeSettingsPatch::default()
+            },
+        },
+        Command::Bind(Binding {
+            source: exchange("x"),
+            destination: Destination::Queue(queue.clone()),
+            routing_key: "#".to_owned(),
+            headers: None,
+        }),
+    ];
+    let entry = |commands: Vec<Command>| {
+        let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+        let contents = requests.iter().map(|request| request.command.contents()).sum();
+        batch::encode(V3, Timestamp(2), &requests, &vec![Bytes::new(); contents])
+    };
+    let check = |name, written: Bytes| {
+        let kept = kept(name, &written);
+        assert_eq!(kept, written, "{name} is written otherwise than it was");
+        kept
+    };
+    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    let occurrence = Command::ChangeSchedule {
+        name: ScheduleName::new("missing").unwrap(),
+        change: Box::new(ScheduleChange::Placed {
+            planned: Timestamp(2),
+            missed: 1,
+            result: OccurrenceResult::Duplicate,
+            advance: None,
+        }),
+    };
+    let commands = changes.map(|change| Command::ChangePlacement(change.into()));
+    let commands = Vec::from_iter(commands.into_iter().chain(uses));
+    assert!(commands[..13].iter().all(|it| it.machine_version() == V3));
+    let first = check("batch-v3-root.bin", entry([commands, vec![occurrence]].concat()));
+    let root = replay([upgraded.clone(), first.clone()]);
+    check_kept_snapshot("snapshot-v3-root.bin", &root, V3);
+
+    let define = |on: &Broker, root: &Broker| {
+        let define = on.next_define(&root.definitions(shard).unwrap()).unwrap();
+        Command::Define(define.into())
+    };
+    let adds = define(&Broker::new(), &root);
+    assert_eq!(adds.machine_version(), V3);
+    let defined = replay([upgraded.clone(), entry(vec![adds.clone()])]);
+    assert!(defined.probe_route(&exchange("x"), "key").0);
+    check_kept_snapshot("snapshot-v3-shard.bin", &defined, V3);
+
+    let deletes = vec![
+        Command::DeleteQueue {
+            name: queue.clone(),
+            if_empty: false,
+            if_unused: false,
+        },
+        Command::DeleteExchange {
+            name: exchange("x"),
+            if_unused: false,
+        },
+    ];
+    let emptied = replay([upgraded.clone(), first, entry(deletes)]);
+    let both = check(
+        "batch-v3-shard.bin",
+        entry(vec![adds, define(&defined, &emptied)]),
+    );
+    let last = replay([upgraded, both]);
+    assert!(last.defined_revision() > defined.defined_revision() && last.queue(&queue).is_none());
 }
 
 #[test]

@@ -260,9 +260,9 @@ impl Broker {
 
     /// Gives an exchange these declared settings, under the current policies.
     pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
-        let name = &self.exchanges.held(id).head.name;
+        let name = self.exchanges.held(id).head.name.clone();
         let settings = self.policies.effective(name.vhost(), name.as_str(), declared);
-        self.placements.revise(settings.placement.as_ref(), self.index);
+        self.revise_for_exchange(&name, settings.placement.as_ref());
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();

@@ -35,6 +35,8 @@ pub struct Definitions {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Define {
     revision: u64,
+    /// The [`ShardRole::defines`] of the state that the difference is from. Any other state refuses it.
+    follows: u64,
     /// No further changes are needed for that revision.
     is_complete: bool,
     partition: u8,
@@ -47,6 +49,8 @@ pub struct Define {
 pub(crate) struct ShardRole {
     /// The last revision that it has completely.
     revision: u64,
+    /// The number of [`Define`] commands that it has applied.
+    defines: u64,
 }
 
 /// Persisted: new variants go to the end.
@@ -174,6 +178,7 @@ impl Broker {
         let mut changes = self.removals(wanted).chain(self.additions(wanted));
         Some(Define {
             revision: wanted.revision,
+            follows: self.shard_role.unwrap_or_default().defines,
             partition: wanted.partition,
             root_grants: wanted.root_grants,
             changes: changes.by_ref().take(DEFINITIONS_PER_ENTRY_MAX).collect(),
@@ -254,10 +259,14 @@ impl Broker {
     }
 
     pub(crate) fn define(&mut self, define: &Define) -> Outcome {
-        if self.placements.changed_at != 0 || define.revision <= self.defined_revision() {
-            return Err(invalid("revision", "the shard has it, or a later one".to_owned()));
+        if self.placements.changed_at != 0 || define.follows != self.shard_role.unwrap_or_default().defines {
+            return Err(invalid(
+                "revision",
+                "the shard's definitions have changed since".to_owned(),
+            ));
         }
         let role = self.shard_role.get_or_insert_default();
+        role.defines += 1;
         if define.is_complete {
             role.revision = define.revision;
         }
@@ -277,7 +286,7 @@ impl Broker {
         Ok(Reply::Done)
     }
 
-    /// The shard may have changed since the difference was computed, so each change checks what it needs.
+    /// An earlier change may have removed a binding or an exchange, so each change checks what it needs.
     fn apply_definition(&mut self, change: &Change) {
         match change {
             Change::RemoveQueue(id) if self.queues.contains_key(id) => drop(self.remove_queue(*id)),

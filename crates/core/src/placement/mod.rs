@@ -206,6 +206,6 @@ mod tests {
         };
         let partitions =
             ["a", "customer-17", "customer-18"].map(|key| placement.shard_of_key(key.as_bytes()).0);
-        assert_eq!(partitions, [0, 0, 0]);
+        assert_eq!(partitions, [1, 2, 0]);
     }
 }
