@@ -6,11 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_client::Error;
 use serde_json::json;
 
 use crate::exit::{Class, Failure};
-use crate::json::{Leader, member_id};
+use crate::json::{Leader, Rebalance, member_id};
 use crate::options::{Context, Options};
+use crate::placement::progress::Progress;
 use crate::values::{client_address, peer_address};
 use crate::{backup, status};
 
@@ -25,7 +27,7 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Show the health of the cluster and of each node, and the queues that need attention
+    /// Show the health of the cluster and of each node, and the shards and queues that need attention
     #[command(after_help = "Example:\n  quorate cluster status")]
     Status {
         /// Also show node ids, log indexes, what uses the disk, and all queues that need attention
@@ -45,11 +47,18 @@ enum ClusterCommand {
         #[arg(value_parser = peer_address)]
         peer_address: String,
     },
-    /// Remove a member permanently; its id is never reused
+    /// Move the shard replicas of a member to other nodes, and remove it permanently; its id is never reused
     #[command(after_help = "Example:\n  quorate cluster remove node-4")]
     Remove {
         /// Id, name or client address of the member
         node: String,
+    },
+    /// Spread the replicas and leaders of shards evenly over the nodes, and show the progress
+    #[command(after_help = "Example:\n  quorate cluster rebalance")]
+    Rebalance {
+        /// Return once it has started
+        #[arg(long)]
+        no_wait: bool,
     },
     /// Transfer leadership to another voter
     #[command(after_help = "Example:\n  quorate cluster transfer-leader node-2")]
@@ -82,6 +91,7 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::Events(args) => history::events(args, context).await,
         ClusterCommand::Add { peer_address } => add(&peer_address, context).await,
         ClusterCommand::Remove { node } => remove(&node, context).await,
+        ClusterCommand::Rebalance { no_wait } => rebalance(no_wait, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
         ClusterCommand::Backup { file } => {
             backup::run(&file, &context.patient_client(PATIENT), context).await
@@ -101,10 +111,46 @@ async fn add(peer_address: &str, context: &Context) -> Result<(), Failure> {
 
 async fn remove(node: &str, context: &Context) -> Result<(), Failure> {
     let node_id = resolve(node, context).await?;
-    context.client.cluster().remove(node_id).await?;
+    match context.client.cluster().remove(node_id).await {
+        Err(unknown @ Error::Unknown { .. }) => await_removal(node_id, unknown, context).await?,
+        result => result?,
+    }
     context.output.show(
         || json!({ "node_id": node_id.to_string() }),
         || format!("node {node_id} removed\n"),
+    )
+}
+
+/// Waits while a node's replicas move. Fails with `unknown` if the node is a member and is not being drained.
+async fn await_removal(node_id: u64, unknown: Error, context: &Context) -> Result<(), Failure> {
+    let (cluster, mut progress) = (context.client.cluster(), Progress::new(context, None));
+    let Ok(mut all) = cluster.placements().await else {
+        return Err(unknown.into());
+    };
+    while all.draining_node_ids.contains(&node_id) {
+        all = progress.follow("removal").await?;
+    }
+    match cluster.status().await {
+        Ok(status) if status.members.iter().all(|member| member.node_id != node_id) => Ok(()),
+        _ => Err(unknown.into()),
+    }
+}
+
+async fn rebalance(no_wait: bool, context: &Context) -> Result<(), Failure> {
+    let mut progress = Progress::new(context, None);
+    let mut moves_left = context.client.cluster().rebalance().await?;
+    if !no_wait {
+        while progress.follow("rebalance").await?.rebalancing {}
+        moves_left = 0;
+    }
+    context.output.show(
+        || Rebalance { moves_left },
+        || match moves_left {
+            0 => "replicas and leaders are balanced\n".to_owned(),
+            count => format!(
+                "rebalance started, moves left: {count}; `quorate placement list` shows its progress\n"
+            ),
+        },
     )
 }
 
@@ -126,7 +172,7 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
 }
 
 /// The id of a member that is named by id, name or client address.
-async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
+pub(crate) async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
     let status = context.client.cluster().status().await?;
     member_id(node, &status).ok_or_else(|| {
         let known: Vec<_> = status

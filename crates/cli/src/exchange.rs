@@ -34,6 +34,9 @@ enum ExchangeCommand {
         /// How messages are matched to bindings
         #[arg(long)]
         kind: KindArg,
+        /// Placement in which it routes, root = none; cannot be changed later [new exchange: that of its policy or vhost]
+        #[arg(long, value_name = "NAME")]
+        placement: Option<String>,
         #[command(flatten)]
         settings: SettingsArgs,
     },
@@ -116,8 +119,9 @@ pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Fai
         ExchangeCommand::Declare {
             exchange,
             kind,
+            placement,
             settings,
-        } => declare(&exchange, kind.into(), settings.into(), context).await,
+        } => declare(&exchange, kind.into(), placement, settings.into(), context).await,
         ExchangeCommand::List => list(context).await,
         ExchangeCommand::Show { exchange } => show(&exchange, context).await,
         ExchangeCommand::Route {
@@ -145,10 +149,14 @@ pub(crate) async fn run(args: ExchangeArgs, context: &Context) -> Result<(), Fai
 async fn declare(
     exchange: &str,
     kind: ExchangeKind,
+    placement: Option<String>,
     settings: ExchangeSettings,
     context: &Context,
 ) -> Result<(), Failure> {
-    let call = context.client.declare_exchange(exchange, kind).settings(settings);
+    let mut call = context.client.declare_exchange(exchange, kind).settings(settings);
+    if let Some(placement) = placement {
+        call = call.placement(placement);
+    }
     let declared = call.send().await.map_err(Failure::of_exchange(exchange))?;
     context.output.show(
         || {
@@ -221,14 +229,14 @@ async fn show(exchange: &str, context: &Context) -> Result<(), Failure> {
     let details = call.await.map_err(Failure::of_exchange(exchange))?;
     context.output.show(
         || json::exchange_details(&details),
-        || show_text(&details.info) + &policy::sources_text(&details.policies),
+        || show_text(&details.info, details.placement.as_deref()) + &policy::sources_text(&details.policies),
     )
 }
 
-fn show_text(exchange: &ExchangeInfo) -> String {
+fn show_text(exchange: &ExchangeInfo, placement: Option<&str>) -> String {
     let settings = &exchange.settings;
     let alternate = settings.alternate_exchange.as_deref();
-    let about = pairs(&[
+    let mut about = vec![
         ("exchange", exchange.name.clone()),
         ("kind", kind_text(exchange).to_owned()),
         (
@@ -242,7 +250,9 @@ fn show_text(exchange: &ExchangeInfo) -> String {
         ("received", exchange.received.to_string()),
         ("unroutable", exchange.unroutable.to_string()),
         ("duplicates", exchange.duplicates.to_string()),
-    ]);
+    ];
+    about.extend(placement.map(|name| ("placement", name.to_owned())));
+    let about = pairs(&about);
     if exchange.bindings.is_empty() {
         return format!("{about}\nno bindings\n");
     }
@@ -356,13 +366,9 @@ bindings
   queue invoices  *.paid
   exchange audit          any of: eu=yes, vat present
 ";
-        assert_eq!(show_text(&orders()), expected);
-        let bare = ExchangeInfo::default();
-        assert!(
-            show_text(&bare).ends_with("\nno bindings\n"),
-            "{}",
-            show_text(&bare)
-        );
+        assert_eq!(show_text(&orders(), None), expected);
+        let text = show_text(&ExchangeInfo::default(), Some("shop"));
+        assert!(text.ends_with("\nplacement   shop\n\nno bindings\n"), "{text}");
     }
 
     #[test]

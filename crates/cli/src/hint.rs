@@ -3,7 +3,15 @@
 use crate::exit::quoted;
 
 /// Commands that concern the whole cluster.
-const WITHOUT_VHOST: [&str; 6] = ["cluster", "connections", "dev", "serve", "user", "vhost"];
+const WITHOUT_VHOST: [&str; 7] = [
+    "cluster",
+    "connections",
+    "dev",
+    "placement",
+    "serve",
+    "user",
+    "vhost",
+];
 
 /// ` --vhost NAME`, or nothing if no vhost was given.
 pub(crate) fn vhost_flag(vhost: Option<&str>) -> String {
@@ -22,7 +30,8 @@ pub(crate) fn with_vhost(text: &str, vhost: Option<&str>) -> String {
     while let Some((before, after)) = rest.split_once(START) {
         let (command, after) = after.split_at(closing_backtick(after));
         hint.extend([before, START, command]);
-        if !WITHOUT_VHOST.contains(&command.split(' ').next().unwrap_or_default()) {
+        let name = command.split(' ').next().unwrap_or_default();
+        if !WITHOUT_VHOST.contains(&name) || command.starts_with("placement default") {
             hint.push_str(&vhost_flag(vhost));
         }
         rest = after;

@@ -21,6 +21,7 @@
 //! | `cron` | recurring messages |
 //! | `browse`, `message`, `redrive`, `trace` | inspecting and managing messages |
 //! | `cluster`, `status`, `backup` | node status, membership and backups |
+//! | `placement` | placements, their shards, and the progress of moves |
 //! | `vhost`, `connections` | vhosts and client connections |
 //! | `definitions` | RabbitMQ's definitions files |
 //! | `user`, `permission`, `token`, `quota`, `auth` | access control |
@@ -60,6 +61,7 @@ mod options;
 mod permission;
 #[cfg_attr(not(unix), path = "pipe_unsupported.rs")]
 mod pipe;
+mod placement;
 mod policy;
 mod publish;
 mod queue;
@@ -133,8 +135,10 @@ pub enum Command {
     Redrive(redrive::RedriveArgs),
     /// Show the history of a message
     Trace(trace::TraceArgs),
-    /// Show cluster status, change members, and write backups and snapshots
+    /// Show cluster status, change members, rebalance, and write backups and snapshots
     Cluster(cluster::ClusterArgs),
+    /// Create, inspect and delete placements, which spread queues over Raft groups and nodes
+    Placement(placement::PlacementArgs),
     /// Add, list and delete vhosts
     Vhost(vhost::VhostArgs),
     /// Import and export RabbitMQ's definitions JSON
@@ -168,7 +172,10 @@ pub const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
         "Inspect and manage messages",
         &["browse", "message", "schedule", "redrive", "trace"],
     ),
-    ("Cluster", &["cluster", "vhost", "connections", "definitions"]),
+    (
+        "Cluster",
+        &["cluster", "placement", "vhost", "connections", "definitions"],
+    ),
     ("Access", &["user", "permission", "token", "quota", "auth"]),
 ];
 
@@ -216,6 +223,7 @@ impl Command {
             Command::Redrive(args) => &args.options,
             Command::Trace(args) => &args.options,
             Command::Cluster(args) => &args.options,
+            Command::Placement(args) => &args.options,
             Command::Vhost(args) => &args.options,
             Command::Definitions(args) => &args.options,
             Command::User(args) => &args.options,
@@ -250,6 +258,7 @@ impl Command {
             Command::Redrive(args) => redrive::run(args, context).await,
             Command::Trace(args) => trace::run(args, context).await,
             Command::Cluster(args) => cluster::run(args, context).await,
+            Command::Placement(args) => placement::run(args, context).await,
             Command::Vhost(args) => vhost::run(args, context).await,
             Command::Definitions(args) => definitions::run(args, context).await,
             Command::User(args) => user::run(args, context).await,
@@ -413,6 +422,9 @@ mod tests {
             "queue update jobs",
             "queue declare jobs --overflow perhaps",
             "cluster remove",
+            "placement create orders --partitions 0",
+            "placement default",
+            "placement recover orders",
         ] {
             let error = parse(line).expect_err(line);
             assert_eq!(error.exit_code(), 2, "{line}");

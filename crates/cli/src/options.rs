@@ -39,7 +39,8 @@ pub struct Options {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// Timeout of a request, including its retries [default: 10s; 5m for `cluster add`, `backup` and `snapshot`]
+    /// Timeout of a request, including its retries [default: 10s; 5m for `cluster add`, `backup` and `snapshot`].
+    /// It also limits how long a command waits for replicas of shards
     #[arg(long, value_name = "DURATION", value_parser = duration, global = true)]
     pub(crate) timeout: Option<Duration>,
 
@@ -55,7 +56,8 @@ pub(crate) struct Context {
     pub(crate) vhost: Option<String>,
     /// No endpoints were given, so the defaults are used.
     pub(crate) endpoints_guessed: bool,
-    timeout: Option<Duration>,
+    /// The value of `--timeout`, if given.
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl Context {

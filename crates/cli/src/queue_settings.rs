@@ -166,6 +166,7 @@ pub(crate) fn settings_pairs(values: &SettingValues) -> Vec<(String, String)> {
                     + " (not for AMQP, which has no timeout by default)",
             ),
             "dead-letter" => ("dead letters to", dead_letter_text(settings)),
+            "placement" => ("placement", values.placement()?),
             "backoff-initial" => ("backoff", backoff_text(settings)),
             "priority-ageing" => ("priorities", priorities_text(settings)),
             "group-concurrency" => ("groups", groups_text(settings)),

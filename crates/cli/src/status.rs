@@ -4,13 +4,16 @@ mod findings;
 
 use std::time::Duration;
 
+use quorate_client::placement::{Placements, Shard};
 use quorate_client::{Error, Member, NodeDetails};
+use serde_json::json;
 
 use self::findings::findings_text;
 use crate::exit::{Class, Failure, quoted};
 use crate::json::monitoring::{Extended, Findings};
 use crate::json::{self, Answers, leader, machine_version};
 use crate::options::Context;
+use crate::placement;
 use crate::table::{Align, table, wrapped};
 use crate::timestamp::rough;
 use crate::values::bytes;
@@ -20,25 +23,42 @@ const FINDINGS_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure> {
     let answers = answers(context).await?;
-    let findings = match leader(&answers) {
-        Some(_) => Some(context.client.with_timeout(FINDINGS_WITHIN).findings().await),
-        None => None,
+    let findings = async {
+        leader(&answers)?;
+        Some(context.client.with_timeout(FINDINGS_WITHIN).findings().await)
     };
-    let queues = match &findings {
+    let cluster = context.client.cluster();
+    let (findings, placements) = tokio::join!(findings, cluster.placements());
+    let shards = placements.iter().flat_map(Placements::shards);
+    let sick: Vec<_> = shards.filter(|shard| shard.problem.is_some()).cloned().collect();
+    let mut queues = match &findings {
         Some(Ok(findings)) => findings_text(findings, details),
         Some(Err(error)) => format!("\nThe queues were not checked: {error}\n"),
         None => String::new(),
     };
+    // An older release refuses the call, and so does any node for a user without the role `monitor`.
+    if let Err(error @ Error::Unreachable { .. }) = &placements {
+        queues += &format!("\nThe shards were not checked: {error}\n");
+    }
     let findings = findings.iter().flatten().next().map(Findings::from);
+    let shard_problems = placements
+        .is_ok()
+        .then(|| json!({ "shard_problems": Vec::from_iter(sick.iter().map(json::Shard::from)) }));
     context.output.show(
         || Extended {
-            base: json::cluster_status(&answers),
-            more: findings,
+            base: Extended {
+                base: json::cluster_status(&answers),
+                more: findings,
+            },
+            more: shard_problems,
         },
-        || status_text(&answers, &queues, details),
+        || status_text(&answers, &sick, &queues, details),
     )?;
     let message = match (leader(&answers), unreachable_leader(&answers)) {
-        (Some(_), _) => return Ok(()),
+        (Some(_), _) => match unavailable_text(&sick) {
+            Some(text) => text,
+            None => return Ok(()),
+        },
         (None, Some(address)) => {
             format!("the leader's advertised address {address} cannot be reached from here")
         }
@@ -51,6 +71,16 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
         class: Class::Unreachable,
         message,
     })
+}
+
+/// Names the shards that serve no requests, if there are any.
+fn unavailable_text(sick: &[Shard]) -> Option<String> {
+    let unavailable = sick.iter().filter(|shard| shard.state == "unavailable");
+    match &unavailable.map(|shard| shard.id.to_string()).collect::<Vec<_>>()[..] {
+        [] => None,
+        [id] => Some(format!("shard {id} is unavailable")),
+        ids => Some(format!("shards {} are unavailable", ids.join(", "))),
+    }
 }
 
 /// The address of a leader that a follower hears from, and that does not answer this client.
@@ -135,15 +165,18 @@ journal: message history for `quorate trace`, limited by journal-bytes and journ
 ";
 
 /// Health first, then the nodes.
-fn status_text(answers: &Answers, queues: &str, details: bool) -> String {
-    let problems = problems_text(answers);
+fn status_text(answers: &Answers, sick: &[Shard], queues: &str, details: bool) -> String {
+    let problems = problems_text(answers) + &placement::problems_text(sick);
     let health = match (leader(answers), problems.is_empty()) {
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
         (None, _) => "Unavailable: there is no leader".to_owned(),
         (Some((address, _)), true) => format!("Healthy: the leader is {address}"),
-        (Some((address, _)), false) => format!("Degraded: the leader is {address}"),
+        (Some((address, _)), false) => match unavailable_text(sick) {
+            Some(shards) => format!("Unavailable in part: {shards}, the leader is {address}"),
+            None => format!("Degraded: the leader is {address}"),
+        },
     };
     let summary = format!(
         "{health}, and {} of {} nodes answer.\n",
@@ -400,7 +433,7 @@ mod tests {
 
     #[test]
     fn a_silent_node_is_shown_with_what_the_others_know() {
-        let text = status_text(&cluster(), "", false);
+        let text = status_text(&cluster(), &[], "", false);
         assert!(
             text.starts_with("Degraded: the leader is h:1, and 1 of 2 nodes answer.\n"),
             "{text}"
@@ -411,7 +444,7 @@ mod tests {
         );
         assert!(text.contains("\nb     h:2      silent     -"), "{text}");
         assert!(!text.contains("ON DISK"), "{text}");
-        let details = status_text(&cluster(), "", true);
+        let details = status_text(&cluster(), &[], "", true);
         assert!(
             details.contains("\nh:2      22 ") && details.contains("ON DISK"),
             "{details}"
@@ -421,6 +454,23 @@ mod tests {
             "{details}"
         );
         assert!(text.contains("h:2 does not answer: connection refused"));
+    }
+
+    #[test]
+    fn a_sick_shard_counts_in_the_health() {
+        let mut answers = cluster();
+        answers.truncate(1);
+        assert!(status_text(&answers, &[], "", false).starts_with("Healthy"));
+        for (state, health) in [
+            ("degraded", "Degraded: "),
+            ("unavailable", "Unavailable in part: shard 3 is"),
+        ] {
+            let text = status_text(&answers, &[placement::tests::sick_shard(state)], "", false);
+            assert!(
+                text.starts_with(health) && text.contains("Repair: start it."),
+                "{text}"
+            );
+        }
     }
 
     #[test]
@@ -439,7 +489,7 @@ mod tests {
         follower.role = "follower".to_owned();
         let leader = follower.leader.get_or_insert_default();
         (leader.node_id, leader.client_address) = (22, "h:2".to_owned());
-        let text = status_text(&answers, "", false);
+        let text = status_text(&answers, &[], "", false);
         assert!(text.contains("advertised") && !text.contains("Start"), "{text}");
     }
 

@@ -242,6 +242,9 @@ impl Cluster {
 
     /// Removes a member. Its id is never used again.
     ///
+    /// Its replicas of shards move to other nodes first. If that takes more than a few seconds, the outcome is unknown
+    /// and the removal goes on; [`placements`](Self::placements) shows the progress.
+    ///
     /// # Errors
     ///
     /// [`Refused`](crate::Error::Refused) if the leader rejects the change.

@@ -145,6 +145,9 @@ impl Delivery {
 
     /// A fencing token that increases with every lease of any message. An external store that records the
     /// highest fence it has seen can reject writes from a worker whose lease has passed to another.
+    ///
+    /// In a [placement](crate::placement) it increases only within a partition, so compare the fences of one message or
+    /// one group.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.wire.fence

@@ -78,6 +78,10 @@
 //! [`Client::add_user`] create vhosts and users; [`Client::list_connections`] and
 //! [`Client::list_consumers`] show who is connected.
 //!
+//! # Scaling
+//!
+//! A queue in a [`placement`] keeps its messages in Raft groups of its own, so more nodes add throughput and space.
+//!
 //! # Failover
 //!
 //! The client detects a broken connection immediately, and a silent one after about a second, through the
@@ -113,6 +117,7 @@ pub mod monitoring;
 mod operate;
 mod pages;
 mod pipeline;
+pub mod placement;
 mod policy;
 mod pool;
 mod prefetch;

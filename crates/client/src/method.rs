@@ -161,6 +161,12 @@ methods! {
     SnapshotRequest => SnapshotResponse, "snapshot", None;
     ResourcesRequest => ResourcesResponse, "resources", None;
     UsageRequest => UsageResponse, "usage", None;
+    CreatePlacementRequest => CreatePlacementResponse, "create placement", Repeatable;
+    DeletePlacementRequest => DeletePlacementResponse, "delete placement", Repeatable;
+    SetDefaultPlacementRequest => SetDefaultPlacementResponse, "set default placement", Repeatable;
+    ListPlacementsRequest => ListPlacementsResponse, "list placements", None;
+    RebalanceRequest => RebalanceResponse, "rebalance", Idempotent;
+    RecoverShardRequest => RecoverShardResponse, "recover shard", Once;
 }
 
 /// Returns a client for the broker service's streams, with this crate's response size limit.

@@ -62,7 +62,7 @@ pub struct Redriven {
 pub struct RedriveBatch {
     /// The log entry that applied the batch. `None` if no message was selected.
     pub commit: Option<Commit>,
-    /// The redrive id, the same for all batches. `None` until a message has been selected.
+    /// The redrive id, the same for all batches of one partition. `None` until a message has been selected.
     pub redrive: Option<u64>,
     /// The number of messages requeued.
     pub redriven: u64,
@@ -132,7 +132,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`. [`Unknown`](crate::Error::Unknown) or
+    /// [`Refused`](crate::Error::Refused) with `QUEUE_NOT_FOUND`, or with `CROSS_PLACEMENT` if the queue has several
+    /// partitions. [`Unknown`](crate::Error::Unknown) or
     /// [`Unreachable`](crate::Error::Unreachable) if no response arrives. With more than 4,096 messages, a
     /// failed call may have restored some of them; call again to finish.
     pub async fn undo_redrive(&self, queue: impl Into<String>, redrive: u64) -> Result<Undone> {
@@ -236,7 +237,7 @@ struct Progress {
     redrive: Redrive,
     /// The position of the next batch. `None` when the redrive is finished.
     from: Option<u64>,
-    /// The redrive id, assigned by the first batch that selects a message.
+    /// The redrive id of the latest batch. Each partition of a queue assigns its own.
     name: Option<u64>,
     handled: u64,
     start: Instant,

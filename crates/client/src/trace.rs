@@ -285,7 +285,7 @@ fn merge(node_traces: Vec<NodeTrace>, failed: Vec<(String, Error)>) -> Trace {
             read_index: answer.read_index,
         });
         for event in answer.events.into_iter().map(TraceEvent::from) {
-            let key = (event.message_id.clone(), event.log_index, event.ordinal);
+            let key = (id_order(&event.message_id), event.log_index, event.ordinal);
             events.entry(key).or_insert(event);
         }
     }
@@ -296,6 +296,12 @@ fn merge(node_traces: Vec<NodeTrace>, failed: Vec<(String, Error)>) -> Trace {
         nodes,
         failed,
     }
+}
+
+/// Orders ids such as `17-0` and `s3:17-0` by shard, log index and number.
+fn id_order(id: &str) -> (bool, Vec<Option<u64>>, String) {
+    let numbers = id.split(['s', ':', '-']).map(|number| number.parse().ok());
+    (id.starts_with('s'), numbers.collect(), id.to_owned())
 }
 
 /// Returns the gaps between ranges of log indexes.
@@ -394,6 +400,12 @@ impl From<v1::TraceEvent> for TraceEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ids_are_ordered_by_their_numbers() {
+        let ordered = ["9-0", "17-2", "17-10", "s3:9-0", "s3:17-0", "s10:1-0"];
+        assert!(ordered.map(id_order).is_sorted());
+    }
 
     fn node_trace(begins: u64, read: u64, gaps: &[(u64, u64)]) -> NodeTrace {
         let gaps = gaps.iter().map(|&(from, to)| v1::JournalGap { from, to });

@@ -36,6 +36,9 @@ pub struct ExchangeSettings {
     pub dedup_max_ids: Option<u32>,
     /// How long dedup ids are remembered. Zero disables deduplication.
     pub dedup_window_ms: Option<u64>,
+    /// The placement in which it routes. Absent if it has none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<String>,
 }
 
 /// An exchange and its policy.
@@ -97,15 +100,18 @@ pub fn exchange(exchange: &ExchangeInfo) -> Exchange {
             alternate_exchange: settings.alternate_exchange.clone(),
             dedup_max_ids: settings.dedup_max_ids,
             dedup_window_ms: settings.dedup_window.map(millis),
+            placement: None,
         },
         unroutable: exchange.unroutable,
     }
 }
 
-/// Converts an exchange and its policy.
+/// Converts an exchange with its policy and placement.
 pub fn exchange_details(details: &client::ExchangeDetails) -> ExchangeDetails {
+    let mut exchange = exchange(&details.info);
+    exchange.settings.placement.clone_from(&details.placement);
     ExchangeDetails {
-        exchange: exchange(&details.info),
+        exchange,
         policies: (&details.policies).into(),
     }
 }

@@ -14,6 +14,7 @@
 //! | `definitions` | the result of an import |
 //! | `messages` | deliveries, and the results of publishes and settlements |
 //! | `cluster` | the status of the nodes |
+//! | `placements` | placements, shards and replicas |
 //! | `connections` | connections, channels and consumers |
 //! | `policies` | policies, and the sources of settings |
 //! | `schedules` | schedules and their occurrences |
@@ -33,6 +34,7 @@ mod exchanges;
 pub mod messages;
 pub mod monitoring;
 mod outcome;
+mod placements;
 mod policies;
 mod queues;
 mod schedules;
@@ -46,6 +48,7 @@ pub use definitions::*;
 pub use exchanges::*;
 pub use messages::{delivery, published, settlement};
 pub use outcome::*;
+pub use placements::*;
 pub use policies::*;
 pub use queues::*;
 pub use schedules::*;

@@ -1,6 +1,6 @@
 //! Queue settings that a node does not know. The fake reports none, like an older node.
 
-use quorate_client::{QUEUE_SETTINGS, Reason, SettingValue, SettingValues};
+use quorate_client::{ExchangeKind, QUEUE_SETTINGS, Reason, SettingValue, SettingValues};
 use quorate_proto::v1;
 
 use crate::fake::{Node, Replicated, client};
@@ -11,7 +11,15 @@ async fn a_setting_is_not_sent_to_a_node_that_would_ignore_it() {
     let client = client(&[&node.address]);
     let declare = client.declare_queue("jobs").max_priority(3).send().await;
     let update = client.update_queue("jobs").max_ready(None).send().await;
+    let queue = client.declare_queue("jobs").placement("shop").send().await;
+    let exchange = client
+        .declare_exchange("x", ExchangeKind::Direct)
+        .placement("shop")
+        .send()
+        .await;
     for (error, name) in [
+        (queue.unwrap_err(), "placement"),
+        (exchange.unwrap_err(), "placement"),
         (declare.unwrap_err(), "max_priority"),
         (update.unwrap_err(), "max_ready"),
     ] {
@@ -20,6 +28,7 @@ async fn a_setting_is_not_sent_to_a_node_that_would_ignore_it() {
     }
     assert!(node.heard::<v1::DeclareQueueRequest>().is_empty());
     assert!(node.heard::<v1::UpdateQueueRequest>().is_empty());
+    assert!(node.heard::<v1::DeclareExchangeRequest>().is_empty());
 
     client.declare_queue("jobs").max_length(3).send().await.unwrap();
     assert_eq!(node.heard::<v1::DeclareQueueRequest>().len(), 1);

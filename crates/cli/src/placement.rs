@@ -1,0 +1,397 @@
+//! `quorate placement …`
+
+pub(crate) mod progress;
+
+use std::time::Duration;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use quorate_client::placement::{Placement, Recovery, Replica, Shard};
+
+use self::progress::Progress;
+use crate::body::escaped_line;
+use crate::exit::{Class, Failure, quoted};
+use crate::options::{Context, Options};
+use crate::table::{Align, pairs, table, wrapped};
+use crate::values::bytes;
+use crate::{cluster, json};
+
+/// Arguments of `placement`.
+#[derive(Debug, Args)]
+pub struct PlacementArgs {
+    #[command(flatten)]
+    pub(crate) options: Options,
+    #[command(subcommand)]
+    command: PlacementCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum PlacementCommand {
+    /// Create a placement, unless it exists, and wait until queues can be declared in it
+    #[command(after_help = "Example:\n  quorate placement create orders --partitions 6")]
+    Create {
+        /// Name of the placement: 1 to 255 bytes
+        name: String,
+        /// Number of partitions, each a Raft group on three nodes: 1 to 64; cannot be changed later
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        partitions: u32,
+    },
+    /// List all placements
+    #[command(after_help = "Example:\n  quorate placement list")]
+    List,
+    /// Show the shards of a placement and their replicas
+    #[command(after_help = "Example:\n  quorate placement show orders")]
+    Show {
+        /// Name of the placement
+        name: String,
+    },
+    /// Delete a placement that no queue, exchange, policy or vhost uses
+    #[command(after_help = "Example:\n  quorate placement delete orders")]
+    Delete {
+        /// Name of the placement
+        name: String,
+    },
+    /// Set the placement of the queues and exchanges that are declared in the vhost without one
+    #[command(
+        after_help = "Examples:\n  quorate placement default orders --vhost shop\n  quorate placement default root"
+    )]
+    Default {
+        /// Name of the placement, or root for none
+        #[arg(value_parser = NonEmptyStringValueParser::new())]
+        name: String,
+    },
+    /// Restart a shard that has lost its majority for good; this can lose confirmed messages
+    #[command(after_help = "Example:\n  quorate placement recover 3 --force")]
+    Recover {
+        /// Id of the shard, as `quorate cluster status` names it
+        shard: u32,
+        /// Id, name or client address of the node whose replica is kept [default: the running one that has applied the most]
+        #[arg(long)]
+        node: Option<String>,
+        /// Start without messages, because no replica is left
+        #[arg(long)]
+        empty: bool,
+        /// Accept the loss of messages; without it, nothing is changed
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+/// How long `create` waits for the shards, unless `--timeout` is given.
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Failure> {
+    match args.command {
+        PlacementCommand::Create { name, partitions } => create(&name, partitions, context).await,
+        PlacementCommand::List => list(context).await,
+        PlacementCommand::Show { name } => {
+            let all = context.client.cluster().placements().await?;
+            let placement = all.get(&name).ok_or_else(|| not_found(&name))?;
+            context
+                .output
+                .show(|| json::Placement::from(placement), || show_text(placement))
+        }
+        PlacementCommand::Delete { name } => {
+            context.client.cluster().delete_placement(&name).await?;
+            context.output.show(
+                || json::PlacementDeleted { name: name.clone() },
+                || format!("placement {name} deleted\n"),
+            )
+        }
+        PlacementCommand::Default { name } => set_default(name, context).await,
+        PlacementCommand::Recover {
+            shard,
+            node,
+            empty,
+            force,
+        } => {
+            let recovery = if empty {
+                Recovery::Empty
+            } else {
+                Recovery::FromReplica
+            };
+            if !force {
+                return Err(unconfirmed(shard, recovery));
+            }
+            recover(shard, node.as_deref(), recovery, context).await
+        }
+    }
+}
+
+/// A line for a shard that needs attention, with its repair.
+pub(crate) fn problem_text(shard: &Shard) -> Option<String> {
+    let Shard {
+        id, placement, state, ..
+    } = shard;
+    let mut text = format!(
+        "Shard {id} of placement {placement} is {state}: {}.",
+        shard.problem.as_ref()?
+    );
+    if let Some(repair) = &shard.repair {
+        text += &format!(" Repair: {repair}.");
+    }
+    Some(escaped_line(&text))
+}
+
+/// A paragraph for each shard that needs attention.
+pub(crate) fn problems_text<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> String {
+    shards
+        .into_iter()
+        .filter_map(problem_text)
+        .map(|line| format!("\n{line}\n"))
+        .collect()
+}
+
+async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Failure> {
+    let mut progress = Progress::new(context, Some(READY_WITHIN));
+    let mut created = context
+        .client
+        .cluster()
+        .create_placement(name, partitions)
+        .await?;
+    while !created.placement.ready {
+        let Some(all) = progress.poll().await? else {
+            let blocking = created
+                .placement
+                .shards
+                .iter()
+                .filter(|shard| shard.state != "ok");
+            let blocking = blocking.map(|shard| {
+                problem_text(shard).unwrap_or_else(|| {
+                    format!("Shard {} is {}: {}.", shard.id, shard.state, replicas_text(shard))
+                })
+            });
+            return Err(Failure::Partly {
+                class: Class::Unknown,
+                message: format!(
+                    "placement {name} exists, but is not ready yet; repeat the command to wait again\n{}",
+                    blocking.collect::<Vec<_>>().join("\n")
+                ),
+            });
+        };
+        // A follower may not know it yet.
+        if let Some(placement) = all.get(name) {
+            created.placement.clone_from(placement);
+        }
+    }
+    let done = if created.created {
+        "created"
+    } else {
+        "already exists"
+    };
+    let noun = if partitions == 1 {
+        "partition"
+    } else {
+        "partitions"
+    };
+    context.output.show(
+        || json::PlacementCreated::from(&created),
+        || format!("placement {name} {done} with {partitions} {noun}\n"),
+    )
+}
+
+async fn list(context: &Context) -> Result<(), Failure> {
+    let all = context.client.cluster().placements().await?;
+    if all.placements.is_empty() && !context.output.is_json() {
+        note!("no placements; create one with `quorate placement create NAME`");
+        return Ok(());
+    }
+    let columns = [
+        ("PLACEMENT", Align::Left),
+        ("PARTITIONS", Align::Right),
+        ("STATE", Align::Left),
+        ("QUEUES", Align::Right),
+        ("EXCHANGES", Align::Right),
+        ("MESSAGES", Align::Right),
+        ("SIZE", Align::Right),
+        ("DEFAULT OF", Align::Left),
+    ];
+    let row = |placement: &Placement| {
+        let sum = |of: fn(&Shard) -> u64| placement.shards.iter().map(of).sum::<u64>();
+        [
+            placement.name.clone(),
+            placement.shards.len().to_string(),
+            worst_state(placement).to_owned(),
+            placement.queues.to_string(),
+            placement.exchanges.to_string(),
+            sum(|shard| shard.messages).to_string(),
+            bytes(sum(|shard| shard.bytes)),
+            placement.default_of.join(", "),
+        ]
+    };
+    context.output.list(
+        &all.placements,
+        |placement| json::Placement::from(placement),
+        columns,
+        row,
+    )?;
+    if all.moves_left > 0 && !context.output.is_json() {
+        note!("{}", progress::moves_text(&all));
+    }
+    Ok(())
+}
+
+fn worst_state(placement: &Placement) -> &str {
+    let rank = |state: &&str| {
+        ["ok", "moving", "starting", "degraded", "unavailable"]
+            .iter()
+            .position(|known| known == state)
+    };
+    let states = placement.shards.iter().map(|shard| shard.state.as_str());
+    states.max_by_key(rank).unwrap_or("-")
+}
+
+fn show_text(placement: &Placement) -> String {
+    let mut about = vec![
+        ("placement", placement.name.clone()),
+        ("ready", placement.ready.to_string()),
+        ("queues", placement.queues.to_string()),
+        ("exchanges", placement.exchanges.to_string()),
+    ];
+    about.extend(
+        placement
+            .default_of
+            .iter()
+            .map(|vhost| ("default of", format!("vhost {vhost}"))),
+    );
+    let columns = [
+        ("PARTITION", Align::Right),
+        ("SHARD", Align::Right),
+        ("STATE", Align::Left),
+        ("MESSAGES", Align::Right),
+        ("SIZE", Align::Right),
+        ("REPLICAS", Align::Left),
+    ];
+    let rows = placement.shards.iter().map(|shard| {
+        [
+            shard.partition.to_string(),
+            shard.id.to_string(),
+            shard.state.clone(),
+            shard.messages.to_string(),
+            bytes(shard.bytes),
+            replicas_text(shard),
+        ]
+    });
+    pairs(&about)
+        + "\n"
+        + &table(columns, &rows.collect::<Vec<_>>())
+        + &wrapped(&problems_text(&placement.shards))
+}
+
+/// The nodes of a shard, with the role of each that is not a follower.
+fn replicas_text(shard: &Shard) -> String {
+    let text = |replica: &Replica| {
+        let node = replica
+            .node_name
+            .clone()
+            .unwrap_or_else(|| replica.node_id.to_string());
+        match replica.role.as_str() {
+            "follower" => node,
+            role => format!("{node} ({role})"),
+        }
+    };
+    shard.replicas.iter().map(text).collect::<Vec<_>>().join(", ")
+}
+
+fn not_found(name: &str) -> Failure {
+    Failure::NotFound {
+        message: format!("there is no placement {name}"),
+        advice: format!(
+            "Create it with `quorate placement create {}`, or list the placements with `quorate placement list`.",
+            quoted(name)
+        ),
+    }
+}
+
+async fn set_default(placement: String, context: &Context) -> Result<(), Failure> {
+    let vhost = context.vhost.as_deref().unwrap_or("/").to_owned();
+    context
+        .client
+        .cluster()
+        .set_default_placement(&vhost, &placement)
+        .await?;
+    let text = match placement.as_str() {
+        "root" => format!("vhost {vhost} has no default placement\n"),
+        name => format!("new queues and exchanges of vhost {vhost} get placement {name}\n"),
+    };
+    context
+        .output
+        .show(|| json::DefaultPlacement { vhost, placement }, || text)
+}
+
+fn unconfirmed(shard: u32, recovery: Recovery) -> Failure {
+    let loss = match recovery {
+        Recovery::FromReplica => "loses the confirmed changes that the kept replica lacks",
+        Recovery::Empty => "with --empty loses all its messages",
+    };
+    Failure::Usage(format!(
+        "recovering shard {shard} {loss}; start its nodes if you can, or else repeat the command with --force"
+    ))
+}
+
+async fn recover(
+    shard: u32,
+    node: Option<&str>,
+    recovery: Recovery,
+    context: &Context,
+) -> Result<(), Failure> {
+    let node_id = match node {
+        Some(node) => Some(cluster::resolve(node, context).await?),
+        None => None,
+    };
+    let node_id = context
+        .client
+        .cluster()
+        .recover_shard(shard, node_id, recovery)
+        .await?;
+    context.output.show(
+        || json::ShardRecovered { shard, node_id: node_id.to_string() },
+        || format!("shard {shard} restarts on node {node_id}; `quorate cluster status` shows when it has all replicas\n"),
+    )
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Shard 3 of `orders`, which lacks a replica.
+    pub(crate) fn sick_shard(state: &str) -> Shard {
+        let replica = |node_id, name: Option<&str>, role: &str| {
+            let mut replica = Replica::default();
+            (replica.node_id, replica.node_name, replica.role) =
+                (node_id, name.map(str::to_owned), role.to_owned());
+            replica
+        };
+        let mut shard = Shard::default();
+        (shard.id, shard.placement, shard.state) = (3, "orders".to_owned(), state.to_owned());
+        (shard.problem, shard.repair) = (Some("node 33 is down".to_owned()), Some("start it".to_owned()));
+        shard.replicas = vec![
+            replica(11, Some("a"), "leader"),
+            replica(22, Some("b"), "follower"),
+            replica(33, None, "down"),
+        ];
+        shard
+    }
+
+    #[test]
+    fn a_placement_is_shown_with_its_replicas_and_repairs() {
+        let mut placement = Placement::default();
+        (placement.name, placement.ready) = ("orders".to_owned(), true);
+        (placement.default_of, placement.shards) = (vec!["shop".to_owned()], vec![sick_shard("degraded")]);
+        let expected = "\
+placement   orders
+ready       true
+queues      0
+exchanges   0
+default of  vhost shop
+
+PARTITION  SHARD  STATE     MESSAGES  SIZE  REPLICAS
+        0      3  degraded         0   0 B  a (leader), b, 33 (down)
+
+Shard 3 of placement orders is degraded: node 33 is down. Repair: start it.
+";
+        assert_eq!(show_text(&placement), expected);
+        placement.shards.extend(["unavailable", "ok"].map(sick_shard));
+        assert_eq!(worst_state(&placement), "unavailable");
+    }
+}
