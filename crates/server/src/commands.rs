@@ -33,7 +33,7 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// Run one node
     Serve(Box<ServeArgs>),
-    /// Run three nodes on this machine until Ctrl-C
+    /// Run a cluster on this machine until Ctrl-C
     Dev(DevArgs),
     /// Kill the leader of a three-node cluster under load, and verify that no message is lost
     Demo(DemoArgs),

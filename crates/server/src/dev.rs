@@ -1,10 +1,10 @@
-//! `quorate dev`: runs a three-node cluster on this machine for development.
+//! `quorate dev`: runs a cluster on this machine for development.
 //!
 //! Each node is a separate process with its own ports, so killing or suspending one behaves as in a real deployment.
 //! Nodes are not restarted.
 
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anstream::println;
 use clap::Args;
@@ -15,7 +15,9 @@ use crate::exit::{Exit, Fatal};
 use crate::log_engine::LogEngineArgs;
 use crate::signals::Signals;
 
-const NODES: u16 = 3;
+const NODES_DEFAULT: u16 = 3;
+/// The client port of a further node would be the first node's port for metrics.
+const NODES_MAX: u16 = 8;
 const FIRST_PORT: u16 = 7400;
 const AMQP_OFFSET: u16 = 3;
 const WEB_OFFSET: u16 = 7;
@@ -40,7 +42,10 @@ pub(crate) struct DevArgs {
     /// Directory for the nodes' data and logs; kept between runs
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
     data: PathBuf,
-    /// Client port of the first node; the other nodes use +10 and +20. Relative to its client port, a node has its peer
+    /// Number of nodes: 1 to 8 [default: as many as the data directory has, or 3]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
+    nodes: Option<u16>,
+    /// Client port of the first node; each further node uses 10 more. Relative to its client port, a node has its peer
     /// port at +1, the line protocol at +2, AMQP at +3, Redis at +4, ZeroMQ at +5 and +6, the HTTP API at +7, and
     /// health and metrics at +80. With the default, AMQP also listens on 5672, 5673 and 5674, and the first node
     /// serves HTTP on 15672 and Redis on 6379, each if it is free
@@ -61,17 +66,21 @@ pub(crate) struct DevArgs {
 
 pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     let mut signals = Signals::listen()?;
-    let ports = ports(args.first_port).ok_or_else(|| {
-        Fatal::usage("--first-port is too high: the nodes need ports up to this one plus 100")
+    let nodes = node_count(args.nodes, &args.data).map_err(Fatal::usage)?;
+    let ports = ports(args.first_port, nodes).ok_or_else(|| {
+        Fatal::usage(format!(
+            "--first-port is too high: the nodes need ports up to this one plus {}",
+            70 + 10 * nodes
+        ))
     })?;
-    let mut builder = args.engine.apply(Cluster::builder(NODES.into()));
+    let mut builder = args.engine.apply(Cluster::builder(nodes.into()));
     let takes = |standard| args.first_port == FIRST_PORT && is_free(standard);
     let mut amqp_urls = Vec::new();
-    for (node, standard) in (STANDARD_AMQP_PORT..).take(NODES.into()).enumerate() {
+    for (node, standard) in (STANDARD_AMQP_PORT..).take(nodes.into()).enumerate() {
         let own = ports[node].client + AMQP_OFFSET;
         builder = builder.setting_of(node, "amqp-port", own.to_string());
         let mut urls = format!("amqp://127.0.0.1:{own}");
-        if takes(standard) {
+        if node < NODES_DEFAULT.into() && takes(standard) {
             builder = builder.setting_of(node, "extra-amqp-port", standard.to_string());
             urls += &format!(" amqp://127.0.0.1:{standard}");
         }
@@ -157,6 +166,18 @@ pub(crate) async fn run(args: DevArgs) -> Result<(), Fatal> {
     }
 }
 
+/// The members of a cluster are stored with its data, so a directory keeps its number of nodes.
+fn node_count(asked: Option<u16>, data: &Path) -> Result<u16, String> {
+    let stored = (1..=NODES_MAX).rfind(|count| data.join(format!("node-{}", count - 1)).is_dir());
+    match (asked, stored) {
+        (Some(asked), Some(stored)) if asked != stored => Err(format!(
+            "--nodes is {asked}, but the cluster in {} has {stored}; choose another --data, or delete that directory",
+            data.display()
+        )),
+        _ => Ok(asked.or(stored).unwrap_or(NODES_DEFAULT)),
+    }
+}
+
 /// On macOS the bind succeeds beside a server that listens on all addresses, and would take over its local clients.
 fn is_free(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
@@ -164,7 +185,7 @@ fn is_free(port: u16) -> bool {
     can_bind && TcpStream::connect(address).is_err()
 }
 
-fn ports(first: u16) -> Option<Vec<Ports>> {
+fn ports(first: u16, nodes: u16) -> Option<Vec<Ports>> {
     let of = |node: u16| {
         let client = first.checked_add(10 * node)?;
         Some(Ports {
@@ -173,7 +194,7 @@ fn ports(first: u16) -> Option<Vec<Ports>> {
             http: client.checked_add(80)?,
         })
     };
-    (0..NODES).map(of).collect()
+    (0..nodes).map(of).collect()
 }
 
 #[cfg(test)]
@@ -182,7 +203,7 @@ mod tests {
 
     #[test]
     fn nodes_are_ten_ports_apart() {
-        let ports = ports(7400).expect("there is room");
+        let ports = ports(7400, 3).expect("there is room");
         assert_eq!(
             ports[0],
             Ports {
@@ -199,6 +220,16 @@ mod tests {
                 http: 7500
             }
         );
-        assert_eq!(super::ports(65_500), None);
+        assert_eq!(super::ports(65_500, 3), None);
+    }
+
+    #[test]
+    fn a_data_directory_keeps_its_number_of_nodes() {
+        let data = tempfile::tempdir().unwrap();
+        let count = |asked| node_count(asked, data.path());
+        assert_eq!([count(None), count(Some(6))], [Ok(3), Ok(6)]);
+        std::fs::create_dir(data.path().join("node-5")).unwrap();
+        assert_eq!([count(None), count(Some(6))], [Ok(6), Ok(6)]);
+        assert!(count(Some(3)).unwrap_err().contains("has 6"));
     }
 }
