@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use quorate_node::types::{
     DELIVERIES_MAX, DelayedRetry, DelayedReturns, ExchangeKind, ExchangeSettingsPatch, HeaderMatch, Millis,
-    Overflow, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings, SettingsPatch, VhostName,
+    Overflow, PlacementName, QueueType, RATE_COUNT_MAX, Rate, SPAN_MAX, Settings, SettingsPatch, VhostName,
 };
 
 use crate::table::{as_integer, as_str, field, text, typed_text};
@@ -22,6 +22,9 @@ pub const DEDUPLICATION_HEADER: &str = "x-deduplication-header";
 pub const PROPERTY_PREFIX: &str = "x-hash-property-";
 /// The properties that an exchange can hash.
 pub const HASHED_PROPERTIES: [&str; 3] = ["correlation_id", "message_id", "timestamp"];
+/// An argument of a queue or of an exchange. A redeclare is compared with the placement itself, which may also come from a
+/// policy or a vhost.
+pub(crate) const PLACEMENT: &str = "x-placement";
 pub(crate) const DELIVERY_LIMIT: &str = "x-delivery-limit";
 pub(crate) const DEAD_LETTER_STRATEGY: &str = "x-dead-letter-strategy";
 const SPANS: RangeInclusive<i64> = 0..=SPAN_MAX.0.cast_signed();
@@ -29,7 +32,8 @@ const COUNTS: RangeInclusive<i64> = 0..=i64::MAX;
 const BURSTS: RangeInclusive<i64> = 0..=RATE_COUNT_MAX as i64;
 
 /// The arguments of a queue that are read, but neither kept nor compared on a redeclare.
-pub(crate) const NOT_COMPARED: [&str; 7] = [
+pub(crate) const NOT_COMPARED: [&str; 8] = [
+    PLACEMENT,
     DEAD_LETTER_STRATEGY,
     "x-queue-type",
     "x-queue-mode",
@@ -61,6 +65,7 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
     let deduplicates = field(table, "x-message-deduplication").is_some_and(|value| text(value) == "true");
     // RabbitMQ and release 0.2.0 accept any value of these.
     let delayed_retry = arguments.delayed_retry().ok().flatten();
+    let placement = arguments.placement()?;
     arguments.read.clear();
 
     if let Some(timeout) = consumer_timeout(table) {
@@ -86,6 +91,7 @@ pub fn queue_settings(vhost: &VhostName, table: &FieldTable) -> Result<SettingsP
         dead_letter_history: defaults.dead_letter_history,
         declared_arguments: declared::stored(table),
         two_priorities: is_quorum,
+        placement,
         dedup_header: deduplicates.then(|| Some(DEDUPLICATION_HEADER.to_owned())),
         delayed_retry: delayed_retry.map(Some),
         priority_max: Some(match arguments.integer("x-max-priority", 0..=255) {
@@ -171,6 +177,7 @@ pub fn exchange_settings(
         auto_delete: Some(flags.auto_delete),
         internal: Some(flags.internal),
         hash_header: hash_header.map(Some),
+        placement: arguments.placement()?,
         declared_arguments: declared::stored(table),
         ..ExchangeSettingsPatch::default()
     })
@@ -299,6 +306,12 @@ impl<'a> Reader<'a> {
             min,
             max: max.unwrap_or(min),
         }))
+    }
+
+    fn placement(&mut self) -> Result<Option<PlacementName>> {
+        self.get(PLACEMENT, "the name of a placement, or root", |value| {
+            PlacementName::new(as_str(value)?).ok()
+        })
     }
 
     fn hash_header(&mut self) -> Result<Option<String>> {
@@ -510,6 +523,19 @@ pub(crate) mod tests {
             flags,
             &table(json),
         )
+    }
+
+    #[test]
+    fn a_placement_is_read_and_exported_but_not_compared_as_an_argument() {
+        let (json, orders) = (r#"{"x-placement": "orders"}"#, PlacementName::new("orders").ok());
+        let queue = declared(json).unwrap();
+        assert!(queue.placement == orders && queue.arguments.is_empty());
+        assert_eq!(implied(&queue), [(PLACEMENT, "orders".into())]);
+        assert_eq!(exchange("direct", json).unwrap().placement, orders);
+        for json in [r#"{"x-placement": ""}"#, r#"{"x-placement": 6}"#] {
+            let Invalid(problem) = declared(json).unwrap_err();
+            assert!(problem.contains("'x-placement': expected the name"), "{problem}");
+        }
     }
 
     #[test]

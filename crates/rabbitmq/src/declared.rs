@@ -5,11 +5,12 @@
 
 use amq_protocol::types::FieldTable;
 use quorate_node::types::{
-    ARGUMENT_BYTES_MAX, Binding, DelayedRetry, ExchangeKind, ExchangeSettings, HeaderMatch, Settings,
+    ARGUMENT_BYTES_MAX, Binding, DelayedRetry, ExchangeKind, ExchangeSettings, HeaderMatch, PlacementName,
+    Settings,
 };
 use serde_json::{Map, Value};
 
-use crate::arguments::{DELIVERY_LIMIT, PROPERTY_PREFIX};
+use crate::arguments::{DELIVERY_LIMIT, PLACEMENT, PROPERTY_PREFIX};
 use crate::exchanges::shown;
 use crate::table::json_object;
 
@@ -34,7 +35,11 @@ pub fn queue_arguments(settings: &Settings) -> Arguments {
 #[must_use]
 pub fn exchange_arguments(settings: &ExchangeSettings) -> Arguments {
     let settings = settings.declared();
-    let mut arguments = parsed(settings.declared_arguments.as_deref()).unwrap_or_default();
+    let mut arguments = parsed(settings.declared_arguments.as_deref()).unwrap_or_else(|| {
+        placement_argument(settings.placement.as_ref())
+            .into_iter()
+            .collect()
+    });
     arguments.retain(|name, value| name != "alternate-exchange" || *value == "");
     let alternate = settings
         .alternate
@@ -78,6 +83,10 @@ pub(crate) fn parsed(json: Option<&str>) -> Option<Arguments> {
     serde_json::from_str(json?).ok()
 }
 
+pub(crate) fn placement_argument(placement: Option<&PlacementName>) -> Option<(String, Value)> {
+    placement.map(|name| (PLACEMENT.to_owned(), name.as_str().into()))
+}
+
 /// The arguments of a queue that have an effect.
 pub(crate) fn understood_arguments(settings: &Settings) -> Arguments {
     let typed = |(name, text): (&String, &String)| {
@@ -102,6 +111,9 @@ pub(crate) fn implied(settings: &Settings) -> Vec<(&'static str, Value)> {
     // RabbitMQ refuses a delivery limit for a classic queue.
     if settings.two_priorities || settings.arguments.contains_key(DELIVERY_LIMIT) {
         arguments.push(("x-queue-type", "quorum".into()));
+    }
+    if let Some(placement) = &settings.placement {
+        arguments.push((PLACEMENT, placement.as_str().into()));
     }
     if settings.dedup_header.is_some() {
         arguments.push(("x-message-deduplication", true.into()));

@@ -255,6 +255,13 @@ mod tests {
     }
 
     #[test]
+    fn a_placement_is_for_queues_and_exchanges() {
+        let policy = policy(PolicyKind::Regular, r#"{"placement": "orders"}"#).unwrap();
+        assert_eq!(policy.queue.placement.as_ref().unwrap().as_str(), "orders");
+        assert_eq!(policy.exchange.placement, policy.queue.placement);
+    }
+
+    #[test]
     fn a_refusal_names_the_key() {
         for (definition, expected) in [
             ("{}", "no key"),
@@ -268,6 +275,7 @@ mod tests {
                 "key 'lease_ms': expected a whole number",
             ),
             (r#"{"lease_ms": 1}"#, "100 to"),
+            (r#"{"placement": ""}"#, "key 'placement': expected a name"),
             (r#"{"auto_delete": true}"#, "only a declare"),
             (r#"{"expires": 5, "idle_ttl_ms": 6}"#, "the same as another"),
             (r#"{"dead-letter-exchange": "x"}"#, "use a regular policy"),

@@ -233,6 +233,8 @@ fn exchange(
             settings.dedup_window.0
         ));
     }
+    let mut arguments = declared::exchange_arguments(settings);
+    arguments.extend(declared::placement_argument(settings.placement.as_ref()));
     format::Exchange {
         name: name.to_string(),
         vhost: Some(name.vhost().to_owned()),
@@ -240,7 +242,7 @@ fn exchange(
         durable: !settings.transient,
         auto_delete: settings.auto_delete,
         internal: settings.internal,
-        arguments: declared::exchange_arguments(settings),
+        arguments,
     }
 }
 

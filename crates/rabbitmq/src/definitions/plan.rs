@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::format::{self, Arguments, DestinationType, Tags};
 use super::topology::Topology;
-use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED};
+use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 use crate::policy;
 use crate::table::field_table;
@@ -133,7 +133,7 @@ impl Planner {
         };
         let patch = arguments::exchange_settings(&vhost, kind, flags, &table)?;
         self.ignore_arguments(&exchange.arguments, |name| {
-            ["alternate-exchange", "x-delayed-type"].contains(&name)
+            ["alternate-exchange", "x-delayed-type", PLACEMENT].contains(&name)
                 || patch.hash_header.is_some() && name.starts_with("hash-")
         });
         match self.topology.exchanges.get(&name) {
