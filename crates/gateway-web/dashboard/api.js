@@ -17,6 +17,7 @@ const CLUSTER_WIDE = new Set([
   "history",
   "overview",
   "permissions",
+  "placements",
   "quotas",
   "tokens",
   "topic-permissions",

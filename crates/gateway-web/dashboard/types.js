@@ -109,7 +109,8 @@
  * @property {string} kind
  * @property {number} received
  * @property {number} unroutable
- * @property {{ alternate_exchange: string | null, dedup_window_ms: number, dedup_max_ids: number }} settings
+ * @property {{ alternate_exchange: string | null, dedup_window_ms: number, dedup_max_ids: number,
+ *   placement?: string }} settings
  * @property {string | null} policy
  * @property {string | null} operator_policy
  * @property {Record<string, Source>} setting_sources Without the settings that have their default.

@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = files![
     "views/message.js",
     "views/messages.js",
     "views/overview.js",
+    "views/placements.js",
     "views/policies.js",
     "views/publish.js",
     "views/queue.js",

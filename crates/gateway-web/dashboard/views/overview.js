@@ -1,4 +1,4 @@
-// The overview: problems first, then totals, rates, nodes and events.
+// The overview: problems first, then totals, rates, nodes, placements and events.
 
 import { sentence } from "../actions.js";
 import { get } from "../api.js";
@@ -8,6 +8,7 @@ import { bytes, count, duration, number } from "../format.js";
 import { alert, badge, section, table, tiles } from "../widgets.js";
 import { recentEvents } from "./events.js";
 import { findingAlert } from "./findings.js";
+import { loadPlacements, placementsSection, shardProblems } from "./placements.js";
 
 /**
  * @typedef {import("../types.js").Cluster} Cluster
@@ -24,9 +25,17 @@ export async function overviewView() {
   const cluster = await get(["cluster"]);
   /** @type {Overview | null} The counts need a leader; the nodes' status does not. */
   const overview = cluster.leader ? await get(["overview"]) : null;
-  const [history, events] = await Promise.all([charts(["history"], overview?.counts), recentEvents()]);
+  const [history, events, placements] = await Promise.all([
+    charts(["history"], overview?.counts),
+    recentEvents(),
+    loadPlacements(),
+  ]);
   const rows = nodeRows(cluster);
-  const problems = [...clusterProblems(cluster, rows), ...(overview ? queueProblems(overview) : [])];
+  const problems = [
+    ...clusterProblems(cluster, rows),
+    ...shardProblems(placements),
+    ...(overview ? queueProblems(overview) : []),
+  ];
   return [
     h("h1", {}, "Overview"),
     h(
@@ -65,6 +74,7 @@ export async function overviewView() {
         ["Version", ({ status }) => status.version ?? "–"],
       ]),
     ),
+    placementsSection(placements),
     events,
   ];
 }

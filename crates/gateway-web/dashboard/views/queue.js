@@ -46,6 +46,7 @@ export async function queueView(name, tab = "", messageId = "") {
       "div",
       { class: "row" },
       h("h1", {}, name, " ", queue.paused && badge("paused", "warning")),
+      queue.settings.placement && badge(`placement ${queue.settings.placement}`, "info"),
       button("Publish", () => publishToQueue(name)),
       button(queue.paused ? "Resume" : "Pause", () => setPaused(name, !queue.paused)),
       button("Purge", () => purge(queue), "danger"),
@@ -149,7 +150,7 @@ function purge({ name, counts }) {
 }
 
 /** @param {Queue} queue */
-function remove({ name, counts }) {
+function remove({ name, counts, settings }) {
   const messages = counts.ready + counts.delayed + counts.leased + counts.dead;
   ask({
     title: `Delete ${name}?`,
@@ -157,8 +158,10 @@ function remove({ name, counts }) {
     submit: "Delete queue",
     isDestructive: true,
     run: async () => {
+      // A placed queue cannot be checked and deleted in one step.
+      const if_empty = messages === 0 && !settings.placement;
       /** @type {{ deleted: number }} */
-      const { deleted } = await request("DELETE", ["queues", name], { if_empty: messages === 0 });
+      const { deleted } = await request("DELETE", ["queues", name], { if_empty });
       location.assign(url(["queues"]));
       return [`Deleted the queue with ${count(deleted, "message")}.`];
     },

@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { age, bytes, count, duration, number } from "../format.js";
 import { params, withParams } from "../route.js";
 import { badge, button, filters, link, table } from "../widgets.js";
+import { PLACEMENT_FIELD } from "./placements.js";
 
 /**
  * @typedef {object} Summary
@@ -101,12 +102,12 @@ export function timeToDrain({ drain_ms, counts }) {
 function declare() {
   ask({
     title: "New queue",
-    fields: [{ name: "name", label: "Name", required: true }],
+    fields: [{ name: "name", label: "Name", required: true }, PLACEMENT_FIELD],
     submit: "Create",
     run: async (values) => {
       const name = values.name.trim();
       /** @type {{ created: boolean }} */
-      const { created } = await request("PUT", ["queues", name]);
+      const { created } = await request("PUT", ["queues", name], {}, { placement: values.placement.trim() || null });
       return ["Queue ", link(name, ["queues", name]), created ? " was created." : " already exists."];
     },
   });

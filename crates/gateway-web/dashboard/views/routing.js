@@ -8,6 +8,7 @@ import { params, url, withParams } from "../route.js";
 import { alert, button, filters, link, note, pairs, section, table } from "../widgets.js";
 import { bindingsTable, DEFAULT_EXCHANGE } from "./bindings.js";
 import { graph } from "./graph.js";
+import { PLACEMENT_FIELD } from "./placements.js";
 import { policyPairs, withSource } from "./policies.js";
 import { publishToExchange } from "./publish.js";
 
@@ -97,13 +98,15 @@ function declare() {
       { name: "kind", label: "Kind", options: KINDS },
       { name: "alternate", label: "Alternate exchange, for unroutable messages" },
       { name: "dedup_window", label: "Dedup window", hint: "10m" },
+      PLACEMENT_FIELD,
     ],
     submit: "Create",
-    run: async ({ name, kind, alternate, dedup_window }) => {
+    run: async ({ name, kind, alternate, dedup_window, placement }) => {
       const settings = {
         kind,
         alternate_exchange: alternate.trim() || null,
         dedup_window_ms: dedup_window.trim() ? parseDuration(dedup_window) : null,
+        placement: placement.trim() || null,
       };
       /** @type {{ created: boolean }} */
       const { created } = await request("PUT", ["exchanges", name.trim()], {}, settings);
@@ -132,13 +135,14 @@ function remove({ name, bindings }) {
  * @returns {HTMLElement}
  */
 function settingsSection(exchange) {
-  const { alternate_exchange, dedup_window_ms, dedup_max_ids } = exchange.settings;
+  const { alternate_exchange, dedup_window_ms, dedup_max_ids, placement } = exchange.settings;
   return h(
     "section",
     {},
     h("div", { class: "row" }, h("h2", {}, `Exchange ${exchange.name}`), actions(exchange)),
     pairs([
       ...policyPairs(exchange),
+      ["Placement", placement],
       ["Alternate exchange", withSource(exchange, "alternate_exchange", alternate_exchange || "none")],
       ["Dedup window (0: none)", withSource(exchange, "dedup_window_ms", duration(dedup_window_ms))],
       ["Max dedup ids", withSource(exchange, "dedup_max_ids", number(dedup_max_ids))],

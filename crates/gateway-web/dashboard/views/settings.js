@@ -85,7 +85,7 @@ export function editSettings(queue) {
     const source = queue.setting_sources[name] ?? "declared";
     return source === "declared" ? "" : `; ${sourceText(queue, source)} sets ${show(queue.settings[name]) || "none"}`;
   };
-  const fields = fieldsOf(settings);
+  const fields = fieldsOf(settings).filter(([name]) => name !== "placement");
   ask({
     title: `Settings of ${queue.name}`,
     fields: fields.map(([name, label, { show, options, type }]) => ({

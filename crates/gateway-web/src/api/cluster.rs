@@ -223,7 +223,8 @@ async fn add_node(
     }))
 }
 
-/// Remove a member, by its id, its name or its client address.
+/// Remove a member, by its id, its name or its client address. Its replicas of shards move first. If that takes more
+/// than a few seconds, the status is 504 and the removal goes on; the list of placements shows its progress.
 #[utoipa::path(delete, path = "/api/v1/cluster/nodes/{node}")]
 async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer<NodeRemoved> {
     let node_id = member_id(&client, &node).await?;
@@ -389,7 +390,7 @@ async fn delete_vhost(
     }))
 }
 
-async fn member_id(client: &Client, node: &str) -> Result<u64> {
+pub(super) async fn member_id(client: &Client, node: &str) -> Result<u64> {
     let found = quorate_json::member_id(node, &client.cluster().status().await?);
     found.ok_or_else(|| {
         Problem::invalid(format_args!(

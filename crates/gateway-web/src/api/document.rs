@@ -7,10 +7,13 @@ use super::Group;
 use crate::problem::{self, Problem};
 
 /// Below these paths, `?vhost=` would seem to narrow an operation, and would not.
-const WITHOUT_VHOST: [&str; 5] = [
+const WITHOUT_VHOST: [&str; 8] = [
     "/api/v1/cluster/backup",
+    "/api/v1/cluster/rebalance",
     "/api/v1/connections/",
     "/api/v1/definitions",
+    "/api/v1/placements/",
+    "/api/v1/shards/",
     "/api/v1/users/",
     "/api/v1/vhosts/",
 ];

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::Path;
 use futures_util::TryStreamExt as _;
-use quorate_client::{Binding, DeleteExchange, Destination, ExchangeSettings, HeaderMatch};
+use quorate_client::{
+    Binding, DeclareExchange, DeleteExchange, Destination, ExchangeSettings, HeaderMatch, UpdateExchange,
+};
 use quorate_json::{self as json, Position};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -24,6 +26,8 @@ struct ExchangeInput {
     alternate_exchange: Option<String>,
     dedup_window_ms: Option<u64>,
     dedup_max_ids: Option<u32>,
+    /// The placement in which it routes, or `root` for none. It cannot be changed.
+    placement: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -157,6 +161,7 @@ async fn declare_exchange(
     let kind = input.kind.as_deref().unwrap_or_default().parse()?;
     let declared = client
         .declare_exchange(&exchange, kind)
+        .with(input.placement.clone(), DeclareExchange::placement)
         .settings(input.into())
         .send()
         .await?;
@@ -179,6 +184,7 @@ async fn update_exchange(
     }
     let commit = client
         .update_exchange(&exchange)
+        .with(input.placement.clone(), UpdateExchange::placement)
         .settings(input.into())
         .send()
         .await?;

@@ -11,6 +11,7 @@
 //! | `consume` | leases, their settlements, and server-sent events |
 //! | `messages` | messages as an operator sees them |
 //! | `cluster` | nodes, vhosts and connections |
+//! | `placements` | placements, rebalancing and the recovery of shards |
 //! | `access`, `permissions`, `quotas` | users and tokens, and what they may do |
 //! | `document`, `typed` | the OpenAPI document, and the schemas of its answers |
 
@@ -22,6 +23,7 @@ mod exchanges;
 mod messages;
 pub(crate) mod new_message;
 mod permissions;
+mod placements;
 mod policies;
 mod publish;
 mod queue_settings;
@@ -77,6 +79,7 @@ pub(crate) fn router() -> Router<Arc<Web>> {
             "Nodes, vhosts, connections and definitions.",
             cluster::routes(),
         ),
+        ("placements", "Placements and their shards.", placements::routes()),
         ("users", "Users and API tokens.", access::routes()),
         ("permissions", "What users may do.", permissions::routes()),
         ("quotas", "Limits of users and vhosts.", quotas::routes()),

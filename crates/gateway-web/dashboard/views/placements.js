@@ -1,0 +1,103 @@
+// The shards of all placements, as a section of the overview.
+
+import { ask, sentence } from "../actions.js";
+import { get, request } from "../api.js";
+import { h } from "../dom.js";
+import { bytes, count, number } from "../format.js";
+import { alert, badge, button, table } from "../widgets.js";
+
+/**
+ * @typedef {{ node_id: string, node_name: string | null, role: string }} Replica
+ * @typedef {{ shard: number, placement: string, partition: number, state: string, problem: string | null,
+ *   repair: string | null, messages: number, bytes: number, replicas: Replica[] }} Shard
+ * @typedef {{ placements: { shards: Shard[] }[], rebalancing: boolean, moves_left: number }} Placements
+ */
+
+/** @type {Record<string, string>} The tone of a shard's state or a replica's role. Any other is a change in progress. */
+const TONES = { ok: "good", leader: "good", degraded: "warning", unavailable: "danger", down: "danger" };
+
+/** @type {import("../widgets.js").Field} For the dialogs that declare a queue or an exchange. */
+export const PLACEMENT_FIELD = { name: "placement", label: "Placement (root: none)", hint: "by policy or vhost" };
+
+/** @returns {Promise<Placements | null>} Null for a user without the role `monitor`, and for an older leader. */
+export function loadPlacements() {
+  return get(["placements"]).catch(() => null);
+}
+
+/**
+ * @param {Placements | null} all
+ * @returns {HTMLElement[]} Unavailable shards first.
+ */
+export function shardProblems(all) {
+  const sick = shardsOf(all).filter(({ problem }) => problem);
+  sick.sort((one, other) => Number(other.state === "unavailable") - Number(one.state === "unavailable"));
+  return sick.map(({ shard, placement, state, problem, repair }) =>
+    alert(
+      state === "unavailable" ? "danger" : "warning",
+      `Shard ${shard} of placement ${placement} is ${state}: ${problem}. `,
+      repair && sentence(repair),
+    ),
+  );
+}
+
+/**
+ * @param {Placements | null} all
+ * @returns {HTMLElement | null} Null if there are no placements.
+ */
+export function placementsSection(all) {
+  if (!all?.placements.length) return null;
+  const progress = `${all.rebalancing ? "Rebalancing: " : ""}${count(all.moves_left, "move")} left`;
+  return h(
+    "section",
+    { id: "placements" },
+    h(
+      "div",
+      { class: "row" },
+      h("h2", {}, "Placements"),
+      all.moves_left > 0 && h("span", { role: "status" }, progress),
+      !all.rebalancing && button("Rebalance", rebalance),
+    ),
+    table(shardsOf(all), ({ shard }) => String(shard), "", [
+      ["Placement", ({ placement }) => placement, "text"],
+      ["Partition", ({ partition }) => partition, "number"],
+      ["Shard", ({ shard }) => shard, "number"],
+      ["State", ({ state }) => badge(state, TONES[state] ?? "info")],
+      ["Messages", ({ messages }) => number(messages), "number"],
+      ["Size", (shard) => bytes(shard.bytes), "number"],
+      ["Replicas", ({ replicas }) => replicas.flatMap(replicaCell), "text"],
+    ]),
+  );
+}
+
+/**
+ * @param {Placements | null} all
+ * @returns {Shard[]}
+ */
+function shardsOf(all) {
+  return all?.placements.flatMap(({ shards }) => shards) ?? [];
+}
+
+/**
+ * @param {Replica} replica
+ * @param {number} index
+ * @returns {import("../dom.js").Child[]}
+ */
+function replicaCell({ node_id, node_name, role }, index) {
+  const marked = role === "follower" ? [] : [" ", badge(role, TONES[role] ?? "info")];
+  return [index > 0 && ", ", node_name ?? node_id, ...marked];
+}
+
+function rebalance() {
+  ask({
+    title: "Rebalance the shards?",
+    text: "Replicas and leaders move one at a time until the nodes have equal shares. A move copies the shard's messages.",
+    submit: "Start",
+    run: async () => {
+      /** @type {{ moves_left: number }} */
+      const { moves_left } = await request("POST", ["cluster", "rebalance"]);
+      return [
+        moves_left ? `The rebalance has started, with ${count(moves_left, "move")}.` : "The shards are balanced.",
+      ];
+    },
+  });
+}

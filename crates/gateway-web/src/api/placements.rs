@@ -1,0 +1,145 @@
+//! Placements, and the replicas of their shards.
+
+use axum::Json;
+use axum::extract::Path;
+use quorate_client::placement::Recovery;
+use quorate_json::{
+    self as json, DefaultPlacement, PlacementCreated, PlacementDeleted, Rebalance, ShardRecovered,
+};
+use quorate_node::BrokerError;
+use quorate_node::types::{PlacementName, Rejection};
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use super::cluster::member_id;
+use super::{Answer, Routes, routes};
+use crate::caller::ClusterCaller;
+use crate::input::Input;
+use crate::problem::Problem;
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct PlacementInput {
+    /// 1 (the default) to 64. It cannot be changed later.
+    partitions: Option<u32>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct DefaultPlacementInput {
+    /// The name of a placement, or `root` for none.
+    placement: String,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RecoveryInput {
+    /// The id, the name or the client address of the member whose replica is kept. The default is the running replica
+    /// that has applied the most.
+    node: Option<String>,
+    /// Start without messages. It is refused while a replica runs.
+    #[serde(default)]
+    empty: bool,
+}
+
+pub(super) fn routes() -> Routes {
+    Routes::new()
+        .routes(routes!(list_placements))
+        .routes(routes!(show_placement, create_placement, delete_placement))
+        .routes(routes!(set_default_placement))
+        .routes(routes!(rebalance))
+        .routes(routes!(recover_shard))
+}
+
+/// List all placements with their shards, and the progress of moves. It needs no leader.
+#[utoipa::path(get, path = "/api/v1/placements")]
+async fn list_placements(ClusterCaller(client): ClusterCaller) -> Answer<json::Placements> {
+    Ok(Json((&client.cluster().placements().await?).into()))
+}
+
+/// Show a placement with its shards. It needs no leader.
+#[utoipa::path(get, path = "/api/v1/placements/{name}")]
+async fn show_placement(
+    ClusterCaller(client): ClusterCaller,
+    Path(name): Path<String>,
+) -> Answer<json::Placement> {
+    let name = PlacementName::new(&name).map_err(|error| Problem::of_field("name", error))?;
+    match client.cluster().placements().await?.get(name.as_str()) {
+        Some(placement) => Ok(Json(placement.into())),
+        None => Err(BrokerError::Rejected(Rejection::PlacementNotFound(name)).into()),
+    }
+}
+
+/// Create a placement, unless it exists. It waits a few seconds for the shards; if `ready` is false, ask again.
+#[utoipa::path(put, path = "/api/v1/placements/{name}", request_body = PlacementInput)]
+async fn create_placement(
+    ClusterCaller(client): ClusterCaller,
+    Path(name): Path<String>,
+    Input(PlacementInput { partitions }): Input<PlacementInput>,
+) -> Answer<PlacementCreated> {
+    let created = client
+        .cluster()
+        .create_placement(name, partitions.unwrap_or(1))
+        .await?;
+    Ok(Json((&created).into()))
+}
+
+/// Delete a placement that no queue, exchange, policy or vhost uses.
+#[utoipa::path(delete, path = "/api/v1/placements/{name}")]
+async fn delete_placement(
+    ClusterCaller(client): ClusterCaller,
+    Path(name): Path<String>,
+) -> Answer<PlacementDeleted> {
+    client.cluster().delete_placement(&name).await?;
+    Ok(Json(PlacementDeleted { name }))
+}
+
+/// Set the placement of the queues and exchanges that are declared in a vhost without one.
+#[utoipa::path(put, path = "/api/v1/vhosts/{name}/default-placement", request_body = DefaultPlacementInput)]
+async fn set_default_placement(
+    ClusterCaller(client): ClusterCaller,
+    Path(vhost): Path<String>,
+    Input(DefaultPlacementInput { placement }): Input<DefaultPlacementInput>,
+) -> Answer<DefaultPlacement> {
+    if placement.is_empty() {
+        return Err(Problem::of_field(
+            "placement",
+            "give the name of a placement, or root for none",
+        ));
+    }
+    client.cluster().set_default_placement(&vhost, &placement).await?;
+    Ok(Json(DefaultPlacement { vhost, placement }))
+}
+
+/// Start spreading replicas and leaders evenly. The list of placements shows the progress.
+#[utoipa::path(post, path = "/api/v1/cluster/rebalance")]
+async fn rebalance(ClusterCaller(client): ClusterCaller) -> Answer<Rebalance> {
+    let moves_left = client.cluster().rebalance().await?;
+    Ok(Json(Rebalance { moves_left }))
+}
+
+/// Restart a shard that has lost its majority for good. This can lose confirmed messages.
+#[utoipa::path(post, path = "/api/v1/shards/{shard}/recover", request_body = RecoveryInput)]
+async fn recover_shard(
+    ClusterCaller(client): ClusterCaller,
+    Path(shard): Path<String>,
+    Input(RecoveryInput { node, empty }): Input<RecoveryInput>,
+) -> Answer<ShardRecovered> {
+    let shard = shard
+        .parse()
+        .map_err(|_| Problem::of_field("shard", "the id of a shard is a number, such as 3"))?;
+    let node_id = match node {
+        Some(node) => Some(member_id(&client, &node).await?),
+        None => None,
+    };
+    let recovery = if empty {
+        Recovery::Empty
+    } else {
+        Recovery::FromReplica
+    };
+    let node_id = client.cluster().recover_shard(shard, node_id, recovery).await?;
+    Ok(Json(ShardRecovered {
+        shard,
+        node_id: node_id.to_string(),
+    }))
+}
