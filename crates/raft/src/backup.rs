@@ -6,14 +6,19 @@
 //! ```
 //!
 //! The first frame is `Begin`. The last is `End`, with the lengths and hashes of the image and of all contents.
+//!
+//! The file of a cluster with placements begins with `QUORATE BACKUP 2`, and has such a section of frames for each
+//! shard, and then the root's. The envelope in `Begin` names the shard.
 
 use std::fs::File;
+use std::future::ready;
 use std::io::{self, BufReader, ErrorKind, Read};
 use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
+use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::snapshot_frame::Frame;
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,6 +29,7 @@ use crate::snapshot;
 use crate::state_machine::Shared;
 
 const MAGIC: &[u8] = b"QUORATE BACKUP 1\n";
+const MAGIC_WITH_SHARDS: &[u8] = b"QUORATE BACKUP 2\n";
 const FRAME_HEADER_BYTES: usize = 4 + 8;
 
 /// A backup that is being read from this node's disk.
@@ -36,11 +42,26 @@ pub struct Backup {
     pub parts: BoxStream<'static, io::Result<Bytes>>,
 }
 
+impl Backup {
+    /// The parts of a file that has these backups of the shards and the root, each as its [`parts`](Self::parts).
+    pub fn join(
+        backups: BoxStream<'static, io::Result<BoxStream<'static, io::Result<Bytes>>>>,
+    ) -> BoxStream<'static, io::Result<Bytes>> {
+        let sections = backups.map_ok(|parts| parts.try_skip_while(|part| ready(Ok(part == MAGIC))));
+        let magic = stream::iter([Ok(Bytes::from_static(MAGIC_WITH_SHARDS))]);
+        magic.chain(sections.try_flatten()).boxed()
+    }
+}
+
 /// Streams the snapshot on disk as a backup.
-pub(crate) fn of(shared: &Shared) -> io::Result<Backup> {
+pub(crate) fn of(shared: &Shared, shard: ShardId) -> io::Result<Backup> {
     let current = snapshot::current(shared)?.ok_or_else(|| io::Error::other("there is no snapshot"))?;
     let begin = wire::SnapshotBegin {
         meta: codec::encode_snapshot_meta(&current.meta).into(),
+        envelope: (shard != ShardId::ROOT).then(|| wire::Envelope {
+            shard: shard.0.into(),
+            ..wire::Envelope::default()
+        }),
         ..wire::SnapshotBegin::default()
     };
     let (frames, _) = snapshot::send(begin, current.snapshot);
@@ -81,27 +102,50 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    /// Returns the first frame too.
-    pub(crate) fn open(path: &Path) -> Result<(Self, wire::SnapshotBegin), String> {
-        let file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
-        let mut reader = Self { file, offset: 0 };
-        if reader.take(MAGIC.len()).ok().as_deref() != Some(MAGIC) {
-            return Err("it is not a file of `quorate cluster backup`, or is of a newer release".to_owned());
-        }
-        match reader.frame()? {
-            Frame::Begin(begin) => Ok((reader, begin)),
-            _ => Err(reader.damaged()),
+    /// Opens the section of one Raft group, and returns its first frame too.
+    pub(crate) fn open(path: &Path, shard: ShardId) -> Result<(Self, wire::SnapshotBegin), String> {
+        let mut reader = Self::new(path)?;
+        loop {
+            match reader.begin()? {
+                (found, begin) if found == shard => return Ok((reader, begin)),
+                _ => reader.skip_section()?,
+            }
         }
     }
 
-    /// Reads a whole file, and checks the checksum of each frame.
-    pub(crate) fn verify(path: &Path) -> Result<(), String> {
-        let (mut reader, _) = Self::open(path)?;
-        while !matches!(reader.frame()?, Frame::End(_)) {}
-        match reader.take(1) {
-            Ok(_) => Err(reader.damaged()),
-            Err(_) => Ok(()),
+    /// Reads a whole file, and checks the checksum of each frame. Returns its shards.
+    pub(crate) fn verify(path: &Path) -> Result<Vec<ShardId>, String> {
+        let (mut reader, mut shards) = (Self::new(path)?, Vec::new());
+        loop {
+            let (shard, _) = reader.begin()?;
+            reader.skip_section()?;
+            if shard == ShardId::ROOT {
+                return reader.take(1).map_or(Ok(shards), |_| Err(reader.damaged()));
+            }
+            shards.push(shard);
         }
+    }
+
+    fn new(path: &Path) -> Result<Self, String> {
+        let file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
+        let mut reader = Self { file, offset: 0 };
+        if !matches!(reader.take(MAGIC.len()).as_deref(), Ok(MAGIC | MAGIC_WITH_SHARDS)) {
+            return Err("it is not a file of `quorate cluster backup`, or is of a newer release".to_owned());
+        }
+        Ok(reader)
+    }
+
+    fn begin(&mut self) -> Result<(ShardId, wire::SnapshotBegin), String> {
+        let Frame::Begin(begin) = self.frame()? else {
+            return Err(self.damaged());
+        };
+        let shard = begin.envelope.as_ref().map_or(0, |envelope| envelope.shard);
+        Ok((ShardId(shard.try_into().map_err(|_| self.damaged())?), begin))
+    }
+
+    fn skip_section(&mut self) -> Result<(), String> {
+        while !matches!(self.frame()?, Frame::End(_)) {}
+        Ok(())
     }
 
     pub(crate) fn frame(&mut self) -> Result<Frame, String> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorate_mutants::mutant;
 
 use quorate_core::MachineVersion;
+use quorate_core::ids::ShardId;
 
 use crate::clock::Clock;
 use crate::error::StartError;
@@ -18,6 +19,8 @@ use crate::transport::{Tcp, Transport};
 /// Settings of one node's consensus layer.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The Raft group: the root, or a shard of which this is a [replica](crate::Consensus::start_replica).
+    pub shard: ShardId,
     /// The directory for all of the node's data. An empty one creates a new node.
     pub data_dir: PathBuf,
     /// The peer listener; port 0 picks one.
@@ -89,6 +92,7 @@ impl Default for Config {
     /// openraft's clock ticks five times in each.
     fn default() -> Self {
         Self {
+            shard: ShardId::ROOT,
             data_dir: PathBuf::from("quorate-data"),
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             advertise_peer: None,

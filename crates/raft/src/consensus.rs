@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use openraft::errors::Fatal;
 use parking_lot::Mutex;
+use quorate_core::ids::ShardId;
 use quorate_storage::{DiskUse, Store};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -27,6 +28,7 @@ use crate::leadership::Leadership;
 use crate::log_store::Appended;
 use crate::membership::Membership;
 use crate::monitor::Findings;
+use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::state_machine::Shared;
 use crate::types::{Raft, TypeConfig};
@@ -57,8 +59,10 @@ struct Inner {
     contents: Arc<Reader>,
     failure: watch::Sender<Option<Failure>>,
     stopping: AtomicBool,
+    groups: Groups,
     stop_serving: watch::Sender<bool>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
+    /// The peer listener, which belongs to the root.
     server: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -85,7 +89,9 @@ impl Inner {
         }
         self.failure.send_if_modified(|known| {
             let news = known.is_none();
-            if news {
+            if news && reason == Failure::Removed && self.config.shard != ShardId::ROOT {
+                *known = Some(reason);
+            } else if news {
                 tracing::error!(node = self.identity.node_id, "this node must stop: {reason}");
                 *known = Some(reason);
             }
@@ -107,6 +113,7 @@ impl Inner {
         {
             server.abort();
         }
+        self.groups.remove(self.config.shard);
         if let Err(error) = self.raft.shutdown().await {
             tracing::warn!(%error, "stop the core");
         }

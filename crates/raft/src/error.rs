@@ -1,6 +1,6 @@
 //! This crate's errors, and whether a failed operation may have taken effect.
 
-use quorate_core::ids::MessageId;
+use quorate_core::ids::{MessageId, ShardId};
 use quorate_core::{MachineVersion, UnsupportedVersion};
 
 use crate::epoch::LeaderInfo;
@@ -80,6 +80,17 @@ pub enum Failure {
     /// The cluster has moved to a machine version that this program does not have.
     #[error(transparent)]
     Version(UnsupportedVersion),
+    /// This node's replica of a shard has failed.
+    #[error(
+        "the replica of shard {shard} has failed: {cause}. If only this replica is damaged, delete shards/{shard}-* in \
+         the data directory instead, and start the node, which copies it again"
+    )]
+    Replica {
+        /// The shard.
+        shard: ShardId,
+        /// The failure of the replica.
+        cause: String,
+    },
     /// Consensus cannot go on: a bug, or a log that does not fit the state.
     #[error("consensus cannot go on: {0}")]
     Consensus(String),

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use quorate_core::ids::Incarnation;
+use quorate_core::ids::{Incarnation, ShardId};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_storage::Store;
@@ -49,6 +49,7 @@ impl fmt::Debug for ClusterId {
 pub(crate) struct Identity {
     pub(crate) node_id: u64,
     pub(crate) incarnation: Incarnation,
+    pub(crate) shard: ShardId,
     pub(crate) member: Member,
     cluster: OnceLock<ClusterId>,
     store: Arc<Store>,
@@ -69,7 +70,7 @@ enum Trusted {
 }
 
 impl Identity {
-    pub(crate) fn new(store: Arc<Store>, member: Member, has_peers: bool) -> Self {
+    pub(crate) fn new(store: Arc<Store>, shard: ShardId, member: Member, has_peers: bool) -> Self {
         let identity = store.identity();
         let cluster = OnceLock::new();
         if let Some(id) = identity.cluster_id {
@@ -78,6 +79,7 @@ impl Identity {
         Self {
             node_id: identity.node_id,
             incarnation: Incarnation(identity.incarnation),
+            shard,
             member,
             cluster,
             store,
@@ -130,7 +132,7 @@ impl Identity {
                 .map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id.0)),
             from_node: self.node_id,
             to_node: to,
-            shard: 0,
+            shard: self.shard.0.into(),
         }
     }
 
@@ -152,8 +154,8 @@ impl Identity {
     pub(crate) fn check(&self, envelope: &wire::Envelope) -> Result<(), Status> {
         use wire::refusal::Kind;
         let from = envelope.from_node;
-        if envelope.shard != 0 {
-            return Err(self.refuse(from, Kind::Shard, format!("there is no shard {}", envelope.shard)));
+        if envelope.shard != u32::from(self.shard.0) {
+            return Err(self.refuse_shard(envelope.shard));
         }
         if envelope.to_node != self.node_id && !mutant!("wiped-node-rejoins") {
             let remedy = match self.cluster() {
@@ -198,6 +200,18 @@ impl Identity {
         if self.logged.lock().insert(from, kind as i32) != Some(kind as i32) {
             tracing::warn!(node = self.node_id, from, "request refused: {text}");
         }
+        self.refusal(kind, text)
+    }
+
+    /// It is not logged, because a replica is often called just before it starts or after it has stopped.
+    pub(crate) fn refuse_shard(&self, shard: u32) -> Status {
+        self.refusal(
+            wire::refusal::Kind::Shard,
+            format!("there is no shard {shard} on this node"),
+        )
+    }
+
+    fn refusal(&self, kind: wire::refusal::Kind, text: String) -> Status {
         let refusal = wire::Refusal {
             kind: kind.into(),
             node_id: self.node_id,

@@ -123,7 +123,9 @@ pub use error::{
 pub use identity::ClusterId;
 pub use leadership::Leadership;
 pub use log_store::Appended;
-pub use quorate_storage::{Coverage, DiskSpace, Journal, JournalStats, LogEngine, panic_is_caught};
+pub use quorate_storage::{
+    Coverage, DiskSpace, Journal, JournalStats, LogEngine, OpenError, ShardDirs, panic_is_caught,
+};
 pub use recovery::Recovery;
 pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};

@@ -15,6 +15,7 @@ use openraft::entry::RaftEntry as _;
 use openraft::storage::RaftLogStorage as _;
 use openraft::vote::RaftLeaderId as _;
 use openraft::{EntryPayload, RaftLogReader as _};
+use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 use quorate_storage::{Record, Store};
 
@@ -38,10 +39,11 @@ pub enum Recovery {
 }
 
 impl Recovery {
-    /// What can be checked before the data directory is opened, and so created.
-    pub(crate) async fn check(&self) -> Result<(), StartError> {
+    /// What can be checked before the data directory is opened, and so created. Returns the shards that a backup has
+    /// besides the root.
+    pub async fn check(&self) -> Result<Vec<ShardId>, StartError> {
         let Self::Restore(path) = self else {
-            return Ok(());
+            return Ok(Vec::new());
         };
         tracing::info!(file = %path.display(), "checking the backup");
         let file = path.clone();
@@ -58,7 +60,7 @@ impl Recovery {
         config: &Config,
     ) -> Result<(), StartError> {
         let mut node = Stopped {
-            identity: Identity::new(Arc::clone(store), member.clone(), false),
+            identity: Identity::new(Arc::clone(store), config.shard, member.clone(), false),
             store: Arc::clone(store),
             log: LogStore::new(store.log.clone()),
             pool: Pool::new(config),
@@ -84,6 +86,10 @@ impl Stopped {
         let own = self.identity.node_id;
         let last = self.log.get_log_state().await?.last_log_id;
         let Some((last, membership)) = last.zip(self.membership().await?) else {
+            // A shard can be started again without messages.
+            if self.identity.shard != ShardId::ROOT {
+                return Ok(());
+            }
             return Err(StartError::RecoveryRefused(
                 "--force-new-cluster: the data directory holds no data of a cluster; check --data".to_owned(),
             ));
@@ -138,7 +144,8 @@ impl Stopped {
             )));
         }
 
-        let (mut reader, begin) = backup::Reader::open(path).map_err(|problem| bad_backup(path, problem))?;
+        let (mut reader, begin) =
+            backup::Reader::open(path, self.identity.shard).map_err(|problem| bad_backup(path, problem))?;
         let saved =
             codec::decode_snapshot_meta(&begin.meta).map_err(|error| bad_backup(path, error.to_string()))?;
         let last = saved

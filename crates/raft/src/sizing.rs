@@ -26,6 +26,23 @@ impl Config {
         Ok(())
     }
 
+    /// Lowers the root's sizes to those of one replica, of which a node has up to 16.
+    pub(crate) fn fit_to_replica(&mut self) {
+        let storage = &mut self.storage;
+        for (size, divisor) in [
+            (&mut self.snapshot_log_bytes, 4),
+            (&mut self.replay_bytes_max, 4),
+            (&mut self.log_keep_bytes, 4),
+            (&mut storage.tail_bytes, 4),
+            (&mut storage.log_segment_bytes, 4),
+            (&mut storage.contents_volume_bytes, 4),
+            (&mut storage.contents_cache_bytes, 8),
+            (&mut storage.journal_bytes, 8),
+        ] {
+            *size = (*size / divisor).max((*size).min(1 << 20));
+        }
+    }
+
     fn fit(&mut self, memory: u64, disk: u64) {
         let usual = Self::default();
         // sled takes several times the size of its log, in memory and on disk.

@@ -43,6 +43,7 @@ use crate::history;
 use crate::identity::Identity;
 use crate::log_store::{self, entry_of};
 use crate::network::convert;
+use crate::network::groups::Frames;
 use crate::state_machine::Shared;
 use crate::types::{Batch, LeaderId, Member, Raft, SnapshotMeta, TypeConfig, Vote};
 
@@ -496,7 +497,7 @@ impl Receiver {
         &self,
         identity: &Identity,
         raft: &Raft,
-        mut frames: tonic::Streaming<wire::SnapshotFrame>,
+        mut frames: Frames<wire::SnapshotFrame>,
     ) -> Result<Vote, Status> {
         use wire::snapshot_frame::Frame;
         let Some(Frame::Begin(begin)) = self.next(&mut frames).await? else {
@@ -545,7 +546,7 @@ impl Receiver {
     /// Hands frames to a thread that writes them.
     async fn store_as_they_come(
         &self,
-        frames: &mut tonic::Streaming<wire::SnapshotFrame>,
+        frames: &mut Frames<wire::SnapshotFrame>,
     ) -> Result<io::Result<Received>, Status> {
         let (pieces, mut work) = mpsc::channel(FRAMES_AHEAD);
         let shared = Arc::clone(&self.shared);
@@ -564,7 +565,7 @@ impl Receiver {
     /// Gathers frames, and writes them without blocking.
     async fn store_at_once(
         &self,
-        frames: &mut tonic::Streaming<wire::SnapshotFrame>,
+        frames: &mut Frames<wire::SnapshotFrame>,
     ) -> Result<io::Result<Received>, Status> {
         let mut all = Vec::new();
         while !matches!(all.last(), Some(wire::snapshot_frame::Frame::End(_))) {
@@ -576,7 +577,7 @@ impl Receiver {
 
     async fn next_before_end(
         &self,
-        frames: &mut tonic::Streaming<wire::SnapshotFrame>,
+        frames: &mut Frames<wire::SnapshotFrame>,
     ) -> Result<wire::snapshot_frame::Frame, Status> {
         let frame = self.next(frames).await?;
         frame.ok_or_else(|| Status::invalid_argument("the snapshot is truncated"))
@@ -584,9 +585,9 @@ impl Receiver {
 
     async fn next(
         &self,
-        frames: &mut tonic::Streaming<wire::SnapshotFrame>,
+        frames: &mut Frames<wire::SnapshotFrame>,
     ) -> Result<Option<wire::snapshot_frame::Frame>, Status> {
-        let frame = tokio::time::timeout(self.stall, frames.message())
+        let frame = tokio::time::timeout(self.stall, futures_util::TryStreamExt::try_next(frames))
             .await
             .map_err(|_| Status::deadline_exceeded("timed out waiting for the next snapshot frame"))??;
         Ok(frame.and_then(|frame| frame.frame))

@@ -89,6 +89,7 @@ mod meta;
 mod opening;
 mod options;
 mod panics;
+mod shard_dirs;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod sled_log;
@@ -103,5 +104,6 @@ pub use journal::{Coverage, Journal, JournalStats};
 pub use log::{Done, FLUSH_BUCKETS, Log, LogStats, Record};
 pub use options::{LogEngine, Options, Split};
 pub use panics::panic_is_caught;
+pub use shard_dirs::ShardDirs;
 pub use snapshots::{SnapshotInfo, SnapshotReader, SnapshotWriter, Snapshots};
 pub use store::{DiskUse, Identity, Store};

@@ -15,7 +15,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
-use quorate_core::ids::{Incarnation, MessageId, NodeId, Timestamp};
+use quorate_core::ids::{Incarnation, MessageId, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::Outcome;
 use quorate_core::{Broker, MachineVersion, Repeated};
 use quorate_mutants::mutant;
@@ -67,6 +67,12 @@ impl Consensus {
     #[must_use]
     pub fn node_id(&self) -> NodeId {
         NodeId(self.inner.identity.node_id)
+    }
+
+    /// The Raft group.
+    #[must_use]
+    pub fn shard(&self) -> ShardId {
+        self.inner.config.shard
     }
 
     /// This node's current incarnation.
@@ -360,7 +366,7 @@ impl Consensus {
     pub fn backup(&self) -> BoxFuture<'_, Result<Backup, SnapshotError>> {
         Box::pin(async move {
             self.snapshot().await?;
-            backup::of(&self.inner.shared).map_err(|error| SnapshotError(error.to_string()))
+            backup::of(&self.inner.shared, self.shard()).map_err(|error| SnapshotError(error.to_string()))
         })
     }
 

@@ -1,5 +1,6 @@
 //! Starts a node: opens the store, starts openraft and the peer listener, and spawns the background tasks.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,11 +11,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
+use quorate_core::ids::ShardId;
 use quorate_mutants::mutant;
 use quorate_proto::internal::peer_server::PeerServer;
 use quorate_storage::Store;
 use tokio::sync::watch;
 use tonic::service::Routes;
+use tracing::Instrument as _;
 
 use super::{Consensus, Inner};
 use crate::bootstrap::{Bootstrap, SeenPeers};
@@ -23,13 +26,14 @@ use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX, raft_config};
 use crate::contents::Reader;
 use crate::error::{Failure, StartError};
 use crate::failover::{self, Contact};
-use crate::identity::Identity;
+use crate::identity::{ClusterId, Identity};
 use crate::leadership::{self, Leadership};
 use crate::log_store::{LogStore, contents_of};
 use crate::long_apply::Watchdog;
 use crate::membership::Membership;
 use crate::monitor::{self, Findings};
 use crate::network::client::Network;
+use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::network::server::PeerService;
 use crate::second_cluster::SecondCluster;
@@ -54,21 +58,80 @@ impl Consensus {
         observer: Arc<dyn Observer>,
         extra: Routes,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::open_and_join(config, observer, extra))
+        Box::pin(async move {
+            let listen = |source| StartError::Listen {
+                address: config.listen,
+                source,
+            };
+            raft_config(&config)?;
+            let listener = config.transport.listen(config.listen).await.map_err(listen)?;
+            if let Some(recovery) = &config.recovery {
+                recovery.check().await?;
+            }
+            let root = Self::open_and_join(config, observer, listener.address, Groups::default()).await?;
+            let serving = serve(
+                listener,
+                root.inner.groups.clone(),
+                extra,
+                root.inner.stop_serving.subscribe(),
+            );
+            *root.inner.server.lock() = Some(tokio::spawn(serving));
+            Ok(root)
+        })
+    }
+
+    /// The settings of a replica on this node. Its caches and its log are a part of the root's.
+    #[must_use]
+    pub fn replica_config(&self, shard: ShardId, data_dir: PathBuf) -> Config {
+        let mut config = Config {
+            shard,
+            data_dir,
+            recovery: None,
+            ..self.inner.config.clone()
+        };
+        config.storage.log_engine = Some(self.inner.store.log_engine());
+        config.fit_to_replica();
+        config
+    }
+
+    /// Starts a replica of a shard, behind the peer listener of this root. An empty one waits until it is
+    /// [initialized](Self::initialize) or added. Its id, its cluster id and its members are its own.
+    #[inline(never)]
+    pub fn start_replica(
+        &self,
+        config: Config,
+        observer: Arc<dyn Observer>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::open_and_join(
+            config,
+            observer,
+            self.inner.peer_addr,
+            self.inner.groups.clone(),
+        ))
+    }
+
+    /// Makes an empty replica the only voter of its shard. Does nothing if it has a vote or a log.
+    #[inline(never)]
+    pub fn initialize(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let Inner { raft, identity, .. } = &*self.inner;
+            if raft.is_initialized().await.map_err(|error| error.to_string())? {
+                return Ok(());
+            }
+            let adopted = identity.adopt(ClusterId(rand::random())).await;
+            adopted.map_err(|status| status.message().to_owned())?;
+            let alone = BTreeMap::from([(identity.node_id, identity.member.clone())]);
+            raft.initialize(alone).await.map_err(|error| error.to_string())
+        })
     }
 
     async fn open_and_join(
         config: Config,
         observer: Arc<dyn Observer>,
-        extra: Routes,
+        peer_addr: SocketAddr,
+        groups: Groups,
     ) -> Result<Self, StartError> {
-        let raft_config = raft_config(&config)?;
-        let listen = |source| StartError::Listen {
-            address: config.listen,
-            source,
-        };
-        let listener = config.transport.listen(config.listen).await.map_err(listen)?;
-        let peer_addr = listener.address;
+        let (raft_config, is_root) = (raft_config(&config)?, config.shard == ShardId::ROOT);
         let member = Member {
             name: config.name.clone(),
             client_address: config.client_address.clone(),
@@ -76,17 +139,15 @@ impl Consensus {
         };
 
         let (dir, options) = (config.data_dir.clone(), config.storage.clone());
-        if let Some(recovery) = &config.recovery {
-            recovery.check().await?;
-        }
         let store = Arc::new(open(dir, options).await?);
         if let Some(recovery) = &config.recovery {
             Box::pin(recovery.run(&store, &member, &config)).await?;
         }
         let identity = Arc::new(Identity::new(
             Arc::clone(&store),
+            config.shard,
             member,
-            !config.peers.is_empty(),
+            is_root && !config.peers.is_empty(),
         ));
         let node_id = identity.node_id;
         let pool = Pool::new(&config);
@@ -128,8 +189,7 @@ impl Consensus {
             state: Arc::clone(&shared),
             machine_version_max: config.machine_version_max,
         };
-        let (stop_serving, stopped) = watch::channel(false);
-        let serving = serve(listener, service, extra, stopped);
+        groups.insert(config.shard, service);
         let (leadership_in, leadership) = watch::channel(Leadership::default());
         let membership = Membership {
             raft: raft.clone(),
@@ -163,9 +223,10 @@ impl Consensus {
             }),
             failure: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
-            stop_serving,
+            groups,
+            stop_serving: watch::Sender::new(false),
             tasks: Mutex::default(),
-            server: Mutex::new(Some(tokio::spawn(serving))),
+            server: Mutex::default(),
             config: config.clone(),
         });
         let watchdog = Watchdog {
@@ -192,34 +253,36 @@ impl Consensus {
         };
         let lease = config.election_timeout_max;
         *inner.tasks.lock() = vec![
-            tokio::spawn(leadership::run(
+            spawn(leadership::run(
                 raft.clone(),
                 Arc::clone(&shared),
                 lease,
                 leadership_in,
                 Arc::clone(&inner.leader_changes),
             )),
-            tokio::spawn(failover::run(
+            spawn(failover::run(
                 raft.clone(),
                 Arc::clone(&contact),
                 pool,
                 config.clone(),
             )),
-            tokio::spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
-            tokio::spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
-            tokio::spawn(fail_with(Arc::downgrade(&inner), async {
+            spawn(compaction::run(raft.clone(), Arc::clone(&shared), config)),
+            spawn(compaction::measure(shared, Arc::clone(&inner.disk))),
+            spawn(fail_with(Arc::downgrade(&inner), async {
                 Some(Failure::Version(monitor.await))
             })),
-            tokio::spawn(fail_with(Arc::downgrade(&inner), async move {
+            spawn(fail_with(Arc::downgrade(&inner), async move {
                 forked.wait_for(Option::is_some).await.ok()?.clone()
             })),
-            tokio::spawn(membership.finish_changes()),
-            tokio::spawn(bootstrap.run()),
-            tokio::spawn(watch_failures(Arc::downgrade(&inner))),
-            tokio::spawn(watch_removal(Arc::downgrade(&inner), contact)),
+            spawn(membership.finish_changes()),
+            spawn(watch_failures(Arc::downgrade(&inner))),
+            spawn(watch_removal(Arc::downgrade(&inner), contact)),
         ];
+        if is_root {
+            inner.tasks.lock().push(spawn(bootstrap.run()));
+        }
         if store.log.blocks() {
-            inner.tasks.lock().push(tokio::spawn(watchdog.run()));
+            inner.tasks.lock().push(spawn(watchdog.run()));
         }
         let failing = Arc::downgrade(&inner);
         store.log.on_failure(move |error| {
@@ -229,6 +292,11 @@ impl Consensus {
         });
         Ok(Self { inner })
     }
+}
+
+/// The log lines of a replica's tasks name its shard.
+fn spawn(task: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinHandle<()> {
+    tokio::spawn(task.in_current_span())
 }
 
 /// Opens the store on the blocking pool, or inline on a simulated disk.
@@ -255,7 +323,7 @@ fn advertised(config: &Config, bound: SocketAddr) -> Result<String, StartError> 
 }
 
 /// Serves the peer port until told to stop.
-async fn serve(listener: Listener, service: PeerService, extra: Routes, mut stopped: watch::Receiver<bool>) {
+async fn serve(listener: Listener, service: Groups, extra: Routes, mut stopped: watch::Receiver<bool>) {
     let service = PeerServer::new(service)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);

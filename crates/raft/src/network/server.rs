@@ -1,4 +1,4 @@
-//! The receiving side: the `Peer` service.
+//! The receiving side of one Raft group.
 //!
 //! A request reaches openraft only after its envelope is admitted and its fields are validated. Any other
 //! request (from another cluster, or from a client on the wrong port) gets an error and changes nothing.
@@ -7,17 +7,18 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use quorate_core::MachineVersion;
 use quorate_proto::internal as wire;
-use quorate_proto::internal::peer_server::Peer;
+
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::convert;
+use super::groups::Frames;
 use super::pool::Pool;
 use crate::bootstrap::SeenPeers;
 use crate::clock::Clock;
@@ -84,9 +85,8 @@ impl PeerService {
     }
 }
 
-#[tonic::async_trait]
-impl Peer for PeerService {
-    async fn hello(
+impl PeerService {
+    pub(super) async fn hello(
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
@@ -134,7 +134,7 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn join_info(
+    pub(super) async fn join_info(
         &self,
         _: Request<wire::JoinInfoRequest>,
     ) -> Result<Response<wire::JoinInfoResponse>, Status> {
@@ -166,7 +166,7 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn clock(
+    pub(super) async fn clock(
         &self,
         request: Request<wire::ClockRequest>,
     ) -> Result<Response<wire::ClockResponse>, Status> {
@@ -176,7 +176,7 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn vote(
+    pub(super) async fn vote(
         &self,
         request: Request<wire::VoteRequest>,
     ) -> Result<Response<wire::VoteResponse>, Status> {
@@ -190,7 +190,7 @@ impl Peer for PeerService {
         Ok(Response::new(convert::vote_response(&response)))
     }
 
-    async fn pre_vote(
+    pub(super) async fn pre_vote(
         &self,
         request: Request<wire::VoteRequest>,
     ) -> Result<Response<wire::VoteResponse>, Status> {
@@ -204,19 +204,7 @@ impl Peer for PeerService {
         Ok(Response::new(convert::vote_response(&response)))
     }
 
-    type StreamAppendStream = ReceiverStream<Result<wire::AppendResponse, Status>>;
-
-    async fn stream_append(
-        &self,
-        request: Request<Streaming<wire::AppendRequest>>,
-    ) -> Result<Response<Self::StreamAppendStream>, Status> {
-        let (answers, stream) = mpsc::channel(64);
-        let service = self.clone();
-        tokio::spawn(async move { service.append_all(request.into_inner(), answers).await });
-        Ok(Response::new(ReceiverStream::new(stream)))
-    }
-
-    async fn heartbeat(
+    pub(super) async fn heartbeat(
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
@@ -243,7 +231,7 @@ impl Peer for PeerService {
         }
     }
 
-    async fn transfer_leader(
+    pub(super) async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
@@ -258,14 +246,11 @@ impl Peer for PeerService {
         Ok(Response::new(convert::transfer_result(&result)))
     }
 
-    async fn install_snapshot(
+    pub(super) async fn install_snapshot(
         &self,
-        request: Request<Streaming<wire::SnapshotFrame>>,
+        frames: Frames<wire::SnapshotFrame>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
-        let vote = self
-            .receiver
-            .receive(&self.identity, &self.raft, request.into_inner())
-            .await?;
+        let vote = self.receiver.receive(&self.identity, &self.raft, frames).await?;
         Ok(Response::new(wire::SnapshotResponse {
             vote: Some(convert::vote(&vote)),
         }))
@@ -279,9 +264,9 @@ fn gone<E: std::error::Error>(error: openraft::errors::RaftError<crate::types::T
 impl PeerService {
     /// One append stream: requests in, answers out in their order, until either
     /// side ends it, the log conflicts, or a frame is not admitted.
-    async fn append_all(
+    pub(super) async fn append_all(
         self,
-        mut frames: Streaming<wire::AppendRequest>,
+        mut frames: Frames<wire::AppendRequest>,
         answers: mpsc::Sender<Result<wire::AppendResponse, Status>>,
     ) {
         let (accepted, requests) = mpsc::channel(8);
@@ -292,7 +277,7 @@ impl PeerService {
             let mut leader = None;
             loop {
                 let frame = tokio::select! {
-                    frame = frames.message() => frame,
+                    frame = frames.try_next() => frame,
                     () = accepted.closed() => return,
                 };
                 let admitted = match frame {
