@@ -35,6 +35,12 @@ impl Broker {
         names.map(|(_, id)| QueueProbe(self.held(*id)))
     }
 
+    /// One queue.
+    #[must_use]
+    pub fn probe(&self, name: &QueueName) -> Option<QueueProbe<'_>> {
+        self.names.get(name).map(|id| QueueProbe(self.held(*id)))
+    }
+
     /// The queues that an exchange can route to with any key, also through other exchanges.
     #[must_use]
     pub fn queues_behind(&self, exchange: &ExchangeName) -> Vec<QueueName> {

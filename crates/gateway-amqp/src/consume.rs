@@ -331,17 +331,14 @@ impl Connection {
         if let Some(leased) = self.wire.during(self.handle.get(queue)).await??
             && let Some(content) = self.wire.during(self.handle.content(&leased)).await?
         {
+            let counts = self.wire.during(self.handle.queue_counts(&leased.queue)).await?;
             let (delivery_tag, message) = self.hand_out(id, &leased, content, get.no_ack)?;
             let method = basic::GetOk {
                 delivery_tag,
                 redelivered: leased.redelivered,
                 exchange: message.exchange,
                 routing_key: message.routing_key,
-                message_count: count(
-                    self.handle
-                        .queue_counts(&leased.queue)
-                        .map_or(0, |counts| counts.ready),
-                ),
+                message_count: count(counts.map_or(0, |counts| counts.ready)),
             };
             self.wire
                 .send_content(id, Basic::GetOk(method), &message.properties, &message.body);
@@ -437,7 +434,7 @@ impl Connection {
         no_ack: bool,
     ) -> Result<(u64, Outbound)> {
         let details = if leased.redelivered || leased.dead_letter.is_some() {
-            self.handle.lease_details(leased.token)
+            self.handle.lease_details(leased.token, &content)
         } else {
             None
         };

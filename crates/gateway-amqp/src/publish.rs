@@ -203,7 +203,7 @@ impl Connection {
                 return Ok(());
             }
         };
-        let pending = self.wire.during(self.handle.offer(publish)).await??;
+        let pending = self.wire.during(self.handle.offer_on(id, publish)).await??;
         self.in_flight.push_back(InFlight {
             channel: id,
             number,
@@ -246,8 +246,9 @@ impl Connection {
 
     /// Sends the confirms and returns of the publishes that are answered. With `all`, waits until every one is.
     pub(crate) async fn answer_publishes(&mut self, all: bool) -> Result<()> {
-        if all && let Some(last) = self.in_flight.back_mut() {
-            self.wire.during(last.wait()).await?;
+        // Different shards answer in any order.
+        for publish in self.in_flight.iter_mut().rev().filter(|_| all) {
+            self.wire.during(publish.wait()).await?;
         }
         let mut confirms = None;
         while let Some(answer) = self.in_flight.front_mut().and_then(InFlight::take_answer) {

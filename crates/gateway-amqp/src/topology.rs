@@ -247,15 +247,23 @@ impl Connection {
             }
         } else {
             if !is_generated && queue.as_str().starts_with(RESERVED_PREFIX) {
-                self.check(|handle| handle.queue_counts(&name).ok_or_else(|| reserved("queue", &name)))
-                    .await?;
+                self.check(|handle| {
+                    handle
+                        .queue_settings(&name, |_| ())
+                        .ok_or_else(|| reserved("queue", &name))
+                })
+                .await?;
             }
             let mut settings = arguments::queue_settings(&self.handle.client().vhost, &declare.arguments)?;
             self.handle.queue_settings(&name, |existing| {
                 arguments::keep_consumer_timeout(&mut settings, existing);
             });
             self.ensure_queue(&name, declare, settings).await?;
-            let counts = self.handle.queue_counts(&name).unwrap_or_default();
+            let counts = self
+                .wire
+                .during(self.handle.queue_counts(&name))
+                .await?
+                .unwrap_or_default();
             return Ok(queue::DeclareOk {
                 queue,
                 message_count: count(counts.ready),
@@ -263,8 +271,9 @@ impl Connection {
             });
         }
         let counts = self
-            .handle
-            .queue_counts(&name)
+            .wire
+            .during(self.handle.queue_counts(&name))
+            .await?
             .ok_or(BrokerError::from(Rejection::QueueNotFound(name)))?;
         Ok(queue::DeclareOk {
             queue,

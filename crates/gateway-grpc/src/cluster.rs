@@ -13,8 +13,8 @@ use tonic::{Request, Response, Status};
 
 use crate::addresses::Addresses;
 use crate::caller::Caller;
-use crate::error;
 use crate::service::{Answer, Service};
+use crate::{error, placements};
 
 const BACKUP_PART_BYTES: usize = 1024 * 1024;
 /// A client that reads nothing of a backup for this long is cut off.
@@ -136,38 +136,41 @@ impl v1::cluster_server::Cluster for Service {
 
     async fn create_placement(
         &self,
-        _: Request<v1::CreatePlacementRequest>,
+        request: Request<v1::CreatePlacementRequest>,
     ) -> Answer<v1::CreatePlacementResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+        self.answer_without_vhost(request, placements::create).await
     }
 
     async fn delete_placement(
         &self,
-        _: Request<v1::DeletePlacementRequest>,
+        request: Request<v1::DeletePlacementRequest>,
     ) -> Answer<v1::DeletePlacementResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+        self.answer_without_vhost(request, placements::delete).await
     }
 
     async fn set_default_placement(
         &self,
-        _: Request<v1::SetDefaultPlacementRequest>,
+        request: Request<v1::SetDefaultPlacementRequest>,
     ) -> Answer<v1::SetDefaultPlacementResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+        self.answer_without_vhost(request, placements::set_default).await
     }
 
     async fn list_placements(
         &self,
-        _: Request<v1::ListPlacementsRequest>,
+        request: Request<v1::ListPlacementsRequest>,
     ) -> Answer<v1::ListPlacementsResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+        self.answer_without_vhost(request, placements::list).await
     }
 
-    async fn rebalance(&self, _: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+    async fn rebalance(&self, request: Request<v1::RebalanceRequest>) -> Answer<v1::RebalanceResponse> {
+        self.answer_without_vhost(request, placements::rebalance).await
     }
 
-    async fn recover_shard(&self, _: Request<v1::RecoverShardRequest>) -> Answer<v1::RecoverShardResponse> {
-        Err(Status::unimplemented("this node runs no shards"))
+    async fn recover_shard(
+        &self,
+        request: Request<v1::RecoverShardRequest>,
+    ) -> Answer<v1::RecoverShardResponse> {
+        self.answer_without_vhost(request, placements::recover).await
     }
 
     type BackupStream = ReceiverStream<Result<v1::BackupResponse, Status>>;

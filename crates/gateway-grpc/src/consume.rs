@@ -12,7 +12,7 @@ use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{Stream, StreamExt as _};
 use prost::Message as _;
 use quorate_node::memory::{ALLOWANCE_BYTES, Charge, Use};
-use quorate_node::session::{Event, Leases, Session, Subscription};
+use quorate_node::session::{Event, Leases, Prefetch, Session, Subscription};
 use quorate_node::types::{CREDIT_MAX, ConsumerId, SessionId, VhostName};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
@@ -106,7 +106,7 @@ async fn serve(
     let queue = convert::queue_name(vhost, &open.queue).ok();
     let with_properties = open.with_properties;
     let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
-    let (id, mut has_moved) = (session.id(), false);
+    let (prefetch, mut has_moved) = (session.prefetch(CONSUMER), false);
     let result = tokio::select! {
         biased;
         () = answers.closed() => Err(End::Gone),
@@ -116,7 +116,7 @@ async fn serve(
         }
         refused = broker.revoked(vhost, queue.as_ref()) => Err(End::Told(refused)),
         result = deliver(broker, &mut session, &credit, with_properties, answers) => result,
-        result = take(broker, addresses, id, &credit, &mut requests, answers) => result,
+        result = take(broker, addresses, &prefetch, &credit, &mut requests, answers) => result,
     };
     let broke = match result {
         Err(End::Broken) => true,
@@ -275,7 +275,7 @@ async fn deliver(
 async fn take(
     broker: &Broker,
     addresses: &Addresses,
-    session: SessionId,
+    prefetch: &Prefetch,
     credit: &Credit,
     requests: &mut Requests,
     answers: &Answers,
@@ -295,7 +295,7 @@ async fn take(
                     Some(Err(_)) => return Err(End::Gone),
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Credit(update)) })) => {
                         let set = checked_credit(update.credit).map_err(End::Told)?;
-                        broker.set_credit(session, CONSUMER, set).await.map_err(End::Told)?;
+                        prefetch.set(set).await.map_err(End::Told)?;
                         credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {

@@ -18,6 +18,7 @@
 //! | `monitoring` | findings, rates, history and cluster events |
 //! | `caller` | the login and the vhost of a call, from its metadata |
 //! | `cluster` | status, membership and backup |
+//! | `placements` | placements, their shards, and rebalancing |
 //! | `receive` | reads requests within the node's memory budget |
 //! | `fields` | counts the fields of a request before it is decoded |
 //! | `answer_size` | keeps responses within the size that gRPC libraries accept |
@@ -39,6 +40,7 @@ mod fields;
 mod messages;
 mod monitoring;
 mod operate;
+mod placements;
 mod publish_stream;
 mod queues;
 mod receive;

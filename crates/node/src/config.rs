@@ -88,6 +88,9 @@ pub struct Config {
     /// Stores all data on this in-memory disk instead of in the data directory, without a journal.
     #[cfg(feature = "simulation")]
     pub disk: Option<quorate_raft::simulation::Disk>,
+    /// With `disk`: the disks of its replicas of shards.
+    #[cfg(feature = "simulation")]
+    pub shard_disks: Option<Arc<dyn crate::environment::ShardDisks>>,
     /// Lets a restarted leader resume without an election, which loses acknowledged entries. A simulation
     /// uses it to show that it detects such a loss.
     #[cfg(feature = "simulation")]
@@ -179,6 +182,8 @@ impl Default for Config {
             clock: raft.clock,
             #[cfg(feature = "simulation")]
             disk: None,
+            #[cfg(feature = "simulation")]
+            shard_disks: None,
             #[cfg(feature = "simulation")]
             restore_leader: false,
             audit: Audit::default(),

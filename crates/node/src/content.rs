@@ -10,7 +10,10 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
+use quorate_core::history::LeaseDetails;
 use quorate_proto::internal::Properties;
+
+use serde::{Deserialize, Serialize};
 
 use crate::config::{AMQP_HEADERS_BYTES_MAX, HEADERS_BYTES_MAX};
 use crate::error::BrokerError;
@@ -18,7 +21,7 @@ use crate::error::BrokerError;
 const LENGTH_BYTES: usize = 4;
 
 /// A message as its publisher gave it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// Names and values; together up to 64 KiB, unless they are the text of `amqp_properties`.
     pub headers: BTreeMap<String, String>,
@@ -40,6 +43,8 @@ pub struct Content {
     pub is_from_pubsub: bool,
     /// Whether a schedule published it. Its [headers](crate::schedule::HEADERS) are not in `amqp_properties`.
     pub is_scheduled: bool,
+    /// Not stored. A shard sends the details of a lease with its content: see [`Broker::lease_details`](crate::Broker::lease_details).
+    pub lease_details: Option<Box<LeaseDetails>>,
 }
 
 impl Content {
@@ -100,6 +105,7 @@ impl Content {
             amqp_properties: properties.amqp_properties,
             is_from_pubsub: properties.is_from_pubsub,
             is_scheduled: properties.is_scheduled,
+            lease_details: None,
         })
     }
 

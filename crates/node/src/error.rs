@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use quorate_core::ids::QueueName;
+use quorate_core::ids::{QueueName, ShardId};
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Divergence, LeaderInfo};
 
@@ -46,6 +46,11 @@ pub enum BrokerError {
     /// There is no leader at the moment, or the leader has lost its majority.
     #[error("there is no leader at the moment; try again in a moment")]
     NoLeader,
+    /// The shard of a placed queue has no leader.
+    #[error(
+        "shard {0} has no leader at the moment; try again in a moment, and see `quorate cluster status` if that lasts"
+    )]
+    ShardUnavailable(ShardId),
     /// The node's buffers are full, or the request timed out waiting for them.
     #[error("the node has more work queued than it accepts; try again in a moment")]
     Overloaded,
@@ -110,7 +115,9 @@ impl BrokerError {
     #[must_use]
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::NoLeader | Self::NotCurrent | Self::Diverged(_) => Some(Duration::from_millis(50)),
+            Self::NoLeader | Self::ShardUnavailable(_) | Self::NotCurrent | Self::Diverged(_) => {
+                Some(Duration::from_millis(50))
+            }
             Self::Overloaded | Self::Busy(_) => Some(Duration::from_millis(100)),
             Self::ResourcesLow(_) => Some(Duration::from_secs(1)),
             Self::Rejected(rejection) if lacks_capacity(rejection) => Some(Duration::from_millis(250)),

@@ -14,6 +14,7 @@
 //! | [`listener`], [`tls`] | accept connections, with a connection limit and TLS |
 //! | [`socket`], [`memory`] | the login deadline, liveness and memory budget of every client's socket |
 //! | `shard` | what the node keeps for a Raft group |
+//! | `placed` | queues whose messages are in further Raft groups: routing, replicas and their moves |
 //! | `batcher` | merges the requests of all clients into log entries (group commit) |
 //! | `position`, `counters` | the log position of a request, and counts of proposed entries |
 //! | `work`, `budget` | the cost of a command, and byte budgets for waiting requests |
@@ -87,6 +88,7 @@ mod mutant_replies;
 mod node;
 mod observers;
 mod pipeline;
+mod placed;
 mod position;
 mod reason;
 mod request_ids;
@@ -110,6 +112,8 @@ pub use watermarks::memory_limit;
 
 /// A node's replaceable transport and clock: see [`Config::transport`] and [`Config::clock`].
 pub mod environment {
+    #[cfg(feature = "simulation")]
+    pub use crate::placed::ShardDisks;
     pub use quorate_raft::Clock;
     #[cfg(feature = "simulation")]
     pub use quorate_raft::simulation::{Disk, DiskStats, DurableLog, Region, Step, Unflushed, run_disk};

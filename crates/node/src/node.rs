@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_core::ids::UserName;
 use quorate_raft::Consensus;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use crate::pipeline::Pipeline;
 use crate::schedule::scheduler;
 use crate::shard::Shard;
 use crate::watermarks::{Watermarks, memory_limit};
-use crate::{connection, forward, liveness, monitoring, socket, ticker, upgrade};
+use crate::{connection, forward, liveness, monitoring, placed, socket, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -42,6 +42,7 @@ impl Node {
         let forwarded = Arc::new(OnceLock::new());
         let extra = tonic::service::Routes::new(forward::Service(forwarded.clone()).into_server());
         let watermarks = Watermarks::new(&config);
+        let settings = config.clone();
         let mut raft = quorate_raft::Config {
             recovery: config.recovery,
             data_dir: config.data_dir,
@@ -87,13 +88,25 @@ impl Node {
         limits.fit(watermarks.memory_max(), machine.unwrap_or(usize::MAX));
         let root = Shard::start(consensus, observers, pipeline, &limits);
         let broker = Broker::new(root.clone(), limits);
+        let replicas = match placed::Replicas::new(broker.clone(), &settings, has_resources).await {
+            Ok(replicas) => replicas,
+            Err(error) => {
+                Self {
+                    broker,
+                    tasks: Vec::new(),
+                }
+                .stop()
+                .await;
+                return Err(error);
+            }
+        };
         let _ = forwarded.set(broker.clone());
 
         let (watched, down_after) = (broker.clone(), config.node_down_after);
         let mut tasks = vec![
             tokio::spawn(ticker::run(root.clone())),
             tokio::spawn(scheduler::run(broker.clone())),
-            tokio::spawn(commands.run(broker.clone())),
+            tokio::spawn(commands.run(broker.clone(), None)),
             tokio::spawn(socket::supervise(broker.clone())),
             tokio::spawn(connection::supervise(broker.clone(), down_after)),
             tokio::spawn(async move { watched.stalls().watch().await }),
@@ -104,6 +117,7 @@ impl Node {
             tokio::spawn(liveness::end_abandoned(root.clone(), down_after)),
             tokio::spawn(liveness::release_unclaimed(root.clone(), unclaimed)),
         ];
+        tasks.extend(placed::spawn(&broker, replicas));
         if has_resources {
             tasks.push(tokio::spawn(monitoring::sample(
                 broker.clone(),
@@ -144,7 +158,12 @@ impl Node {
 
     /// Resolves with the reason when the node must stop.
     pub async fn failed(&self) -> Failure {
-        self.broker.consensus().failed().await
+        let mut of_replica = self.broker.shards().failure.subscribe();
+        tokio::select! {
+        biased;
+        failure = self.broker.consensus().failed() => failure,
+        Ok(failure) = of_replica.wait_for(Option::is_some) => failure.clone().expect("it was waited for"),
+        }
     }
 
     /// Shuts down gracefully: refuses new requests, tries to transfer leadership before the deadline, and
@@ -154,21 +173,8 @@ impl Node {
         Box::pin(async move {
             let until = Instant::now() + deadline;
             self.broker.start_draining();
-            let leading = self.broker.consensus().leadership().borrow().leading;
-            if leading {
-                let mut leadership = self.broker.consensus().leadership();
-                match self.broker.consensus().transfer_leader(None).await {
-                    Ok(()) => {
-                        let handed_over = leadership.wait_for(|now| !now.leading);
-                        if tokio::time::timeout_at(until, handed_over).await.is_err() {
-                            warn!("leadership was not taken over in time");
-                        } else {
-                            info!("leadership handed over");
-                        }
-                    }
-                    Err(error) => warn!(%error, "leadership could not be handed over"),
-                }
-            }
+            let groups = self.broker.in_replicas().into_iter().chain([self.broker()]);
+            join_all(groups.map(async |group| hand_over(group.consensus(), until).await)).await;
             self.broker.close_streams();
         })
     }
@@ -178,6 +184,22 @@ impl Node {
         for task in &self.tasks {
             task.abort();
         }
+        self.broker.stop_shards().await;
         self.broker.consensus().shutdown().await;
+    }
+}
+
+/// Transfers the leadership of one Raft group, if this node has it.
+async fn hand_over(consensus: &Consensus, until: Instant) {
+    let (mut leadership, shard) = (consensus.leadership(), consensus.shard().0);
+    if !leadership.borrow().leading {
+        return;
+    }
+    match consensus.transfer_leader(None).await {
+        Ok(()) => match tokio::time::timeout_at(until, leadership.wait_for(|now| !now.leading)).await {
+            Ok(_) => info!(shard, "leadership handed over"),
+            Err(_) => warn!(shard, "leadership was not taken over in time"),
+        },
+        Err(error) => warn!(shard, %error, "leadership could not be handed over"),
     }
 }

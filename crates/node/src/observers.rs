@@ -1,6 +1,7 @@
 //! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub, the scheduler and the audit log.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quorate_core::Broker as State;
@@ -28,6 +29,10 @@ pub(crate) struct Observers {
     pub(crate) subscriptions: Subscriptions,
     /// Signals a change of [`State::next_advance`].
     pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
+    /// Signals a change of the placements. 0 while there has never been one.
+    pub(crate) placements_changed_at: watch::Sender<u64>,
+    /// There has been a placement.
+    pub(crate) has_placements: AtomicBool,
     audit: Audit,
 }
 
@@ -42,6 +47,8 @@ impl Observers {
             progress: Mutex::default(),
             subscriptions: Subscriptions::default(),
             next_advance: watch::Sender::new(None),
+            placements_changed_at: watch::Sender::new(0),
+            has_placements: AtomicBool::new(false),
             audit,
         }
     }
@@ -50,6 +57,16 @@ impl Observers {
     pub(crate) fn start(&self, node: NodeId) {
         self.dispatch.set_node(node);
         self.flow.start();
+    }
+
+    /// Runs before an entry is answered, so that its caller's next request is routed by it.
+    fn follow_placements(&self, state: &State) {
+        let changed_at = state.placements().changed_at;
+        if changed_at != 0 {
+            self.has_placements.store(true, Ordering::Relaxed);
+            self.placements_changed_at
+                .send_if_modified(|known| std::mem::replace(known, changed_at) != changed_at);
+        }
     }
 
     fn follow_schedules(&self, state: &State) {
@@ -67,6 +84,7 @@ impl Observer for Observers {
 
     fn before_reply(&self, entry: BeforeReply<'_>, state: &State) {
         self.audit.before_reply(entry, state);
+        self.follow_placements(state);
         if let Payload::Batch {
             requests,
             contents,
@@ -93,6 +111,7 @@ impl Observer for Observers {
 
     fn restored(&self, index: u64, term: u64, state: &State) {
         self.audit.restored(index, term, state);
+        self.follow_placements(state);
         self.dispatch.restored(index);
         self.journal.restored(index);
         self.follow_schedules(state);

@@ -10,6 +10,9 @@
 //! A client's command carries its caller, and the leader authorizes it. Settlements of the leases that a connection was
 //! given, and the cleanup of its session, are the node's own commands.
 //!
+//! The root has one pipeline, and so has each [shard](crate::placed). A shard's also carries the calls of native clients,
+//! under their own request ids.
+//!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
 //! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
 //!
@@ -42,6 +45,7 @@ use crate::budget::{ByteBudget, Reservation};
 use crate::error::BrokerError;
 use crate::forward::{self, Submission};
 use crate::memory::ALLOWANCE_BYTES;
+use crate::placed::Link;
 use crate::watermarks::MEASURE_EVERY;
 use crate::{upgrade, work};
 
@@ -105,7 +109,7 @@ impl Pipeline {
             Some(Command::Settle { settlements }) => size_of_val(&settlements[..]),
             _ => 0,
         };
-        self.push(command, None, Vec::new(), COMMAND_BYTES + settlements, None)
+        self.push(command, None, None, Vec::new(), COMMAND_BYTES + settlements, None)
     }
 
     /// Submits a client's command. One that publishes waits for buffer space, and a large one for the end of an alarm.
@@ -113,11 +117,12 @@ impl Pipeline {
         &self,
         consensus: &Consensus,
         caller: Arc<Caller>,
+        id: Option<RequestId>,
         command: Command,
         contents: Vec<Bytes>,
     ) -> Result<Pending, BrokerError> {
         if contents.is_empty() {
-            return Ok(self.push(Some(command), Some(caller), contents, COMMAND_BYTES, None));
+            return Ok(self.push(Some(command), Some(caller), id, contents, COMMAND_BYTES, None));
         }
         let bytes: usize = contents.iter().map(|content| content.len() + COMMAND_BYTES).sum();
         let weight = bytes + work::weight(consensus, &command)?;
@@ -134,20 +139,21 @@ impl Pipeline {
             .checked_bytes()?;
         }
         // An alarm stops new uploads, but those that began before it could together fill the disk.
-        let is_upload = bytes > ALLOWANCE_BYTES && is_refused_by_alarm(&command);
+        let is_upload = caller.session.is_some() && bytes > ALLOWANCE_BYTES && is_refused_by_alarm(&command);
         let mut buffered = self.buffer.wait_for(weight).await;
         while is_upload && consensus.alarm().is_some() {
             drop(buffered);
             tokio::time::sleep(MEASURE_EVERY).await;
             buffered = self.buffer.wait_for(weight).await;
         }
-        Ok(self.push(Some(command), Some(caller), contents, weight, Some(buffered)))
+        Ok(self.push(Some(command), Some(caller), id, contents, weight, Some(buffered)))
     }
 
     fn push(
         &self,
         command: Option<Command>,
         caller: Option<Arc<Caller>>,
+        id: Option<RequestId>,
         contents: Vec<Bytes>,
         weight: usize,
         buffered: Option<Reservation>,
@@ -157,6 +163,7 @@ impl Pipeline {
         let _ = self.queue.send(Item {
             command,
             caller,
+            id,
             contents,
             weight,
             waiter: Waiter {
@@ -198,7 +205,8 @@ fn stopped() -> BrokerError {
 }
 
 impl Commands {
-    pub(crate) async fn run(mut self, broker: Broker) {
+    /// Sends to the shard of a link, or else to the root.
+    pub(crate) async fn run(mut self, broker: Broker, link: Option<Arc<Link>>) {
         let mut client: Option<Client> = None;
         let mut backoff = LingerBackoff::default();
         // How many publishes were confirmed last, and when.
@@ -224,7 +232,13 @@ impl Commands {
                 self.take_queued(&mut batch, &broker);
             }
             client.take_if(|client| client.used_at.elapsed() > RENEW_AFTER);
-            send(&broker, client.get_or_insert_with(Client::new), batch.items).await;
+            send(
+                &broker,
+                link.as_deref(),
+                client.get_or_insert_with(Client::new),
+                batch.items,
+            )
+            .await;
             if batch.publishes > 0 {
                 confirmed = (batch.publishes, Instant::now());
             }
@@ -260,7 +274,7 @@ impl Commands {
 }
 
 /// Commits a batch and responds to each of its items.
-async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
+async fn send(broker: &Broker, link: Option<&Link>, client: &mut Client, mut batch: Vec<Item>) {
     let (mut submission, in_force) = (Submission::default(), broker.shard().machine_version());
     let mut has_command = Vec::with_capacity(batch.len());
     for item in &mut batch {
@@ -271,7 +285,10 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
             .map(|command| upgrade::fitted(command, in_force));
         has_command.push(match command.transpose() {
             Ok(Some(command)) => {
-                submission.proposal.requests.push(Request { id: None, command });
+                submission
+                    .proposal
+                    .requests
+                    .push(Request { id: item.id, command });
                 submission.proposal.contents.append(&mut item.contents);
                 submission.callers.push(item.caller.take());
                 Ok(true)
@@ -282,10 +299,12 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
     client.number(&mut submission.proposal.requests);
     let mut renew = |requests: &mut [Request]| {
         *client = Client::new();
+        requests.iter_mut().for_each(|request| request.id = None);
         client.number(requests);
     };
     let decided = forward::until_applied(
         broker,
+        link,
         &mut submission,
         &mut renew,
         Instant::now() + GIVE_UP_AFTER,
@@ -302,7 +321,8 @@ async fn send(broker: &Broker, client: &mut Client, mut batch: Vec<Item>) {
         let answer = has_command.and_then(|has_command| match &mut result {
             Ok((position, answers)) if has_command => {
                 let answer = answers.next().expect("an answer for each request");
-                answer.map(|(_, reply)| (*position, reply))
+                // A client's own retry gets the position of its first attempt.
+                answer.map(|(own, reply)| (if item.id.is_some() { own } else { *position }, reply))
             }
             Ok((position, _)) => Ok((*position, Reply::Done)),
             Err(error) => Err(error.clone()),
@@ -320,10 +340,10 @@ impl Client {
         }
     }
 
-    /// Assigns request ids to a batch. All earlier requests have had their responses.
+    /// Assigns request ids to those of a batch that have none. All earlier requests have had their responses.
     fn number(&mut self, requests: &mut [Request]) {
         let oldest_unanswered = self.next_sequence;
-        for request in requests {
+        for request in requests.iter_mut().filter(|request| request.id.is_none()) {
             request.id = Some(RequestId {
                 client: self.id,
                 sequence: self.next_sequence,

@@ -1,9 +1,11 @@
 //! The log position of an executed request.
 
+use serde::{Deserialize, Serialize};
+
 use quorate_core::ids::Timestamp;
 
 /// The log position at which a request was executed. For a retry, it is that of the original request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Position {
     /// Index of the entry.
     pub index: u64,

@@ -13,6 +13,8 @@ use quorate_core::outcome::RemovalReason;
 use quorate_core::{QueueCounts, QueueView};
 use tokio::time::Instant;
 
+use serde::{Deserialize, Serialize};
+
 use crate::broker::Broker;
 
 /// A rate covers the current period and the one before it. RabbitMQ samples at this interval.
@@ -21,7 +23,7 @@ pub(crate) const PERIOD_MS: u64 = 5_000;
 const QUEUES_MAX: usize = 100_000;
 
 /// Messages per second, over the last 5 to 10 seconds.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Rates {
     /// Entered the queue, also from another queue.
     pub published: f64,
@@ -36,7 +38,7 @@ pub struct Rates {
 }
 
 /// The messages of one queue in one period. See [`Rates`] for the fields.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct Traffic {
     pub(crate) published: u32,
     pub(crate) delivered: u32,
@@ -60,7 +62,11 @@ impl Broker {
     /// The rates of a queue that the caller has read.
     #[must_use]
     pub fn rates(&self, queue: &QueueView) -> Rates {
-        self.shard().observers.meter.rates(queue.id)
+        let mut rates = self.shard().observers.meter.rates(queue.id);
+        if queue.settings.placement.is_some() {
+            self.add_partition_rates(queue.id, &mut rates);
+        }
+        rates
     }
 }
 
@@ -81,6 +87,16 @@ impl Rates {
         Duration::try_from_secs_f64(seconds)
             .ok()
             .filter(|_| seconds > 0.0)
+    }
+}
+
+impl Traffic {
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.published += other.published;
+        self.delivered += other.delivered;
+        self.redelivered += other.redelivered;
+        self.acked += other.acked;
+        self.left += other.left;
     }
 }
 

@@ -175,7 +175,9 @@ impl BrokerError {
             Self::MessageTooLarge { .. } => Reason::MessageTooLarge,
             Self::HeadersTooLarge { .. } => Reason::HeadersTooLarge,
             Self::NotLeader(_) => Reason::NotLeader,
-            Self::NoLeader | Self::NotCurrent | Self::Diverged(_) => Reason::NoLeader,
+            Self::NoLeader | Self::ShardUnavailable(_) | Self::NotCurrent | Self::Diverged(_) => {
+                Reason::NoLeader
+            }
             Self::Overloaded | Self::Busy(_) => Reason::Overloaded,
             Self::ResourcesLow(_) => Reason::ResourcesLow,
             Self::ShuttingDown => Reason::ShuttingDown,

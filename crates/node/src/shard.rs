@@ -1,4 +1,5 @@
-//! What a node keeps for each Raft group of which it is a member. A node has one group, the root.
+//! What a node keeps for each Raft group of which it is a member. That is the root, and its replicas of
+//! [shards](crate::placed).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -190,6 +191,21 @@ impl Shard {
             let caught_up = tokio::time::timeout(self.request_timeout, caught_up).await;
             caught_up.unwrap_or(Err(BrokerError::NoLeader))
         })
+    }
+
+    /// Waits until the state meets a condition, and returns whether it does.
+    pub(crate) async fn wait_for(&self, within: Duration, is_met: impl Fn(&State) -> bool) -> bool {
+        let until = Instant::now() + within;
+        loop {
+            let (index, is_met) = self.consensus.with_state(|state| (state.index(), is_met(state)));
+            if is_met
+                || tokio::time::timeout_at(until, self.dispatch().wait_applied(index + 1))
+                    .await
+                    .is_err()
+            {
+                return is_met;
+            }
+        }
     }
 
     /// Refuses while the cluster is known to be at machine version 1.

@@ -1,6 +1,6 @@
 //! Raises an alarm while this node is short of disk space or memory.
 //!
-//! Every node holds the same messages, so all would run out together. While the leader has an alarm, or no majority is
+//! Each Raft group decides by itself. Its members hold the same messages, so all would run out together. While its leader has an alarm, or no majority is
 //! without one, publishes are refused; everything that removes messages goes on, and the alarm ends by itself.
 //! Before a watermark is reached, the node releases its log and shrinks its caches.
 
@@ -89,8 +89,7 @@ impl Watermarks {
     }
 
     pub(crate) async fn watch(mut self, broker: Broker) {
-        let shard = broker.shard();
-        let (consensus, mut raised) = (&shard.consensus, false);
+        let (consensus, mut raised) = (broker.consensus(), false);
         loop {
             let node = consensus.clone();
             let measure = move || {
@@ -102,14 +101,17 @@ impl Watermarks {
             let Ok((disk, resident)) = tokio::task::spawn_blocking(measure).await else {
                 return;
             };
+            let groups = Vec::from_iter(broker.in_replicas().into_iter().chain([broker.clone()]));
             let messages = || {
-                let counts = consensus.with_state(State::totals).counts;
-                counts.ready + counts.delayed + counts.leased + counts.dead
+                let counts = groups
+                    .iter()
+                    .map(|group| group.consensus().with_state(State::totals).counts);
+                counts
+                    .map(|counts| counts.ready + counts.delayed + counts.leased + counts.dead)
+                    .sum()
             };
-            consensus.set_pressure(
-                disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk)),
-                resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT),
-            );
+            let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
+            let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);
             let memory = resident.and_then(|resident| self.memory_alarm(resident, messages));
             let disk_alarm = disk.and_then(|disk| self.disk_alarm(disk));
             *broker.reports().levels.lock() = Levels {
@@ -127,9 +129,17 @@ impl Watermarks {
                 _ => {}
             }
             raised = alarm.is_some();
-            consensus.set_alarm(alarm);
-            let since = shard.alarm_since.lock().unwrap_or_else(Instant::now);
-            *shard.alarm_since.lock() = consensus.alarm().map(|_| since);
+            for group in groups {
+                let Shard {
+                    consensus,
+                    alarm_since,
+                    ..
+                } = &**group.shard();
+                consensus.set_pressure(is_disk_short, is_memory_short);
+                consensus.set_alarm(alarm.clone());
+                let since = alarm_since.lock().unwrap_or_else(Instant::now);
+                *alarm_since.lock() = consensus.alarm().map(|_| since);
+            }
             tokio::time::sleep(MEASURE_EVERY).await;
         }
     }

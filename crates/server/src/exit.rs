@@ -128,7 +128,7 @@ pub(crate) fn not_started(error: &StartError) -> Fatal {
 /// Converts the failure of a running node to a fatal error with its exit code.
 pub(crate) fn stopped(failure: &Failure) -> Fatal {
     let exit = match failure {
-        Failure::Storage(_) => Exit::Storage,
+        Failure::Storage(_) | Failure::Replica { .. } => Exit::Storage,
         Failure::Version(_) | Failure::Damaged(_) | Failure::Forked { .. } => Exit::Data,
         Failure::Removed => Exit::Identity,
         Failure::Consensus(_) => Exit::Node,

@@ -48,6 +48,7 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
             amqp_properties: bytes::Bytes::new(),
             is_from_pubsub: false,
             is_scheduled: false,
+            lease_details: None,
             headers: message.headers,
             body: message.body,
             exchange: String::new(),

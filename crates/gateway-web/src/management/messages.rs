@@ -134,8 +134,14 @@ impl Get {
             && let Some(leased) = connection.get(self.queue.clone()).await?
             && let Some(content) = connection.content(&leased).await
         {
-            let details = connection.lease_details(leased.token).unwrap_or_default();
-            let left = connection.queue_counts(&self.queue).unwrap_or_default().ready;
+            let details = connection
+                .lease_details(leased.token, &content)
+                .unwrap_or_default();
+            let left = connection
+                .queue_counts(&self.queue)
+                .await
+                .unwrap_or_default()
+                .ready;
             let delivery = json!({ "redelivered": leased.redelivered, "message_count": left });
             let text = merged(
                 self.json(&message::outbound(&leased, content, &details))?,

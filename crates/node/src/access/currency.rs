@@ -41,7 +41,7 @@ impl Default for Currency {
 impl Broker {
     /// Catches up unless that was done within [`CURRENT_FOR`]. Without a leader, the local state stays as it is.
     pub(crate) async fn refresh(&self) {
-        if !self.shard().is_leading() {
+        if !self.root().is_leading() {
             self.catch_up_within(CURRENT_FOR).await;
         }
     }
@@ -56,13 +56,13 @@ impl Broker {
 
     /// Catches up with everything committed so far. False if there is no leader, or it takes too long.
     pub(crate) async fn catch_up_if_possible(&self) -> bool {
-        self.shard().is_leading() || self.catch_up_within(Duration::ZERO).await
+        self.root().is_leading() || self.catch_up_within(Duration::ZERO).await
     }
 
     /// For a connection, which this node serves without asking the leader again: fails unless the node has caught up
     /// since its start, and the login is valid in that state.
     pub(crate) async fn confirm_login(&self) -> Result<(), BrokerError> {
-        let announced = self.shard().wait_announced(FIRST_CATCH_UP_WITHIN).await;
+        let announced = self.root().wait_announced(FIRST_CATCH_UP_WITHIN).await;
         announced.map_err(|_| BrokerError::NotCurrent)?;
         self.refresh().await;
         self.rights().map(drop)
@@ -80,7 +80,7 @@ impl Broker {
             }
             let began_at = Instant::now();
             // Machine version 1 has no read index, and no access rules either.
-            let result = self.shard().catch_up().await;
+            let result = self.root().catch_up().await;
             let is_done = matches!(result, Ok(()) | Err(BrokerError::UpgradePending(_)));
             if is_done {
                 *currency.current_at.lock() = Some(began_at);
@@ -88,7 +88,7 @@ impl Broker {
             is_done
         };
         Box::pin(async move {
-            let from = if self.consensus().hears_leader() {
+            let from = if self.root().consensus.hears_leader() {
                 asked_at
             } else {
                 currency.started_at

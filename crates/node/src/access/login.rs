@@ -12,6 +12,8 @@ use quorate_core::access::{GUEST, Secret, User};
 use quorate_core::ids::{SessionId, UserName, VhostName};
 use ring::{digest, hmac};
 
+use serde::{Deserialize, Serialize};
+
 use super::AUDIT_TARGET;
 use super::throttle::Source;
 use crate::broker::{Broker, Route};
@@ -60,7 +62,7 @@ pub(crate) struct Login {
 }
 
 /// What the leader needs in order to authorize a command.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Caller {
     /// None = anonymous.
     pub(crate) user: Option<Principal>,
@@ -69,7 +71,7 @@ pub(crate) struct Caller {
 }
 
 /// A user, and the credentials that must stay valid.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Principal {
     pub(crate) name: UserName,
     /// Distinguishes the user from a later one of the same name.
@@ -282,6 +284,11 @@ impl Broker {
             ..user
         });
         self.for_caller(Caller { user, session }, route)
+    }
+
+    /// A handle for a caller that another node vouches for, with a memory account of its own.
+    pub(crate) fn for_peer(&self, caller: Caller) -> Self {
+        self.of_node().for_caller(caller, Route::Redirect)
     }
 
     pub(crate) fn on_socket(&self, socket: Arc<Control>) -> Self {

@@ -103,7 +103,7 @@ impl Broker {
     }
 
     pub(crate) fn rights_of<'a>(&'a self, caller: &'a Caller) -> Result<Rights<'a>, BrokerError> {
-        self.consensus().with_state(|state| {
+        self.look_at_root(|state| {
             let user = self.user_in(state, caller)?.filter(|_| state.is_auth_enabled());
             let limited = user.filter(|user| user.role != Role::Admin).cloned();
             Ok(Rights {
@@ -121,10 +121,9 @@ impl Rights<'_> {
     pub(crate) fn request(&self, id: Option<RequestId>, command: Command) -> Result<Request, BrokerError> {
         self.command(&command)?;
         let command = self.broker.complete_declare(command);
-        Ok(Request {
-            id: id.map(|id| self.broker.scoped_request(id)),
-            command,
-        })
+        let id = id.map(|id| self.broker.scoped_request(id));
+        self.broker.check_byte_quotas(id, &command)?;
+        Ok(Request { id, command })
     }
 
     pub(crate) fn is_limited(&self) -> bool {
@@ -420,7 +419,7 @@ impl Rights<'_> {
     }
 
     pub(super) fn look<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        self.broker.consensus().with_state(look)
+        self.broker.look_at_root(look)
     }
 }
 

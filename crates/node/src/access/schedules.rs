@@ -20,16 +20,7 @@ impl Broker {
 
     /// Checks a command as if the owner of a schedule had sent it.
     pub(crate) fn check_as_owner(&self, schedule: &Schedule, command: &Command) -> Checked {
-        let principal = |owner: &Owner| Principal {
-            name: owner.name.clone(),
-            key: owner.key,
-            token: None,
-            password: None,
-        };
-        let caller = Caller {
-            user: schedule.owner.as_ref().map(principal),
-            session: None,
-        };
+        let caller = Caller::from(schedule);
         let rights = self.rights_of(&caller).map_err(|_| {
             let problem = match &schedule.owner {
                 Some(owner) => format!("the schedule's owner '{}' was deleted", owner.name),
@@ -40,6 +31,22 @@ impl Broker {
             ))
         })?;
         rights.command(command)
+    }
+}
+
+/// The owner of a schedule.
+impl From<&Schedule> for Caller {
+    fn from(schedule: &Schedule) -> Self {
+        let principal = |owner: &Owner| Principal {
+            name: owner.name.clone(),
+            key: owner.key,
+            token: None,
+            password: None,
+        };
+        Self {
+            user: schedule.owner.as_ref().map(principal),
+            session: None,
+        }
     }
 }
 

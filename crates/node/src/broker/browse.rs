@@ -13,6 +13,8 @@ use quorate_core::ids::{MessageId, QueueName, Token};
 use quorate_core::outcome::Rejection;
 use quorate_raft::ContentError;
 
+use serde::{Deserialize, Serialize};
+
 use super::Broker;
 use crate::content::Content;
 use crate::error::BrokerError;
@@ -28,7 +30,7 @@ const READS_MAX: usize = 4_096;
 const READ_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// A browse request: which messages to list.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Browse {
     /// The queue.
     pub queue: QueueName,
@@ -47,7 +49,7 @@ pub struct Browse {
 }
 
 /// Messages in the order of their positions.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Page {
     /// May be fewer than requested, or none, if the call reached its scan limit.
     pub messages: Vec<BrowsedMessage>,
@@ -56,7 +58,7 @@ pub struct Page {
 }
 
 /// A browsed message.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BrowsedMessage {
     /// Its metadata.
     pub view: MessageView,
@@ -99,6 +101,9 @@ impl Broker {
     /// Returns the read index and a page of a queue's messages.
     pub async fn browse(&self, browse: &Browse) -> Result<(u64, Page), BrokerError> {
         let (index, ()) = self.look(browse.local, |_, _| Ok(())).await?;
+        if let Some(placement) = self.placement_of(&browse.queue) {
+            return Ok((index, Box::pin(self.browse_placed(browse, &placement)).await?));
+        }
         let mut page = self.scan(browse).await?;
         self.consensus().with_state(|state| {
             page.messages
@@ -118,6 +123,12 @@ impl Broker {
     ) -> Result<(u64, BrowsedMessage), BrokerError> {
         let (index, rights) = self.begin_read(local).await?;
         rights.read(queue)?;
+        if let Some(placement) = self.placement_of(queue) {
+            return Ok((
+                index,
+                Box::pin(self.find_placed(queue, selector, with_content, &placement)).await?,
+            ));
+        }
         let find = |state: &quorate_core::Broker| {
             state
                 .settings(queue)
@@ -141,10 +152,12 @@ impl Broker {
         Ok((index, message))
     }
 
-    /// The details of a message that was leased through this handle. None if the lease is not current.
+    /// The details of a message that was leased through this handle. None if the lease is not current. Those of
+    /// a placed queue come with its content, and only for a redelivery or a dead letter.
     #[must_use]
-    pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
-        self.consensus().with_state(|state| state.lease_details(token))
+    pub fn lease_details(&self, token: Token, content: &Content) -> Option<LeaseDetails> {
+        let sent = content.lease_details.as_deref().cloned();
+        sent.or_else(|| self.consensus().with_state(|state| state.lease_details(token)))
     }
 
     /// Whether any exchange routes by a header whose name has this prefix.
@@ -237,7 +250,7 @@ impl Broker {
         bytes: u32,
         charge: Option<Charge>,
     ) -> Result<Content, FindError> {
-        let content = self.consensus().content(id, bytes).await;
+        let content = self.consensus().content(id.split().1, bytes).await;
         let bytes = content.map_err(|error| match error {
             ContentError::Gone(_) => FindError::Gone,
             failed => FindError::Failed(BrokerError::Internal(failed.to_string())),

@@ -5,7 +5,7 @@ use futures_util::StreamExt as _;
 use quorate_core::access::Role;
 use quorate_core::ids::{NodeId, Timestamp};
 use quorate_core::outcome::Rejection;
-use quorate_raft::{Backup, MembershipError, Status};
+use quorate_raft::{Backup, MembershipError, SnapshotError, Status};
 
 use super::Broker;
 
@@ -92,11 +92,14 @@ impl Broker {
 
     /// Removes a member.
     pub async fn remove_node(&self, node: NodeId) -> MembershipChange<()> {
-        self.change_members(
-            &format!("remove node {}", node.0),
-            self.consensus().remove_node(node),
-        )
-        .await
+        let remove = async {
+            match Box::pin(self.drain_node(node)).await {
+                Some(result) => result,
+                None => self.consensus().remove_node(node).await,
+            }
+        };
+        self.change_members(&format!("remove node {}", node.0), remove)
+            .await
     }
 
     /// Hands leadership over.
@@ -120,14 +123,15 @@ impl Broker {
         Ok(result)
     }
 
-    /// Writes a snapshot on this node and returns its index.
+    /// Writes a snapshot of each Raft group on this node, and returns the index of the root's.
     pub async fn snapshot(&self) -> Result<u64, BrokerError> {
         self.audited("write a snapshot", async {
             self.require_role(Role::Admin)?;
-            self.consensus()
-                .snapshot()
-                .await
-                .map_err(|error| BrokerError::Internal(error.to_string()))
+            let failed = |error: SnapshotError| BrokerError::Internal(error.to_string());
+            for replica in self.in_replicas() {
+                replica.consensus().snapshot().await.map_err(failed)?;
+            }
+            self.consensus().snapshot().await.map_err(failed)
         })
         .await
     }
@@ -142,9 +146,11 @@ impl Broker {
         self.require_role(Role::Admin)?;
         let turn = self.shard().backup.clone().try_lock_owned();
         let turn = turn.map_err(|_| Rejection::LimitExceeded("1 backup at a time".to_owned()))?;
-        self.read_barrier().await?;
-        let backup = self.consensus().backup().await;
-        let mut backup = backup.map_err(|error| BrokerError::Internal(error.to_string()))?;
+        let index = self.read_barrier().await?;
+        let mut backup = match Box::pin(self.back_up_shards(index)).await? {
+            Some(backup) => backup,
+            None => self.back_up_group().await?,
+        };
         backup.parts = backup
             .parts
             .inspect(move |_| {
@@ -152,6 +158,13 @@ impl Broker {
             })
             .boxed();
         Ok(backup)
+    }
+
+    pub(crate) async fn back_up_group(&self) -> Result<Backup, BrokerError> {
+        self.consensus()
+            .backup()
+            .await
+            .map_err(|error| BrokerError::Internal(error.to_string()))
     }
 
     /// Cluster time: the running clock on a leader, and the last applied timestamp on other nodes.

@@ -54,7 +54,10 @@ impl Broker {
             ..browse
         };
         let (index, _) = self.begin_read(browse.local).await?;
-        let page = self.scan(&browse).await?;
+        let page = match self.placement_of(&browse.queue) {
+            Some(placement) => Box::pin(self.browse_placed(&browse, &placement)).await?,
+            None => self.scan(&browse).await?,
+        };
         let (mut groups, mut next) = (BTreeMap::new(), page.next);
         for view in page.messages.iter().map(|message| &message.view) {
             let Some(cause) = view.cause() else { continue };

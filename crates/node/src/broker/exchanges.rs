@@ -60,16 +60,19 @@ impl Broker {
 
     /// Returns the read index and one exchange. Linearizable.
     pub async fn exchange(&self, name: &ExchangeName) -> Result<(u64, ExchangeView), BrokerError> {
-        self.look(false, |state, rights| {
-            rights.check(Action::Inspect, name)?;
-            Ok(visible(
-                state
-                    .exchange(name)
-                    .ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))?,
-                rights,
-            ))
-        })
-        .await
+        let (index, mut exchange) = self
+            .look(false, |state, rights| {
+                rights.check(Action::Inspect, name)?;
+                Ok(visible(
+                    state
+                        .exchange(name)
+                        .ok_or_else(|| Rejection::ExchangeNotFound(name.clone()))?,
+                    rights,
+                ))
+            })
+            .await?;
+        Box::pin(self.complete_exchanges(std::slice::from_mut(&mut exchange))).await;
+        Ok((index, exchange))
     }
 
     /// Up to `count_max` exchanges of a vhost after a name. Linearizable.
@@ -79,16 +82,19 @@ impl Broker {
         after: Option<&ExchangeName>,
         count_max: usize,
     ) -> Result<(u64, Vec<ExchangeView>), BrokerError> {
-        self.look(false, |state, rights| {
-            let names = state
-                .exchange_names_in(vhost, after)
-                .filter(|name| rights.allows(Action::Inspect, *name))
-                .take(count_max);
-            Ok(names
-                .filter_map(|name| Some(visible(state.exchange(name)?, rights)))
-                .collect())
-        })
-        .await
+        let (index, mut exchanges): (_, Vec<_>) = self
+            .look(false, |state, rights| {
+                let names = state
+                    .exchange_names_in(vhost, after)
+                    .filter(|name| rights.allows(Action::Inspect, *name))
+                    .take(count_max);
+                Ok(names
+                    .filter_map(|name| Some(visible(state.exchange(name)?, rights)))
+                    .collect())
+            })
+            .await?;
+        Box::pin(self.complete_exchanges(&mut exchanges)).await;
+        Ok((index, exchanges))
     }
 
     /// The queues that a message would reach and the exchanges that it would pass, by name, without those that the

@@ -26,7 +26,15 @@ impl Explanation {
     pub fn findings(&self) -> impl Iterator<Item = Finding> {
         let obstacles = self.obstacles.iter();
         let obstacles = obstacles.map(|obstacle| in_words(obstacle, &self.queue.counts, self.now));
-        self.no_leader.then(no_leader).into_iter().chain(obstacles)
+        let unavailable = self.unavailable.iter().map(|shard| Finding {
+kind: "shard-unavailable",
+message: format!("its partition in shard {shard} has no leader, and neither takes nor delivers messages: `quorate cluster status` shows the repair"),
+messages: 0, until: None });
+        self.no_leader
+            .then(no_leader)
+            .into_iter()
+            .chain(unavailable)
+            .chain(obstacles)
     }
 }
 

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use quorate_core::command::{Command, Settlement};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{Millis, QueueName, RequestId};
+use quorate_core::ids::{Millis, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply, Settled};
 
 use super::{Answered, Broker, Position, Route, check_count, unexpected};
-use crate::batcher::{Proposal, Sequence, Submitted};
+use crate::batcher::Submitted;
 use crate::content::Content;
 use crate::dispatch::LeaseWait;
 use crate::error::BrokerError;
@@ -42,10 +42,17 @@ impl Broker {
     #[inline(never)]
     pub fn lease(&self, id: Option<RequestId>, options: LeaseOptions) -> BoxFuture<'_, Answered<Leases>> {
         Box::pin(async move {
-            let (position, leases) = self.grant(id, &options).await?;
+            let placement = self.find_placement(&options.queue).await;
+            let (position, leases) = match &placement {
+                Some(placement) => Box::pin(self.lease_placed(id, &options, placement)).await?,
+                None => self.grant(id, &options).await?,
+            };
             if !leases.leased.is_empty() {
                 let allowed = self.rights().and_then(|rights| rights.read(&options.queue));
-                allowed.inspect_err(|_| self.dispatch().release(self.route(), &leases.leased))?;
+                allowed.inspect_err(|_| match placement {
+                    Some(_) => self.release_in_shard(&leases.leased),
+                    None => self.dispatch().release(self.route(), &leases.leased),
+                })?;
             }
             Ok((position, leases))
         })
@@ -148,20 +155,10 @@ impl Broker {
         settlements: Vec<Settlement>,
     ) -> Result<SubmittedSettle, BrokerError> {
         check_count("settlements", settlements.len())?;
-        let requests = vec![
-            self.rights_on_leader()?
-                .request(id, Command::Settle { settlements })?,
-        ];
-        let proposal = Proposal {
-            requests,
-            contents: Vec::new(),
-        };
-        let sequence = Sequence::default();
-        let submitted = self
-            .shard()
-            .batcher
-            .submit(proposal, 0, &sequence, self.deadline());
-        Ok(SubmittedSettle(submitted.await?))
+        Ok(SubmittedSettle(match self.routes_to_shards() {
+            true => Either::Right(Box::pin(self.submit_settlements(id, settlements)).await?),
+            false => Either::Left(self.submit_here(id, Command::Settle { settlements }).await?),
+        }))
     }
 
     /// The properties and body of a leased message. If they cannot be read, logs a warning and returns None,
@@ -174,7 +171,17 @@ impl Broker {
                 .account()
                 .reserve(Use::Output, leased.content_bytes as usize)
                 .await;
-            self.read_leased(leased, Some(charge)).await
+            match leased.message.split().0 {
+                ShardId::ROOT => self.read_leased(leased, Some(charge)).await,
+                shard => {
+                    let read = self.query_content(shard, leased.clone()).await;
+                    let content = read.inspect_err(|error| tracing::warn!(message = %leased.message, %error, "cannot read the content of a leased message; not delivered")).ok()??;
+                    Some(Content {
+                        body: charge.attached_to(content.body),
+                        ..content
+                    })
+                }
+            }
         })
     }
 
@@ -183,6 +190,12 @@ impl Broker {
             .find_content(leased.message, leased.content_bytes, charge)
             .await
         {
+            Ok(mut content)
+                if self.is_bound_to_replica() && (leased.redelivered || leased.dead_letter.is_some()) =>
+            {
+                content.lease_details = self.lease_details(leased.token, &content).map(Box::new);
+                Some(content)
+            }
             Ok(content) => Some(content),
             Err(error) => {
                 tracing::warn!(message = %leased.message, queue = %leased.queue, %error, "cannot read the content of a leased message; not delivered");
@@ -193,13 +206,21 @@ impl Broker {
 }
 
 /// Settlements that are in flight.
-pub struct SubmittedSettle(Submitted);
+pub struct SubmittedSettle(Either<Submitted, BoxFuture<'static, Answered<Reply>>>);
 
 impl SubmittedSettle {
     /// Waits until the settlements are applied. Results are in request order.
     pub async fn answer(self) -> Answered<Vec<Result<Settled, Rejection>>> {
-        let (position, outcome) = self.0.answer().await?.into_answer();
-        settled(position, outcome?)
+        match self.0 {
+            Either::Left(in_root) => {
+                let (position, outcome) = in_root.answer().await?.into_answer();
+                settled(position, outcome?)
+            }
+            Either::Right(in_parts) => {
+                let (position, reply) = in_parts.await?;
+                settled(position, reply)
+            }
+        }
     }
 }
 

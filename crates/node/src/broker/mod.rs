@@ -37,7 +37,7 @@ mod schedules;
 mod transact;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use quorate_core::Broker as State;
 pub use quorate_core::browse::ErrorPattern;
@@ -54,7 +54,7 @@ pub use self::dead_letters::{DeadLetterGroup, DeadLetterGroups};
 pub use self::explain::Finding;
 pub use self::leasing::{LeaseOptions, Leases, SubmittedSettle};
 pub use self::operate::{Redrive, Redriven, Undone};
-pub(crate) use self::propose::{Route, is_refused_by_alarm};
+pub(crate) use self::propose::{Proposed, Route, is_refused_by_alarm};
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
@@ -69,6 +69,8 @@ use crate::journal::Journal;
 use crate::memory::Budget;
 use crate::metrics::Flow;
 use crate::pipeline::Pipeline;
+use crate::placed::Shards;
+pub use crate::placed::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
 pub use crate::position::Position;
 use crate::pubsub::{Peers, Subscriptions};
 use crate::relay::Relays;
@@ -83,12 +85,17 @@ pub struct Broker {
     node: Arc<NodeState>,
     login: Arc<Login>,
     route: Route,
+    /// The replica of a shard that serves this handle's calls. None is the root, which passes those for placed queues on.
+    replica: Option<Arc<Shard>>,
 }
 
 /// What belongs to the node, whatever Raft groups it is a member of.
 struct NodeState {
-    /// The group that holds all definitions and messages.
+    /// The group that holds all definitions, and the messages of unplaced queues.
     root: Arc<Shard>,
+    shards: Shards,
+    /// Counts the connections that have published to placements.
+    publishers: AtomicU64,
     limits: Limits,
     draining: AtomicBool,
     /// Set after the attempt to transfer leadership on shutdown. Streams then end.
@@ -113,6 +120,8 @@ impl Broker {
             login: Arc::new(Login::of_node(memory.open_account())),
             node: Arc::new(NodeState {
                 root,
+                shards: Shards::default(),
+                publishers: AtomicU64::new(0),
                 limits,
                 draining: AtomicBool::new(false),
                 closing: watch::Sender::new(false),
@@ -126,6 +135,7 @@ impl Broker {
                 reports: Reports::default(),
             }),
             route: Route::Redirect,
+            replica: None,
         }
     }
 
@@ -198,7 +208,54 @@ impl Broker {
             node: self.node.clone(),
             login: Arc::new(login),
             route,
+            replica: self.replica.clone(),
         }
+    }
+
+    /// The node's own handle, on the root.
+    pub(crate) fn of_node(&self) -> Self {
+        Self {
+            replica: None,
+            ..self.acting_for(Login::of_node(self.memory().open_account()), Route::Redirect)
+        }
+    }
+
+    pub(crate) fn bound_to(&self, replica: Arc<Shard>) -> Self {
+        Self {
+            replica: Some(replica),
+            ..self.clone()
+        }
+    }
+
+    pub(crate) fn is_bound_to_replica(&self) -> bool {
+        self.replica.is_some()
+    }
+
+    /// Whether requests keep the ids that their caller gave them.
+    pub(crate) fn uses_callers_ids(&self) -> bool {
+        self.route == Route::Redirect
+    }
+
+    /// Publishers take the partitions in turn. Each node starts at another one.
+    pub(crate) fn next_publisher(&self) -> u64 {
+        let members = self.status().members;
+        let rank = members.iter().position(|member| member.node_id == self.node_id());
+        rank.unwrap_or(0) as u64 + self.node.publishers.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Returns when the node ends its streams.
+    pub(crate) async fn until_closing(&self) {
+        // The sender is in `self`, so this cannot fail.
+        let _ = self.node.closing.subscribe().wait_for(|closing| *closing).await;
+    }
+
+    pub(crate) fn shards(&self) -> &Shards {
+        &self.node.shards
+    }
+
+    /// The Raft group of definitions and permissions.
+    pub(crate) fn root(&self) -> &Arc<Shard> {
+        &self.node.root
     }
 
     pub(crate) fn login_state(&self) -> &Login {
@@ -247,7 +304,7 @@ impl Broker {
 
     /// The Raft group that serves this handle's calls.
     pub(crate) fn shard(&self) -> &Arc<Shard> {
-        &self.node.root
+        self.replica.as_ref().unwrap_or(&self.node.root)
     }
 
     pub(crate) fn consensus(&self) -> &Consensus {
@@ -267,7 +324,7 @@ impl Broker {
     }
 
     pub(crate) fn subscriptions(&self) -> &Subscriptions {
-        &self.shard().observers.subscriptions
+        &self.root().observers.subscriptions
     }
 
     pub(crate) fn journal(&self) -> &Arc<Journal> {

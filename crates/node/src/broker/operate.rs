@@ -11,13 +11,15 @@ use quorate_core::command::{Command, CopyId, Operation, Selector};
 use quorate_core::ids::{MessageId, QueueName, RequestId};
 use quorate_core::outcome::{MessageState, Rejection, Reply};
 
+use serde::{Deserialize, Serialize};
+
 use super::browse::Browse;
 use super::{Answered, Broker, Position, check_count, unexpected};
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 use crate::error::BrokerError;
 
 /// Selects dead letters to redrive, and their target.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Redrive {
     /// The queue that holds them, either in its dead set or as dead letters from another queue.
     pub queue: QueueName,
@@ -36,7 +38,7 @@ pub struct Redrive {
 }
 
 /// The result of a redrive.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Redriven {
     /// None if no message was selected.
     pub position: Option<Position>,
@@ -53,7 +55,7 @@ pub struct Redriven {
 }
 
 /// The result of undoing a redrive.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Undone {
     /// None if there was nothing to undo.
     pub position: Option<Position>,
@@ -123,6 +125,9 @@ impl Broker {
     /// even if its messages keep failing.
     pub async fn redrive(&self, id: Option<RequestId>, redrive: Redrive) -> Result<Redriven, BrokerError> {
         check_count("max_messages", redrive.count_max)?;
+        if let Some(placement) = self.find_placement(&redrive.queue).await {
+            return Box::pin(self.redrive_placed(id, redrive, &placement)).await;
+        }
         let choice = Browse {
             queue: redrive.queue.clone(),
             filter: Filter {
@@ -181,6 +186,9 @@ impl Broker {
         redrive: u64,
         from: u64,
     ) -> Result<Undone, BrokerError> {
+        if let Some(placement) = self.find_placement(&queue).await {
+            return Box::pin(self.undo_placed(id, queue, (redrive, from), &placement)).await;
+        }
         let (chosen, next) = self.set_free_by(&queue, redrive, from).await?;
         let operation = Operation::UndoRedrive { redrive };
         let Some(operated) = self.operate_chosen(id, queue, &chosen, operation).await? else {

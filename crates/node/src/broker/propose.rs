@@ -1,5 +1,6 @@
 //! The three ways in which a handle's commands reach the log. On each, the leader authorizes them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +12,8 @@ use quorate_core::outcome::Reply;
 use tokio::time::Instant;
 
 use super::{Answered, Broker, Position};
-use crate::access::Rights;
-use crate::batcher::{Committed, Proposal};
+use crate::access::{Caller, Rights};
+use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::error::BrokerError;
 use crate::forward::{self, Decided, Submission};
 use crate::work;
@@ -32,7 +33,7 @@ pub(crate) enum Route {
 }
 
 /// The log position of a command, whether it repeated an earlier request, and its reply.
-type Proposed = Result<(Position, bool, Reply), BrokerError>;
+pub(crate) type Proposed = Result<(Position, bool, Reply), BrokerError>;
 
 impl Broker {
     /// A handle whose commands, such as publish, lease and settle, are served whether or not this node leads.
@@ -59,6 +60,20 @@ impl Broker {
     /// Proposes one command with its contents, and waits until it is applied.
     #[inline(never)]
     pub(super) fn propose(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> BoxFuture<'_, Proposed> {
+        match self.routes_to_shards() {
+            true => Box::pin(self.propose_placed(id, command, contents)),
+            false => self.propose_in_group(id, command, contents),
+        }
+    }
+
+    /// [`propose`](Self::propose) in this handle's own Raft group.
+    #[inline(never)]
+    pub(crate) fn propose_in_group(
         &self,
         id: Option<RequestId>,
         command: Command,
@@ -123,7 +138,13 @@ impl Broker {
             on_id(*id);
             requests[0].id = Some(*id);
         };
-        let decided = forward::until_applied(self, &mut submission, &mut renew, Instant::now() + CALL_WITHIN);
+        let decided = forward::until_applied(
+            self,
+            None,
+            &mut submission,
+            &mut renew,
+            Instant::now() + CALL_WITHIN,
+        );
         let decided = decided.await?;
         let applied = self.dispatch().wait_applied(decided.committed.index);
         let answered = decided.into_answers().next().expect("one answer for one request");
@@ -146,23 +167,48 @@ impl Broker {
     ) -> Result<crate::pipeline::Pending, BrokerError> {
         let (command, caller) = (self.authorize(command).await?, self.caller().clone());
         self.pipeline()
-            .submit_for(self.consensus(), caller, command, contents)
+            .submit_for(self.consensus(), caller, None, command, contents)
             .await
     }
 
     /// Checks a command before it is forwarded, so that a refusal comes in order and costs the leader nothing.
     /// This node may lag, so a refusal counts only if it stands after catching up.
-    async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
-        let check = || self.rights()?.command(&command);
+    pub(crate) async fn check_before_forwarding(&self, command: &Command) -> Result<(), BrokerError> {
+        let check = || self.rights()?.command(command);
         if check().is_err() {
             self.confirm_refusal().await?;
             check()?;
         }
+        Ok(())
+    }
+
+    async fn authorize(&self, command: Command) -> Result<Command, BrokerError> {
+        self.check_before_forwarding(&command).await?;
         Ok(self.complete_declare(command))
     }
 
+    /// On the leader: submits a command without contents, in call order.
+    pub(crate) async fn submit_here(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+    ) -> Result<Submitted, BrokerError> {
+        let requests = vec![self.rights_on_leader()?.request(id, command)?];
+        let (proposal, sequence) = (
+            Proposal {
+                requests,
+                contents: Vec::new(),
+            },
+            Sequence::default(),
+        );
+        self.shard()
+            .batcher
+            .submit(proposal, 0, &sequence, self.deadline())
+            .await
+    }
+
     /// The caller's rights, for a command that is proposed on this node. Only a leader's state is current.
-    pub(super) fn rights_on_leader(&self) -> Result<Rights<'_>, BrokerError> {
+    pub(crate) fn rights_on_leader(&self) -> Result<Rights<'_>, BrokerError> {
         self.check_serving()?;
         self.check_leading()?;
         self.rights()
@@ -195,20 +241,17 @@ impl Broker {
             None
         };
         self.check_leading()?;
-        let (mut refused, mut rights) = (Vec::new(), None);
-        for ((ordinal, request), caller) in (0..).zip(&proposal.requests).zip(&callers) {
-            let Some(caller) = caller else { continue };
-            // The requests of one caller come in runs.
-            rights.take_if(|(known, _)| *known != caller);
-            let checked = match &rights.get_or_insert_with(|| (caller, self.rights_of(caller))).1 {
-                Ok(rights) => rights.command(&request.command),
-                Err(error) => Err(error.clone()),
-            };
-            let checked = checked.and_then(|()| match is_call && is_refused_by_alarm(&request.command) {
-                true => self.check_alarm(alarm.as_deref(), request.id),
-                false => Ok(()),
-            });
-            refused.extend(checked.err().map(|error| (ordinal, error)));
+        let mut refused = self.refusals(&proposal, &callers, alarm.as_deref());
+        // On a shard's leader the root may lag, and lack a permission that was just granted.
+        let is_denied = |(_, error): &(u32, BrokerError)| {
+            matches!(
+                error,
+                BrokerError::LoginRefused(_) | BrokerError::AccessRefused(_)
+            )
+        };
+        if self.is_bound_to_replica() && refused.iter().any(is_denied) {
+            self.catch_up_if_possible().await;
+            refused = self.refusals(&proposal, &callers, alarm.as_deref());
         }
         let proposal = proposal.without(refused.iter().map(|(ordinal, _)| *ordinal));
         let committed = if proposal.requests.is_empty() {
@@ -217,6 +260,35 @@ impl Broker {
             self.shard().batcher.propose(proposal, deadline).await?
         };
         Ok(Decided { committed, refused })
+    }
+
+    /// The requests that must not be proposed, by their places.
+    fn refusals(
+        &self,
+        proposal: &Proposal,
+        callers: &[Option<Arc<Caller>>],
+        alarm: Option<&str>,
+    ) -> Vec<(u32, BrokerError)> {
+        let (mut refused, mut rights) = (Vec::new(), None);
+        for ((ordinal, request), caller) in (0..).zip(&proposal.requests).zip(callers) {
+            let Some(caller) = caller else { continue };
+            // The requests of one caller come in runs.
+            rights.take_if(|(known, _)| *known != caller);
+            let checked = match &rights.get_or_insert_with(|| (caller, self.rights_of(caller))).1 {
+                Ok(rights) => rights.command(&request.command),
+                Err(error) => Err(error.clone()),
+            };
+            let checked =
+                checked.and_then(
+                    |()| match caller.is_call() && is_refused_by_alarm(&request.command) {
+                        true => self.check_alarm(alarm, request.id),
+                        false => Ok(()),
+                    },
+                );
+            let checked = checked.and_then(|()| self.check_byte_quotas(request.id, &request.command));
+            refused.extend(checked.err().map(|error| (ordinal, error)));
+        }
+        refused
     }
 
     /// The alarm that blocks publishes, if any. Under an alarm, this waits until all earlier publishes are

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::command::{self, Command, NewMessage, RoutingFields, Target};
-use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, Timestamp};
+use quorate_core::ids::{MessageId, Millis, QueueName, RequestId, ShardId, Timestamp};
 use quorate_core::limits::PRIORITY_MAX;
 use quorate_core::outcome::{self, Duplicate, Reply};
 
@@ -13,6 +13,7 @@ use crate::batcher::{Committed, Proposal, Sequence, Submitted};
 use crate::config::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, Limits};
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::pipeline::Pending;
 use crate::work;
 
 /// Maximum bytes of bodies and headers in a command with several messages.
@@ -77,6 +78,22 @@ impl Broker {
         publishes: &mut std::vec::IntoIter<Publish>,
         sequence: &Sequence,
     ) -> Result<SubmittedPublishes, BrokerError> {
+        // Each submission goes either to the root or to shards.
+        let mut count = publishes.len();
+        if self.routes_to_shards() {
+            let mut kinds = publishes.as_slice().iter().map(|publish| {
+                let key = publish
+                    .messages
+                    .first()
+                    .map_or("", |message| &message.content.routing_key);
+                self.is_placed(&publish.target, key)
+            });
+            let is_placed = kinds.next() == Some(true);
+            count = count.min(1 + kinds.take_while(|kind| *kind == is_placed).count());
+            if is_placed {
+                return Box::pin(self.submit_placed(Vec::from_iter(publishes.take(count)))).await;
+            }
+        }
         let alarm = self.alarm().await?;
         let rights = self.rights_on_leader()?;
         let routed = self.queues_that_route(publishes.as_slice());
@@ -86,6 +103,7 @@ impl Broker {
         // Refused publishes count too, because estimating their work has used this node's time.
         let (mut work, mut work_refused) = (0, 0);
         while work + work_refused < self.node.limits.entry_bytes
+            && refused.len() < count
             && let Some(publish) = publishes.next()
         {
             let id = publish.id;
@@ -124,7 +142,49 @@ impl Broker {
                     .await?,
             )
         };
-        Ok(SubmittedPublishes { submitted, refused })
+        Ok(SubmittedPublishes {
+            submitted,
+            refused,
+            placed: Vec::new(),
+        })
+    }
+
+    /// The pipelines keep each shard's publishes in order, and retry them for as long as the shard has no leader. So none
+    /// fails in a way that a later one could overtake.
+    async fn submit_placed(&self, publishes: Vec<Publish>) -> Result<SubmittedPublishes, BrokerError> {
+        self.check_serving()?;
+        let (routed, mut placed) = (
+            self.queues_that_route(&publishes),
+            Vec::with_capacity(publishes.len()),
+        );
+        for publish in publishes {
+            let (id, mut encoder) = (publish.id, Encoder::new(&routed, self.limits()));
+            let submit = async {
+                let command = Command::Publish(encoder.publish(publish)?);
+                self.check_before_forwarding(&command).await?;
+                match self.shard_of(&command, self.publisher_of(id)).await? {
+                    // Its target was deleted just now, which the root reports.
+                    ShardId::ROOT => {
+                        self.pipeline()
+                            .submit_for(
+                                self.consensus(),
+                                self.caller().clone(),
+                                None,
+                                command,
+                                encoder.contents,
+                            )
+                            .await
+                    }
+                    shard => self.enqueue_in(shard, id, command, encoder.contents).await,
+                }
+            };
+            placed.push(submit.await);
+        }
+        Ok(SubmittedPublishes {
+            submitted: None,
+            refused: Vec::new(),
+            placed,
+        })
     }
 
     /// The target queues that look at headers, for their dead-letter exchange or to deduplicate. Reads the state only
@@ -156,6 +216,8 @@ pub struct SubmittedPublishes {
     submitted: Option<Submitted>,
     /// One item per publish: the error if it was refused before submission.
     refused: Vec<Option<BrokerError>>,
+    /// In place of both, if they go to shards.
+    placed: Vec<Result<Pending, BrokerError>>,
 }
 
 impl SubmittedPublishes {
@@ -165,7 +227,15 @@ impl SubmittedPublishes {
             Some(submitted) => Some(submitted.answer().await?),
             None => None,
         };
-        Ok(answers(committed, self.refused))
+        let mut answers = answers(committed, self.refused);
+        for pending in self.placed {
+            answers.push(match async { pending?.with_position().await }.await {
+                Ok((position, Reply::Published(published))) => Ok((position, published.into())),
+                Ok((_, other)) => Err(unexpected(&other)),
+                Err(error) => Err(error),
+            });
+        }
+        Ok(answers)
     }
 }
 

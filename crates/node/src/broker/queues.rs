@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_core::browse::Obstacle;
 use quorate_core::command::{Command, PurgeStates, SettingsPatch};
-use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, Timestamp, VhostName};
+use quorate_core::ids::{NodeId, QueueName, RequestId, SessionId, ShardId, Timestamp, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{ConsumerView, LeaseHolders, QueueView};
 
@@ -27,6 +27,8 @@ pub struct Explanation {
     pub obstacles: Vec<Obstacle>,
     /// There is no leader, so the other fields come from this node's state and may be stale.
     pub no_leader: bool,
+    /// The shards of its partitions that do not answer. The other fields leave them out.
+    pub unavailable: Vec<ShardId>,
     /// Cluster time of the response.
     pub now: Timestamp,
 }
@@ -94,17 +96,24 @@ impl Broker {
 
     /// Returns the read index and one queue. Linearizable.
     pub async fn queue(&self, name: &QueueName) -> Result<(u64, QueueView), BrokerError> {
-        self.look(false, |state, rights| inspect(name, rights, state.queue(name)))
-            .await
+        let (index, queue) = self
+            .look(false, |state, rights| inspect(name, rights, state.queue(name)))
+            .await?;
+        Ok((index, self.completed(queue).await))
     }
 
     /// One queue from this node's state, after it has caught up with the leader.
     pub async fn queue_on_any_node(&self, name: &QueueName) -> Result<QueueView, BrokerError> {
         self.shard().catch_up().await?;
-        Ok(self
+        let (_, queue) = self
             .look(true, |state, rights| inspect(name, rights, state.queue(name)))
-            .await?
-            .1)
+            .await?;
+        Ok(self.completed(queue).await)
+    }
+
+    async fn completed(&self, mut queue: QueueView) -> QueueView {
+        self.complete_queues(std::slice::from_mut(&mut queue)).await;
+        queue
     }
 
     /// Returns the read index and the reasons why a queue does not deliver. Linearizable while there is a
@@ -123,10 +132,15 @@ impl Broker {
             (state.index(), found)
         });
         let (queue, obstacles) = inspect(name, &self.rights()?, found)?;
+        let (obstacles, unavailable) = match self.placement_of(name) {
+            Some(placement) => Box::pin(self.explain_partitions(name, &placement)).await,
+            None => (obstacles, Vec::new()),
+        };
         let explanation = Explanation {
-            queue,
+            no_leader: no_leader && queue.settings.placement.is_none(),
+            queue: self.completed(queue).await,
             obstacles,
-            no_leader,
+            unavailable,
             now: self.cluster_time(),
         };
         Ok((read_index.max(applied), explanation))
@@ -137,10 +151,13 @@ impl Broker {
         &self,
         name: &QueueName,
     ) -> Result<(u64, Vec<(SessionId, NodeId, ConsumerView)>), BrokerError> {
-        self.look(false, |state, rights| {
-            inspect(name, rights, state.consumers(name))
-        })
-        .await
+        let (index, mut consumers) = self
+            .look(false, |state, rights| {
+                inspect(name, rights, state.consumers(name))
+            })
+            .await?;
+        Box::pin(self.complete_consumers(name, &mut consumers, &mut LeaseHolders::new())).await;
+        Ok((index, consumers))
     }
 
     /// Like [`consumers`](Self::consumers), with the holders of the queue's leases at the same log index.
@@ -148,10 +165,13 @@ impl Broker {
         &self,
         name: &QueueName,
     ) -> Result<(u64, (Vec<(SessionId, NodeId, ConsumerView)>, LeaseHolders)), BrokerError> {
-        self.look(false, |state, rights| {
-            inspect(name, rights, state.consumers(name).zip(state.lease_holders(name)))
-        })
-        .await
+        let (index, (mut consumers, mut holders)) = self
+            .look(false, |state, rights| {
+                inspect(name, rights, state.consumers(name).zip(state.lease_holders(name)))
+            })
+            .await?;
+        Box::pin(self.complete_consumers(name, &mut consumers, &mut holders)).await;
+        Ok((index, (consumers, holders)))
     }
 
     /// Up to `count_max` queues of a vhost after a name. Linearizable.
@@ -161,14 +181,17 @@ impl Broker {
         after: Option<&QueueName>,
         count_max: usize,
     ) -> Result<(u64, Vec<QueueView>), BrokerError> {
-        self.look(false, |state, rights| {
-            let names = state
-                .queue_names_in(vhost, after)
-                .filter(|name| rights.allows(Action::Inspect, *name))
-                .take(count_max);
-            Ok(names.filter_map(|name| state.queue(name)).collect())
-        })
-        .await
+        let (index, mut queues): (_, Vec<_>) = self
+            .look(false, |state, rights| {
+                let names = state
+                    .queue_names_in(vhost, after)
+                    .filter(|name| rights.allows(Action::Inspect, *name))
+                    .take(count_max);
+                Ok(names.filter_map(|name| state.queue(name)).collect())
+            })
+            .await?;
+        self.complete_queues(&mut queues).await;
+        Ok((index, queues))
     }
 
     /// Calls `visit` for each queue of every vhost that the caller may see. Any node serves it, after it has caught up with
@@ -179,14 +202,14 @@ impl Broker {
         let rights = self.rights()?;
         let mut after = None;
         loop {
-            let page = self
+            let mut page = self
                 .consensus()
                 .with_state(|state| state.queues(after.as_ref(), VISIT_PAGE_SIZE));
             let Some(last) = page.last() else { return Ok(()) };
             after = Some(last.name.clone());
-            page.into_iter()
-                .filter(|queue| rights.allows(Action::Inspect, &queue.name))
-                .for_each(&mut visit);
+            page.retain(|queue| rights.allows(Action::Inspect, &queue.name));
+            self.complete_queues(&mut page).await;
+            page.into_iter().for_each(&mut visit);
             tokio::task::yield_now().await;
         }
     }

@@ -94,9 +94,9 @@ fn is_same((first, first_contents): Logged<'_>, (retry, retry_contents): Logged<
         ) => {
             name == other
                 && (change == again
-                    || [change, again]
-                        .iter()
-                        .all(|it| matches!(***it, ScheduleChange::Run { .. })))
+                    || [change, again].iter().all(|it| {
+                        matches!(***it, ScheduleChange::Run { .. } | ScheduleChange::Placed { .. })
+                    }))
         }
         // A redrive that selects nothing proposes a tick.
         (Operate { .. }, Tick) | (Tick, Operate { .. }) => true,

@@ -107,11 +107,22 @@ impl Broker {
         })?;
         let planned = self.cluster_time();
         let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
-        let change = ScheduleChange::Run { planned, publish };
-        match self
-            .change_schedule(id, name, "run", change, Some(content))
-            .await?
-        {
+        let (change, content) = if self.is_schedule_placed(&schedule) {
+            self.rights_on_leader()?.schedule(Action::Configure, &schedule)?;
+            let result = Box::pin(self.publish_placed_occurrence(id, &schedule, (publish, content))).await?;
+            (
+                ScheduleChange::Placed {
+                    planned,
+                    missed: 0,
+                    result,
+                    advance: None,
+                },
+                None,
+            )
+        } else {
+            (ScheduleChange::Run { planned, publish }, Some(content))
+        };
+        match self.change_schedule(id, name, "run", change, content).await? {
             (position, Reply::Occurred(occurrence)) => Ok((position, occurrence)),
             (_, other) => Err(unexpected(&other)),
         }

@@ -1,8 +1,11 @@
 //! The consumers of a connection, over its [`Session`].
 
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
 use quorate_core::command::{Command, Settlement, Verdict};
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, QueueName, SessionId};
+use quorate_core::ids::{ConsumerId, QueueName, SessionId, ShardId};
 use quorate_core::outcome::Reply;
 
 use super::Connection;
@@ -28,7 +31,14 @@ impl Connection {
 
     /// Adds a consumer.
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<(), BrokerError> {
-        self.session().await?.subscribe(asked).await.map(drop)
+        let queue = asked.queue.clone();
+        self.session().await?.subscribe(asked).await?;
+        let shards = self
+            .broker
+            .placement_of(&queue)
+            .map_or(vec![ShardId::ROOT], |placement| placement.shards);
+        shards.into_iter().for_each(|shard| self.entry.0.note_use(shard));
+        Ok(())
     }
 
     /// Removes consumers. Returns their leases that were not passed on yet, for the caller to deliver or release.
@@ -64,18 +74,22 @@ impl Connection {
         let (Some(attached), false) = (&mut self.session, consumers.is_empty()) else {
             return Ok(Vec::new());
         };
-        let (session, mut queues) = (attached.id(), Vec::new());
+        let (session, mut queues, mut shards) = (attached.id(), Vec::new(), BTreeSet::new());
         for &consumer in consumers {
-            queues.extend(attached.forget(consumer));
-            drop(
-                self.broker
-                    .pipeline()
-                    .submit(Some(Command::CancelConsumer { session, consumer })),
-            );
+            let (queue, its_shards) = attached.cancel(consumer);
+            queues.extend(queue);
+            shards.extend(its_shards);
         }
         self.catch_up().await?;
         self.finish_auto_deletes(&queues).await?;
         let mut leases = self.look(|state| state.outstanding(session));
+        // The leases in a shard that does not answer stay with the session.
+        let in_shards = join_all(
+            shards
+                .into_iter()
+                .map(|shard| self.broker.query_outstanding(shard, session)),
+        );
+        leases.extend(in_shards.await.into_iter().flatten().flatten());
         leases.retain(|(consumer, _)| consumers.contains(consumer));
         Ok(leases)
     }
@@ -93,36 +107,42 @@ impl Connection {
 
     /// Sets a consumer's credit, if the consumer is still there.
     pub fn set_credit(&self, consumer: ConsumerId, credit: u32) {
-        drop(self.broker.pipeline().submit(Some(Command::SetCredit {
-            session: self.session_id,
-            consumer,
-            credit,
-        })));
+        self.session
+            .iter()
+            .for_each(|session| session.set_credit(consumer, credit));
     }
 
     /// Limits the unsettled deliveries of a [group](ConsumerId::group) of consumers together.
     pub async fn set_shared_credit(&mut self, group: u16, credit: Option<u32>) -> Result<(), BrokerError> {
-        let session = self.open_session().await?;
-        self.execute(Command::SetSharedCredit {
-            session,
-            group,
-            credit,
-        })
-        .await
-        .map(drop)
+        self.session().await?.set_shared_credit(group, credit).await
     }
 
     /// Leases the next message of a queue until it is settled or the connection ends.
     pub async fn get(&mut self, queue: QueueName) -> Result<Option<Leased>, BrokerError> {
         let (session, consumer) = (self.open_session().await?, ConsumerId::GET);
-        match self
-            .execute(Command::Get {
-                session,
-                consumer,
-                queue,
-            })
-            .await?
-        {
+        let placement = self.broker.find_placement(&queue).await;
+        let get = Command::Get {
+            session,
+            consumer,
+            queue: queue.clone(),
+        };
+        let (shard, reply) = match placement {
+            None => (ShardId::ROOT, self.execute(get).await?),
+            Some(placement) => {
+                self.broker.check_before_forwarding(&get).await?;
+                self.broker.renew_idle_time(&queue);
+                // Its own requeues may still be on their way to a partition.
+                self.wait_for_shards().await;
+                let shard = self.broker.choose_partition(&queue, &placement, None).await?;
+                self.session().await?.attach_in(shard).await?;
+                (
+                    shard,
+                    self.broker.propose_in(shard, None, get, Vec::new()).await?.1,
+                )
+            }
+        };
+        self.entry.0.note_use(shard);
+        match reply {
             Reply::Leased(mut leased) => Ok(leased.pop()),
             other => Err(unexpected(&other)),
         }

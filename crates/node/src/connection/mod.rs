@@ -16,17 +16,19 @@ mod details;
 mod operate;
 mod registry;
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_core::access::User;
 use quorate_core::command::{
     self, Command, ExchangeKind, ExchangeSettings, Settings, SettingsPatch, Settlement,
 };
 use quorate_core::effect::Leased;
 use quorate_core::history::LeaseDetails;
-use quorate_core::ids::{ExchangeName, QueueName, SessionId, Token, VhostName};
+use quorate_core::ids::{ExchangeName, QueueName, SessionId, ShardId, Token, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::{Broker as State, QueueCounts};
 use tokio::sync::{OnceCell, watch};
@@ -46,6 +48,8 @@ use crate::error::BrokerError;
 use crate::session::Session;
 use crate::{forward, liveness};
 
+/// How long a connection waits for a shard to apply its earlier commands.
+const SHARD_WITHIN: Duration = Duration::from_secs(5);
 const ASK_OWNER_EVERY: Duration = Duration::from_millis(100);
 
 /// See the [module](self). Dropping it counts as a broken connection.
@@ -57,6 +61,8 @@ pub struct Connection {
     session_id: SessionId,
     /// Set once it has looked for nodes that are gone.
     has_checked_nodes: OnceCell<()>,
+    /// Chooses the partition of its messages that have no key.
+    publisher: OnceLock<u64>,
 }
 
 impl Broker {
@@ -80,6 +86,7 @@ impl Broker {
                 session: None,
                 session_id,
                 has_checked_nodes: OnceCell::new(),
+                publisher: OnceLock::new(),
             })
         })
     }
@@ -122,6 +129,7 @@ impl Connection {
     pub fn blocked_error(&self, why: &str) -> BrokerError {
         match self.broker.consensus().alarm() {
             Some(_) => BrokerError::ResourcesLow(why.to_owned()),
+            None if self.entry.0.shard_alarm().is_some() => BrokerError::ResourcesLow(why.to_owned()),
             None => BrokerError::NoLeader,
         }
     }
@@ -171,6 +179,7 @@ impl Connection {
     /// Runs a command that publishes nothing, and waits until this node has applied it.
     pub async fn execute(&self, command: Command) -> Result<Reply, BrokerError> {
         self.end_sessions_of_gone_nodes().await;
+        self.wait_for_shards().await;
         Ok(self.broker.one(None, command).await?.1)
     }
 
@@ -211,6 +220,10 @@ impl Connection {
             self.end_sessions_of_gone_nodes().await;
             self.catch_up().await?;
             if self.look(is_declared) && self.authorize(&declare).is_ok() {
+                // Its first declare may still be on its way to the partitions.
+                if let Some(placement) = self.broker.placement_of(&name) {
+                    let _ = self.broker.wait_until_defined(&placement.shards).await;
+                }
                 return Ok(Reply::Declared { created: false });
             }
         }
@@ -244,7 +257,23 @@ impl Connection {
 
     /// Waits until this node has applied this connection's commands, and everything else that was committed before this call.
     pub async fn catch_up(&self) -> Result<(), BrokerError> {
+        self.wait_for_shards().await;
         self.execute_own(None).await.map(drop)
+    }
+
+    /// Waits until the shards that it has used have applied its commands, except for those that are unavailable.
+    async fn wait_for_shards(&self) {
+        if self.broker.routes_to_shards() {
+            let shards = self
+                .entry
+                .0
+                .used_shards()
+                .into_iter()
+                .filter(|shard| *shard != ShardId::ROOT);
+            let led = shards.filter(|shard| self.broker.link(*shard).leader().is_some());
+            let applied = join_all(led.map(|shard| self.broker.submit_to(shard, None)));
+            let _ = tokio::time::timeout(SHARD_WITHIN, applied).await;
+        }
     }
 
     /// Runs a command of the node itself, and waits until this node has applied it.
@@ -257,44 +286,78 @@ impl Connection {
     /// Submits a publish, waiting for buffer space. The gateway must hold publishes back while the connection
     /// is [blocked](Availability::Blocked).
     pub async fn publish(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(Command::Publish, publish).await
+        self.submit(0, Command::Publish, publish).await
     }
 
     /// Like [`publish`](Self::publish), as an [offer](Command::Offer).
     pub async fn offer(&self, publish: Publish) -> Result<Pending, BrokerError> {
-        self.submit(Command::Offer, publish).await
+        self.offer_on(0, publish).await
+    }
+
+    /// Like [`offer`](Self::offer). Each channel is a publisher of its own, whose keyless messages share a partition.
+    pub async fn offer_on(&self, channel: u16, publish: Publish) -> Result<Pending, BrokerError> {
+        self.submit(channel, Command::Offer, publish).await
     }
 
     async fn submit(
         &self,
+        channel: u16,
         command: fn(command::Publish) -> Command,
         publish: Publish,
     ) -> Result<Pending, BrokerError> {
         let routed = self.broker.queues_that_route(std::slice::from_ref(&publish));
         let mut encoder = Encoder::new(&routed, self.broker.limits());
         let command = command(encoder.publish(publish)?);
-        self.broker.enqueue(command, encoder.contents).await
+        self.enqueue(channel, command, encoder.contents).await
+    }
+
+    async fn enqueue(
+        &self,
+        channel: u16,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Result<Pending, BrokerError> {
+        if self.broker.routes_to_shards() {
+            let publisher = *self.publisher.get_or_init(|| self.broker.next_publisher());
+            let shard = self
+                .broker
+                .shard_of(&command, publisher + u64::from(channel))
+                .await?;
+            self.entry.0.note_use(shard);
+            if shard != ShardId::ROOT {
+                self.broker.check_before_forwarding(&command).await?;
+                return self.broker.enqueue_in(shard, None, command, contents).await;
+            }
+        }
+        self.broker.enqueue(command, contents).await
     }
 
     /// Settles leases without waiting for the result. Stale leases are ignored.
     pub fn settle(&self, settlements: &[Settlement]) {
         for part in settlements.chunks(MESSAGES_PER_REQUEST_MAX) {
-            let settlements = part.to_vec();
-            drop(
-                self.broker
-                    .pipeline()
-                    .submit(Some(Command::Settle { settlements })),
-            );
+            let submit = |shard, settlements| {
+                drop(
+                    self.broker
+                        .submit_to(shard, Some(Command::Settle { settlements })),
+                )
+            };
+            match self.broker.routes_to_shards() {
+                true => self
+                    .broker
+                    .settlements_by_shard(part.to_vec())
+                    .into_iter()
+                    .for_each(|(shard, _, part)| submit(shard, part)),
+                false => submit(ShardId::ROOT, part.to_vec()),
+            }
         }
     }
 
     /// Settles one lease. The reply is [`Reply::Settled`], with its result first.
     #[must_use]
     pub fn settle_one(&self, settlement: Settlement) -> Pending {
-        let settlements = vec![settlement];
+        let (shard, settlements) = (self.broker.shard_of_token(settlement.token), vec![settlement]);
         self.broker
-            .pipeline()
-            .submit(Some(Command::Settle { settlements }))
+            .submit_to(shard, Some(Command::Settle { settlements }))
     }
 
     /// Settles and publishes atomically. Leases that have already ended are skipped.
@@ -305,8 +368,18 @@ impl Connection {
     ) -> Result<Reply, BrokerError> {
         if !settlements.is_empty() {
             self.catch_up().await?;
+            let mut current = BTreeSet::new();
+            for shard in
+                BTreeSet::from_iter(settlements.iter().map(|it| self.broker.shard_of_token(it.token)))
+            {
+                if shard != ShardId::ROOT {
+                    let leases = self.broker.query_outstanding(shard, self.session_id).await?;
+                    current.extend(leases.into_iter().map(|(_, leased)| leased.token));
+                }
+            }
             self.look(|state| {
-                settlements.retain(|settlement| state.lease_details(settlement.token).is_some());
+                settlements
+                    .retain(|it| current.contains(&it.token) || state.lease_details(it.token).is_some());
             });
         }
         if settlements.is_empty() && publishes.is_empty() {
@@ -319,7 +392,7 @@ impl Connection {
             settlements,
             publishes: publishes.collect::<Result<_, _>>()?,
         };
-        self.broker.enqueue(command, encoder.contents).await?.await
+        self.enqueue(0, command, encoder.contents).await?.await
     }
 
     /// Reads a queue's settings from this node's state.
@@ -338,10 +411,9 @@ impl Connection {
         self.broker.routes_by_header(prefix)
     }
 
-    /// A queue's message counts in this node's state.
-    #[must_use]
-    pub fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
-        self.look(|state| state.counts(name))
+    /// A queue's message counts in this node's state, or in its partitions.
+    pub async fn queue_counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        self.broker.counts(name).await
     }
 
     /// An exchange's kind and settings in this node's state.
@@ -354,10 +426,10 @@ impl Connection {
         })
     }
 
-    /// None if the lease has ended.
+    /// See [`Broker::lease_details`].
     #[must_use]
-    pub fn lease_details(&self, token: Token) -> Option<LeaseDetails> {
-        self.broker.lease_details(token)
+    pub fn lease_details(&self, token: Token, content: &Content) -> Option<LeaseDetails> {
+        self.broker.lease_details(token, content)
     }
 
     /// None if the message is gone.
@@ -381,7 +453,8 @@ impl Connection {
             session.interrupt();
         }
         let queues: Vec<_> = session.queues().cloned().collect();
-        if let Some(closed) = session.end() {
+        if let Some((closed, in_shards)) = session.end() {
+            let _ = tokio::time::timeout(SHARD_WITHIN, join_all(in_shards)).await;
             // If this fails, the node later ends the session as abandoned.
             let _ = closed.await;
             let _ = self.finish_auto_deletes(&queues).await;

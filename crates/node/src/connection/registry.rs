@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_core::access::GUEST;
-use quorate_core::ids::{SessionId, Timestamp, UserName, VhostName};
+use quorate_core::ids::{SessionId, ShardId, Timestamp, UserName, VhostName};
 use quorate_core::quota::{Quota, QuotaOwner};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -71,6 +71,8 @@ pub(super) struct Entry {
     pub(super) channels: Mutex<BTreeMap<u16, Arc<ChannelStatus>>>,
     pub(super) session: Mutex<Option<SessionId>>,
     pub(super) availability: watch::Sender<Availability>,
+    /// The Raft groups that it has consumed from or, in a cluster with placements, published to.
+    used_shards: Mutex<BTreeSet<ShardId>>,
 }
 
 impl Broker {
@@ -99,6 +101,7 @@ impl Broker {
             handshake: OnceLock::new(),
             channels: Mutex::default(),
             session: Mutex::new(None),
+            used_shards: Mutex::default(),
             availability: watch::Sender::new(alarm.map_or(Availability::Open, Availability::Blocked)),
         });
         let limits = entry.limits(|quota| quota.connections);
@@ -187,6 +190,39 @@ impl Entry {
         *self.session.lock() = session;
     }
 
+    pub(super) fn note_use(&self, shard: ShardId) {
+        self.used_shards.lock().insert(shard);
+    }
+
+    pub(super) fn used_shards(&self) -> BTreeSet<ShardId> {
+        self.used_shards.lock().clone()
+    }
+
+    pub(super) fn shard_alarm(&self) -> Option<String> {
+        self.used_shards()
+            .into_iter()
+            .find_map(|shard| self.broker.alarm_of(shard))
+    }
+
+    /// What the connection may do, and whether it is cut off, given the same for the root. Only the Raft groups that it
+    /// uses count.
+    fn in_its_shards(&self, of_root: &Availability, is_cut_off: bool) -> (Availability, bool) {
+        let used = self.used_shards();
+        let uses_root = used.contains(&ShardId::ROOT)
+            || used
+                .iter()
+                .all(|shard| self.broker.link(*shard).leader().is_none());
+        match of_root {
+            Availability::Closed(..) => (of_root.clone(), is_cut_off),
+            Availability::Blocked(_) if uses_root => (of_root.clone(), is_cut_off),
+            _ => (
+                self.shard_alarm()
+                    .map_or(Availability::Open, Availability::Blocked),
+                is_cut_off && uses_root,
+            ),
+        }
+    }
+
     /// Closes the connection, unless it is closed.
     pub(super) fn close(&self, error: &BrokerError) {
         let text = match error.reason() {
@@ -224,6 +260,7 @@ impl Entry {
     fn check(&self, of_node: &Availability, is_cut_off: bool) {
         let (consensus, vhost) = (self.broker.consensus(), &self.client.vhost);
         let session = *self.session.lock();
+        let (of_node, is_cut_off) = self.in_its_shards(of_node, is_cut_off);
         if consensus.with_state(|state| state.check_vhost(vhost)).is_err() {
             self.set(&Availability::Closed(
                 Reason::VhostNotFound,
@@ -249,7 +286,7 @@ impl Entry {
                 self.set(&Availability::Closed(Reason::NoLeader, text));
             }
         }
-        self.set(of_node);
+        self.set(&of_node);
     }
 
     /// Checks that the user may still use the vhost and read the consumed queues.

@@ -20,11 +20,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::MachineVersion;
 use quorate_core::command::Request;
-use quorate_core::ids::{NodeId, SessionId};
+use quorate_core::ids::{NodeId, SessionId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_mutants::mutant;
 use quorate_proto::internal::forward_client::ForwardClient;
-use quorate_proto::internal::{Envelope, HoldsSessionRequest, ReadIndexRequest};
+use quorate_proto::internal::{Envelope, ForwardRequest, HoldsSessionRequest, ReadIndexRequest};
 use quorate_raft::{Consensus, Leadership};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -38,6 +38,7 @@ use crate::batcher::{Committed, Proposal};
 use crate::broker::{Answered, Broker};
 use crate::error::BrokerError;
 use crate::mutant_replies;
+use crate::placed::Link;
 use crate::shard::Shard;
 
 /// Maximum bytes of a forwarded call. Batches are bounded well below this.
@@ -60,6 +61,17 @@ pub(crate) struct Decided {
     pub(crate) refused: Vec<(u32, BrokerError)>,
 }
 
+/// Where a [`Submission`] is sent.
+pub(crate) struct Addressee<'a> {
+    /// The Raft group of which both nodes are members.
+    pub(crate) group: &'a Consensus,
+    pub(crate) node: NodeId,
+    pub(crate) stream: &'a IdleStream,
+    /// Unless it is the root: the requests are not for `group`, but for this shard, as of this revision of its placement.
+    pub(crate) shard: ShardId,
+    pub(crate) revision: u64,
+}
+
 impl Submission {
     pub(crate) fn of(request: Request, contents: Vec<Bytes>, caller: Option<Arc<Caller>>) -> Self {
         let requests = vec![request];
@@ -71,6 +83,14 @@ impl Submission {
 }
 
 impl Decided {
+    /// For a submission without requests, which is complete in the state of this index.
+    pub(crate) fn nothing(index: u64) -> Self {
+        Self {
+            committed: Committed::empty(index),
+            refused: Vec::new(),
+        }
+    }
+
     /// One answer for each request, in order.
     pub(crate) fn into_answers(self) -> impl Iterator<Item = Answered<Reply>> {
         let (mut applied, mut refused) = (self.committed.into_answers(), self.refused.into_iter().peekable());
@@ -89,12 +109,16 @@ impl Decided {
 #[inline(never)]
 pub(crate) fn until_applied<'a>(
     broker: &'a Broker,
+    link: Option<&'a Link>,
     submission: &'a mut Submission,
     renew: &'a mut (dyn FnMut(&mut [Request]) + Send),
     give_up_at: Instant,
 ) -> BoxFuture<'a, Result<Decided, BrokerError>> {
     Box::pin(async move {
-        let mut leadership = broker.consensus().leadership();
+        let mut leadership = link.map_or_else(
+            || broker.consensus().leadership(),
+            |link| link.leadership.subscribe(),
+        );
         let (mut may_have_applied, mut refusal) = (false, BrokerError::NoLeader);
         while Instant::now() < give_up_at {
             if mutant!("forward-lost")
@@ -109,7 +133,7 @@ pub(crate) fn until_applied<'a>(
             leadership.mark_unchanged();
             let result = tokio::select! {
                 biased;
-                result = attempt(broker, submission) => result,
+                result = attempt(broker, link, submission) => result,
                 // A leader that hangs would hold the requests until their deadline.
                 Ok(()) = leadership.changed() => {
                     may_have_applied = true;
@@ -117,8 +141,10 @@ pub(crate) fn until_applied<'a>(
                 }
             };
             match result {
+                // A shard accepts unknown clients, and its requests may be a client's own.
                 Ok(decided)
-                    if decided.committed.outcomes.first() == Some(&Err(Rejection::RequestForgotten)) =>
+                    if link.is_none()
+                        && decided.committed.outcomes.first() == Some(&Err(Rejection::RequestForgotten)) =>
                 {
                     if may_have_applied {
                         break;
@@ -155,13 +181,16 @@ pub(crate) fn until_applied<'a>(
     })
 }
 
-async fn attempt(broker: &Broker, submission: &Submission) -> Result<Decided, BrokerError> {
+async fn attempt(
+    broker: &Broker,
+    link: Option<&Link>,
+    submission: &Submission,
+) -> Result<Decided, BrokerError> {
+    if let Some(link) = link {
+        return Box::pin(link.attempt(broker, submission)).await;
+    }
     if submission.proposal.requests.is_empty() {
-        let committed = Committed::empty(broker.shard().read_index().await?);
-        return Ok(Decided {
-            committed,
-            refused: Vec::new(),
-        });
+        return Ok(Decided::nothing(broker.shard().read_index().await?));
     }
     if broker.shard().is_leading() {
         broker.decide(submission.clone(), broker.deadline()).await
@@ -176,12 +205,33 @@ pub(crate) async fn propose(
     submission: &Submission,
     deadline: Instant,
 ) -> Result<Decided, BrokerError> {
-    let (mut client, envelope) = to_leader(&shard.consensus)?;
-    let (leader, version) = (envelope.to_node, shard.machine_version());
-    let request = wire::request(envelope, version, submission);
+    let (group, stream) = (&shard.consensus, &shard.forward_stream);
+    let to = Addressee {
+        group,
+        node: leader_of(group)?,
+        stream,
+        shard: ShardId::ROOT,
+        revision: 0,
+    };
+    send(to, submission, deadline).await
+}
+
+/// Sends requests to a node once, and waits until they are applied there.
+pub(crate) async fn send(
+    to: Addressee<'_>,
+    submission: &Submission,
+    deadline: Instant,
+) -> Result<Decided, BrokerError> {
+    let (mut client, envelope) = to_node(to.group, to.node)?;
+    let version = to.group.with_state(quorate_core::Broker::machine_version);
+    let request = ForwardRequest {
+        shard: to.shard.0.into(),
+        revision: to.revision,
+        ..wire::request(envelope, version, submission)
+    };
     let call = async {
         match version >= MachineVersion::V3 {
-            true => shard.forward_stream.call(client, leader, request).await,
+            true => to.stream.call(client, to.node.0, request).await,
             false => client.propose(request).await.map(Response::into_inner),
         }
     };
@@ -198,7 +248,7 @@ pub(crate) async fn propose(
 
 /// Asks the leader for the index that this node must apply before a consistent read.
 pub(crate) async fn read_index(consensus: &Consensus) -> Result<u64, BrokerError> {
-    let (mut client, envelope) = to_leader(consensus)?;
+    let (mut client, envelope) = to_node(consensus, leader_of(consensus)?)?;
     let answer = client
         .read_index(ReadIndexRequest {
             envelope: Some(envelope),
@@ -226,17 +276,24 @@ pub(crate) async fn holds_session(shard: &Shard, node: NodeId, session: SessionI
     matches!(answer, Ok(Ok(answer)) if answer.get_ref().holds)
 }
 
-fn to_leader(consensus: &Consensus) -> Result<(ForwardClient<Channel>, Envelope), BrokerError> {
+fn leader_of(consensus: &Consensus) -> Result<NodeId, BrokerError> {
     let leader = consensus
         .leadership()
         .borrow()
         .leader
         .as_ref()
         .map(|leader| leader.node_id);
-    let leader = leader.ok_or(BrokerError::NoLeader)?;
-    let channel = consensus.peer_channel(leader).ok_or(BrokerError::NoLeader)?;
+    leader.ok_or(BrokerError::NoLeader)
+}
+
+/// A client for a member of a Raft group, and the envelope of its requests.
+pub(crate) fn to_node(
+    consensus: &Consensus,
+    node: NodeId,
+) -> Result<(ForwardClient<Channel>, Envelope), BrokerError> {
+    let channel = consensus.peer_channel(node).ok_or(BrokerError::NoLeader)?;
     let client = ForwardClient::new(channel).max_decoding_message_size(CALL_BYTES_MAX);
-    Ok((client, consensus.envelope(leader)))
+    Ok((client, consensus.envelope(node)))
 }
 
 /// The call never left this node: there was no connection.

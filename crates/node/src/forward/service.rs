@@ -3,17 +3,19 @@
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use quorate_core::command::Command;
-use quorate_core::ids::{NodeId, SessionId};
+use quorate_core::ids::{NodeId, SessionId, ShardId};
 use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
     BroadcastRequest, BroadcastResponse, CountSubscribersRequest, CountSubscribersResponse, Envelope,
     ForwardRequest, ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest,
-    ReadIndexResponse, RelayBytes,
+    ReadIndexResponse, RelayBytes, ShardMessage,
 };
 use tonic::{Request as GrpcRequest, Response, Status, Streaming};
 
 use super::{CALL_BYTES_MAX, wire};
 use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::placed::wire::{decode, encode, message};
 
 /// A forwarded batch of up to this many bytes is latency-sensitive, so its sender gets prompt replication.
 const PROMPT_BYTES_MAX: usize = 16 * 1024;
@@ -29,17 +31,27 @@ impl Service {
             .ok_or_else(|| Status::unavailable("the node is starting"))
     }
 
-    /// Checks the envelope of another member's request, and returns the broker and the sender.
-    fn admit(&self, envelope: Option<&Envelope>) -> Result<(&Broker, NodeId), Status> {
-        let broker = self.broker()?;
+    /// Checks the envelope of another member's request, and returns the handle of its Raft group, and the sender.
+    fn admit(&self, envelope: Option<&Envelope>) -> Result<(Broker, NodeId), Status> {
+        let broker = match shard_id(envelope.map_or(0, |envelope| envelope.shard))? {
+            ShardId::ROOT => self.broker()?.clone(),
+            shard => self
+                .broker()?
+                .in_replica(shard)
+                .ok_or_else(|| Status::unavailable("there is no such replica"))?,
+        };
         let sender = broker.consensus().admit(envelope).map_err(|refusal| *refusal)?;
         Ok((broker, sender))
     }
 
     async fn decide(self, request: ForwardRequest) -> Result<ForwardResponse, Status> {
         let (broker, sender) = self.admit(request.envelope.as_ref())?;
+        let (shard, revision) = (shard_id(request.shard)?, request.revision);
         if request.batch.len() <= PROMPT_BYTES_MAX {
-            broker.consensus().replicate_promptly_to(sender);
+            match shard {
+                ShardId::ROOT => broker.consensus().replicate_promptly_to(sender),
+                _ => broker.replicate_promptly_in(shard, sender),
+            }
         }
         let mut submission = wire::submission(request)
             .map_err(|error| Status::invalid_argument(format!("the batch is malformed: {error}")))?;
@@ -52,6 +64,7 @@ impl Service {
             }
         }
         let result = match broker.check_serving() {
+            Ok(()) if shard != ShardId::ROOT => broker.decide_in_shard(shard, revision, submission).await,
             Ok(()) => broker.decide(submission, broker.deadline()).await,
             Err(error) => Err(error),
         };
@@ -65,6 +78,17 @@ impl Service {
             .max_decoding_message_size(CALL_BYTES_MAX)
             .max_encoding_message_size(CALL_BYTES_MAX)
     }
+}
+
+fn shard_id(shard: u32) -> Result<ShardId, Status> {
+    shard
+        .try_into()
+        .map(ShardId)
+        .map_err(|_| Status::invalid_argument("the shard is out of range"))
+}
+
+fn malformed(error: &BrokerError) -> Status {
+    Status::invalid_argument(error.to_string())
 }
 
 #[tonic::async_trait]
@@ -131,6 +155,66 @@ impl Forward for Service {
         let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
         Ok(Response::new(
             broker.subscriptions().count_here(request.get_ref()).await,
+        ))
+    }
+
+    async fn report(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        let (broker, sender) = self.admit(request.get_ref().envelope.as_ref())?;
+        let own = broker
+            .receive_report(sender, &request.get_ref().payload)
+            .map_err(|error| malformed(&error))?;
+        Ok(Response::new(message(own)))
+    }
+
+    async fn query(&self, request: GrpcRequest<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        let ShardMessage {
+            envelope,
+            shard,
+            payload,
+        } = request.into_inner();
+        let (broker, _) = self.admit(envelope.as_ref())?;
+        Ok(Response::new(message(
+            broker.serve_query(shard_id(shard)?, &payload).await,
+        )))
+    }
+
+    type HostSessionStream = BoxStream<'static, Result<ShardMessage, Status>>;
+
+    async fn host_session(
+        &self,
+        request: GrpcRequest<Streaming<ShardMessage>>,
+    ) -> Result<Response<Self::HostSessionStream>, Status> {
+        let mut requests = request.into_inner();
+        let ShardMessage {
+            envelope,
+            shard,
+            payload,
+        } = requests.message().await?.unwrap_or_default();
+        let (broker, _) = self.admit(envelope.as_ref())?;
+        let caller = decode(&payload).map_err(|error| malformed(&error))?;
+        let requests = tokio_stream::StreamExt::map_while(requests, |request| request.ok().map(drop));
+        let frames = broker.host_session(shard_id(shard)?, caller, requests.boxed());
+        Ok(Response::new(
+            frames.map(|frame| Ok(message(encode(&frame)))).boxed(),
+        ))
+    }
+
+    type BackUpShardStream = BoxStream<'static, Result<ShardMessage, Status>>;
+
+    async fn back_up_shard(
+        &self,
+        request: GrpcRequest<ShardMessage>,
+    ) -> Result<Response<Self::BackUpShardStream>, Status> {
+        let (broker, _) = self.admit(request.get_ref().envelope.as_ref())?;
+        let parts = broker.back_up_replica(shard_id(request.get_ref().shard)?).await;
+        let parts = parts.map_err(|error| Status::unavailable(error.to_string()))?;
+        let messages = parts
+            .map_ok(message)
+            .map_err(|error| Status::internal(error.to_string()));
+        Ok(Response::new(
+            messages
+                .chain(futures_util::stream::iter([Ok(ShardMessage::default())]))
+                .boxed(),
         ))
     }
 

@@ -45,6 +45,7 @@ pub(super) fn request(
         envelope: Some(envelope),
         batch: batch::encode(version, Timestamp(0), requests, contents),
         callers: runs.map(run).collect(),
+        ..ForwardRequest::default()
     }
 }
 

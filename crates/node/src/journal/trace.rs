@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::event::{Change, Event};
-use quorate_core::ids::{MessageId, NodeId, Timestamp, VhostName};
+use quorate_core::ids::{MessageId, NodeId, ShardId, Timestamp, VhostName};
 use quorate_raft::{Coverage, Journal as Chunks};
 use tokio::time::Instant;
 
@@ -74,7 +74,7 @@ struct Search {
 
 impl Broker {
     /// Returns the events of a vhost's messages from this node's journal, for the queues that the caller may
-    /// read. Works on any node.
+    /// read. Works on any node, for the root and for the shards of which it has a replica.
     ///
     /// # Errors
     ///
@@ -82,16 +82,40 @@ impl Broker {
     /// journal is reported as a gap, not an error.
     pub async fn trace(&self, vhost: &VhostName, of: TraceOf) -> Result<Trace, BrokerError> {
         self.shard().check_not_diverged()?;
+        let mut trace = match &of {
+            TraceOf::Message(id)
+                if let (shard, id) = id.split()
+                    && shard != ShardId::ROOT =>
+            {
+                return match self.in_replica(shard) {
+                    Some(replica) => replica.trace_in_group(vhost, &TraceOf::Message(id)).await,
+                    None => Ok(Trace::default()),
+                };
+            }
+            TraceOf::Message(_) => return self.trace_in_group(vhost, &of).await,
+            _ => self.trace_in_group(vhost, &of).await?,
+        };
+        // The ranges of the journal are those of the root.
+        for replica in self.in_replicas() {
+            let found = replica.trace_in_group(vhost, &of).await?;
+            trace.events.extend(found.events);
+            trace.truncated |= found.truncated || trace.events.len() > EVENTS_MAX;
+            trace.events.truncate(EVENTS_MAX);
+        }
+        Ok(trace)
+    }
+
+    async fn trace_in_group(&self, vhost: &VhostName, of: &TraceOf) -> Result<Trace, BrokerError> {
         let patience = self.limits().request_timeout;
         let turns = Arc::clone(&self.journal().searches);
         let turn = tokio::time::timeout(patience, turns.acquire_owned())
             .await
             .map_err(|_| BrokerError::Overloaded)?;
         let search = match of {
-            TraceOf::Message(id) => Search::of(vhost, BTreeSet::from([id]), None),
-            TraceOf::DedupId(id) => Search::of(vhost, BTreeSet::new(), Some(id)),
+            TraceOf::Message(id) => Search::of(vhost, BTreeSet::from([*id]), None),
+            TraceOf::DedupId(id) => Search::of(vhost, BTreeSet::new(), Some(id.clone())),
             TraceOf::Content(filter) => {
-                let (messages, truncated) = self.find_contents(vhost, &*filter).await?;
+                let (messages, truncated) = self.find_contents(vhost, &**filter).await?;
                 Search {
                     truncated,
                     ..Search::of(vhost, messages, None)
@@ -122,13 +146,16 @@ impl Broker {
                 to.retain(|queue| rights.allows(Action::Inspect, queue));
             }
         }
+        if self.is_bound_to_replica() {
+            self.qualify_trace(&mut trace);
+        }
         Ok(trace)
     }
 
     /// This node's id.
     #[must_use]
     pub fn node_id(&self) -> NodeId {
-        self.consensus().node_id()
+        self.root().consensus.node_id()
     }
 
     /// Waits until the journal has reached the applied index, because a caller can get a response just before

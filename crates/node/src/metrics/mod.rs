@@ -15,6 +15,7 @@ mod node;
 mod process;
 mod queues;
 mod schedules;
+mod shards;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -122,6 +123,7 @@ impl Broker {
         process::collect(&mut families);
         queues::collect(self, &mut families);
         schedules::collect(self, &mut families);
+        shards::collect(self, &mut families);
         families.0.retain(|family| !family.samples.is_empty());
         families.0
     }

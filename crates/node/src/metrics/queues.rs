@@ -23,7 +23,23 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
         mut others,
     } = broker.flow().copy();
     let now = broker.cluster_time();
-    for (queue, demand, reached) in listed(broker) {
+    for replica in broker.in_replicas() {
+        let copied = replica.flow().copy();
+        replica.flow().forget(&gone(broker, &copied.queues));
+        others.add(&copied.others);
+        for (id, (name, counts)) in copied.queues {
+            queues
+                .entry(id)
+                .or_insert((name, Counts::default()))
+                .1
+                .add(&counts);
+        }
+    }
+    for (mut queue, mut demand, mut reached) in listed(broker) {
+        if queue.settings.placement.is_some() {
+            broker.add_partitions(&mut queue);
+            (demand.consumers, reached) = broker.demand_of_partitions(queue.id);
+        }
         state(&queue, demand, now, families);
         limits(&queue, &reached, families);
         let counts = queues
@@ -96,7 +112,8 @@ fn gone(broker: &Broker, queues: &BTreeMap<QueueId, (QueueName, Counts)>) -> Vec
 }
 
 fn totals(broker: &Broker, families: &mut Families) {
-    let totals = broker.consensus().with_state(quorate_core::Broker::totals);
+    let mut totals = broker.consensus().with_state(quorate_core::Broker::totals);
+    broker.add_all_partition_counts(&mut totals.counts);
     families.count(metric::QUEUES, &[], totals.queues);
     families.count(
         metric::QUEUES_WITHOUT,
@@ -120,7 +137,15 @@ fn exchanges(broker: &Broker, families: &mut Families) {
     let counts = broker
         .consensus()
         .with_state(|state| state.exchange_counts(None, broker.limits().metrics_queues_max));
-    for exchange in counts {
+    for mut exchange in counts {
+        broker.add_exchange_counts(
+            &exchange.name,
+            [
+                &mut exchange.received,
+                &mut exchange.unroutable,
+                &mut exchange.duplicates,
+            ],
+        );
         let labels = in_vhost(("exchange", exchange.name.as_str()), exchange.name.vhost());
         families.count(metric::EXCHANGE_RECEIVED, &labels, exchange.received);
         families.count(metric::EXCHANGE_UNROUTABLE, &labels, exchange.unroutable);

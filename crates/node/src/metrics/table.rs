@@ -182,6 +182,18 @@ metrics! {
         "Sessions of the cluster.";
     SESSIONS_ATTACHED = Gauge "quorate_sessions_attached":
         "Sessions whose connection this node holds.";
+    SHARD_APPLIED_INDEX = Gauge "quorate_shard_applied_index":
+        "Last log entry that this node's replica of a shard has applied.";
+    SHARD_DISK_BYTES = Gauge "quorate_shard_disk_bytes":
+        "Bytes on disk of this node's replica of a shard.";
+    SHARD_LEADING = Gauge "quorate_shard_leading":
+        "1 while this node's replica leads its shard.";
+    SHARD_MESSAGES = Gauge "quorate_shard_messages":
+        "Messages of a shard in any state, as its leader reports them.";
+    SHARD_MOVES_LEFT = Gauge "quorate_shard_moves_left":
+        "Changes of replicas or leaders that are running or still to come.";
+    SHARD_STATE = Gauge "quorate_shard_state":
+        "1 for the state that a shard is in: ok, starting, moving, degraded or unavailable.";
     SNAPSHOT_AGE = Gauge "quorate_snapshot_age_seconds":
         "Age of the state in this node's snapshot, in cluster time.";
     SNAPSHOT_BYTES = Gauge "quorate_snapshot_bytes":

@@ -8,6 +8,8 @@ use quorate_core::ids::{ExchangeName, Millis, QueueName, Timestamp};
 use quorate_core::limits::SESSION_LEASE;
 use quorate_core::{QueueCounts, QueueProbe};
 
+use serde::{Deserialize, Serialize};
+
 use crate::access::Action;
 use crate::broker::Broker;
 use crate::error::BrokerError;
@@ -18,7 +20,7 @@ use crate::words::{count, span};
 const STALL_MIN: Millis = Millis(2 * PERIOD_MS);
 
 /// Why a queue needs attention, the most severe first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FindingKind {
     /// It is at a limit and refuses publishes.
     Full,
@@ -35,7 +37,7 @@ pub enum FindingKind {
 }
 
 /// A queue that needs attention.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QueueFinding {
     /// The queue.
     pub queue: QueueName,
@@ -65,11 +67,17 @@ impl Broker {
     pub async fn findings(&self) -> Result<Vec<QueueFinding>, BrokerError> {
         self.shard().check_not_diverged()?;
         self.shard().catch_up().await?;
-        let (rights, mut survey) = (self.rights()?, Survey::new(self));
-        self.probe_queues(|queue| survey.visit(queue)).await;
-        let mut findings = survey.finish();
+        let rights = self.rights()?;
+        Box::pin(self.read_all_shards()).await;
+        let mut findings = self.survey().await;
         findings.retain(|finding| rights.allows(Action::Inspect, &finding.queue));
         Ok(findings)
+    }
+
+    pub(crate) async fn survey(&self) -> Vec<QueueFinding> {
+        let mut survey = Survey::new(self);
+        self.probe_queues(|queue| survey.visit(queue)).await;
+        survey.finish()
     }
 
     /// The findings for all queues of this node's state. Do not call it from an async task.
@@ -151,6 +159,9 @@ impl<'a> Survey<'a> {
             self.dead_letter_exchanges
                 .insert((exchange.clone(), settings.dead_letter_routing_key.clone()));
         }
+        if settings.placement.is_some() {
+            return;
+        }
         let live = counts.ready + counts.delayed + counts.leased;
         if queue.is_full() {
             self.report(name, FindingKind::Full, live);
@@ -220,6 +231,16 @@ impl<'a> Survey<'a> {
         }
         for (name, counts) in std::mem::take(&mut self.unattended) {
             self.report_backlog(&name, &counts, self.dead_letter_queues.contains(&name));
+        }
+        if self.broker.routes_to_shards() {
+            let mut placed: BTreeMap<_, QueueFinding> = BTreeMap::new();
+            for finding in self.broker.findings_of_partitions() {
+                let merged = placed
+                    .entry((finding.queue.clone(), finding.kind))
+                    .and_modify(|known| known.messages += finding.messages);
+                merged.or_insert(finding);
+            }
+            self.findings.extend(placed.into_values());
         }
         self.findings
             .sort_by_key(|finding| (finding.kind, Reverse(finding.messages)));

@@ -34,7 +34,7 @@ use crate::broker::Broker;
 /// Queues that are read under one lock of the state.
 const PAGE_SIZE: usize = 500;
 /// How long after its end a period is sampled, so that a follower has applied its last entries.
-const SAMPLE_DELAY: Duration = Duration::from_millis(300);
+pub(crate) const SAMPLE_DELAY: Duration = Duration::from_millis(300);
 
 /// Samples all queues after each period of the meter. A node that is not ready takes no sample, because its state is stale.
 pub(crate) async fn sample(broker: Broker, memory_max: usize) {
@@ -43,17 +43,23 @@ pub(crate) async fn sample(broker: Broker, memory_max: usize) {
     let mut last = 0;
     loop {
         tokio::time::sleep(observers.meter.rest_of_period() + SAMPLE_DELAY).await;
-        let (period, traffic) = observers.meter.last_period();
+        let (period, mut traffic) = observers.meter.last_period();
+        if broker.routes_to_shards() {
+            broker.add_partition_traffic(period, &mut traffic);
+        }
         if period <= last || broker.ready().is_err() {
             continue;
         }
         last = period;
         let now = observers.meter.now();
         let visit = |queue: QueueProbe<'_>| {
-            let (counts, traffic) = (
+            let (mut counts, traffic) = (
                 queue.counts(),
                 traffic.get(&queue.id()).copied().unwrap_or_default(),
             );
+            if queue.settings().placement.is_some() {
+                broker.add_partition_counts(queue.id(), &mut counts);
+            }
             observers
                 .history
                 .lock()

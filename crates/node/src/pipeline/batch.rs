@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::command::{Command, NewMessage, Publish, Target, Verdict};
-use quorate_core::ids::{MessageId, QueueName};
+use quorate_core::ids::{MessageId, QueueName, RequestId};
 use quorate_core::limits::{PUBLISH_MESSAGES_MAX, ROUTING_KEY_BYTES_MAX};
 use quorate_core::outcome::{Published, Reply};
 use tokio::sync::oneshot;
@@ -25,6 +25,8 @@ pub(super) struct Item {
     pub(super) command: Option<Command>,
     /// None is the node itself.
     pub(super) caller: Option<Arc<Caller>>,
+    /// The caller's own. Without one, the pipeline numbers the command.
+    pub(super) id: Option<RequestId>,
     pub(super) contents: Vec<Bytes>,
     pub(super) weight: usize,
     pub(super) waiter: Waiter,

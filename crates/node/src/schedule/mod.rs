@@ -8,6 +8,7 @@
 
 pub(crate) mod calendar;
 pub(crate) mod message;
+mod placed;
 pub(crate) mod scheduler;
 
 pub use self::calendar::cron_timing;

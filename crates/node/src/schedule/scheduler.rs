@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Request};
 use quorate_core::ids::Timestamp;
@@ -56,6 +57,25 @@ async fn advance_due(broker: &Broker) -> Result<(), BrokerError> {
         due.cloned().collect()
     });
     let (mut proposal, mut weight) = (Proposal::default(), 0);
+    let (placed, due): (Vec<_>, Vec<_>) = due
+        .into_iter()
+        .partition(|schedule| broker.is_schedule_placed(schedule));
+    let changes = join_all(
+        placed
+            .iter()
+            .map(|schedule| advance_placed(broker, schedule, now)),
+    )
+    .await;
+    let is_incomplete = changes.contains(&None);
+    for (schedule, change) in placed.iter().zip(changes) {
+        let command = change.map(|change| Command::ChangeSchedule {
+            name: schedule.name.clone(),
+            change: Box::new(change),
+        });
+        proposal
+            .requests
+            .extend(command.map(|command| Request { id: None, command }));
+    }
     for schedule in due {
         let advance = advance(&schedule, now, |planned| {
             let (publish, content, work) = admit(broker, &schedule, planned, alarm.as_deref())?;
@@ -73,11 +93,61 @@ async fn advance_due(broker: &Broker) -> Result<(), BrokerError> {
         }
     }
     if proposal.requests.is_empty() {
-        return Ok(());
+        return if is_incomplete {
+            Err(BrokerError::NoLeader)
+        } else {
+            Ok(())
+        };
     }
     let committed = shard.batcher.propose(proposal, shard.deadline()).await?;
     let rejection = committed.outcomes.into_iter().find_map(Result::err);
     rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
+}
+
+/// Publishes the occurrence to its shard, and returns the change that records it. None if its outcome is unknown.
+async fn advance_placed(broker: &Broker, schedule: &Schedule, now: Timestamp) -> Option<ScheduleChange> {
+    let mut content = Bytes::new();
+    let mut step = advance(schedule, now, |planned| {
+        let (publish, encoded, _) = admit(broker, schedule, planned, None)?;
+        content = encoded;
+        Ok(publish)
+    });
+    let Some(Attempt {
+        planned,
+        missed,
+        publish: Ok(publish),
+    }) = step.attempt.take_if(|attempt| attempt.publish.is_ok())
+    else {
+        return Some(ScheduleChange::Advance(step));
+    };
+    let owner = broker.for_peer(schedule.into());
+    match owner
+        .publish_placed_occurrence(Some(broker.occurrence_id(schedule)), schedule, (publish, content))
+        .await
+    {
+        Ok(result) => Some(ScheduleChange::Placed {
+            planned,
+            missed,
+            result,
+            advance: Some(step),
+        }),
+        Err(error) if error.may_have_applied() => None,
+        Err(error) => {
+            let attempt = Some(Attempt {
+                planned,
+                missed,
+                publish: Err(refusal(&error)),
+            });
+            Some(ScheduleChange::Advance(Advance { attempt, ..step }))
+        }
+    }
+}
+
+fn refusal(error: &BrokerError) -> Refusal {
+    Refusal::ByLeader {
+        reason: error.reason().name().to_owned(),
+        error: error.to_string(),
+    }
 }
 
 /// The next step of a due schedule. One whose times this node cannot compute is paused, with the error as its refusal.
@@ -89,10 +159,7 @@ fn advance(
     let attempt = |planned, missed, publish: Result<Publish, BrokerError>| Attempt {
         planned,
         missed,
-        publish: publish.map_err(|error| Refusal::ByLeader {
-            reason: error.reason().name().to_owned(),
-            error: error.to_string(),
-        }),
+        publish: publish.map_err(|error| refusal(&error)),
     };
     let step = Calendar::new(&schedule.definition.timing, now).and_then(|calendar| match schedule.next {
         Next::At(due) => {

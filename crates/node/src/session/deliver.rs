@@ -57,18 +57,32 @@ impl Session {
             {
                 return Ok(None);
             }
+            if let Some(placed) = self.placed.as_mut().filter(|placed| placed.ready_events() > 0) {
+                match placed.take_event() {
+                    Some(event) => return Ok(Some(event)),
+                    None => continue,
+                }
+            }
             let event = self.ready.pop_front().expect("an event is ready");
             let is_new = match &event {
                 Event::Deliver { .. } if event.has_expired(self.broker.cluster_time()) => false,
                 Event::Deliver { consumer, leased, .. } => {
                     let is_duplicate = self.reattaches() && self.has_delivered(leased);
-                    let is_new = !is_duplicate && self.consumers.contains_key(consumer);
+                    // A host does not know the consumers; its origin does.
+                    let is_wanted =
+                        self.consumers.contains_key(consumer) || self.broker.is_bound_to_replica();
+                    let is_new = !is_duplicate && is_wanted;
                     if is_new {
                         self.last_grant = leased.token.grant;
                     }
                     is_new
                 }
-                Event::Cancelled { consumer, .. } => self.consumers.remove(consumer).is_some(),
+                Event::Cancelled { consumer, .. } => {
+                    self.placed
+                        .iter_mut()
+                        .for_each(|placed| drop(placed.cancel(*consumer)));
+                    self.consumers.remove(consumer).is_some()
+                }
             };
             if self.ready.is_empty() {
                 (self.ready, self.charge) = (VecDeque::new(), None);
@@ -82,10 +96,27 @@ impl Session {
     /// How many events are available without reading more.
     #[must_use]
     pub fn ready_events(&self) -> usize {
-        self.ready.len()
+        self.ready.len() + self.placed.as_ref().map_or(0, |placed| placed.ready_events())
     }
 
+    /// The root and the shards take turns, a chunk at a time.
     fn poll_event(&mut self, context: &mut Context<'_>, can_deliver: bool) -> Poll<Result<(), BrokerError>> {
+        let Some(placed) = &mut self.placed else {
+            return self.poll_root(context, can_deliver);
+        };
+        let is_their_turn = placed.ready_events() > 0 || self.prefers_shards && self.ready.is_empty();
+        if is_their_turn && let ready @ Poll::Ready(_) = placed.poll_event(context, can_deliver) {
+            self.prefers_shards = false;
+            return ready;
+        }
+        self.prefers_shards = true;
+        match (self.poll_root(context, can_deliver), &mut self.placed) {
+            (Poll::Pending, Some(placed)) => placed.poll_event(context, can_deliver),
+            (polled, _) => polled,
+        }
+    }
+
+    fn poll_root(&mut self, context: &mut Context<'_>, can_deliver: bool) -> Poll<Result<(), BrokerError>> {
         loop {
             if can_deliver && !self.ready.is_empty() {
                 return Poll::Ready(Ok(()));

@@ -8,23 +8,32 @@
 //! | --- | --- |
 //! | `outbox` | the events that wait for the connection |
 //! | `deliver` | the delivery loop: reattach, authorize, read contents |
+//! | `placed` | the session in the shards of placed queues |
+//! | `host` | serves such a session from a replica, for any node |
+//! | `credit` | divides a prefetch among partitions |
 
+mod credit;
 mod deliver;
+mod host;
 mod outbox;
+mod placed;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_core::command::Command;
 use quorate_core::effect::Leased;
-use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, Timestamp};
-use quorate_core::outcome::Reply;
+use quorate_core::ids::{ConsumerId, Millis, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::limits::CREDIT_MAX;
+use quorate_core::outcome::{Rejection, Reply};
 use quorate_mutants::mutant;
+use tokio::sync::watch;
 
 use self::deliver::Step;
 pub(crate) use self::outbox::{Notice, Outbox};
+use self::placed::Placed;
 use crate::broker::{Answered, Broker, Route, unexpected};
 use crate::content::Content;
 use crate::dispatch::Registered;
@@ -108,6 +117,20 @@ pub struct Session {
     last_grant: u64,
     /// None once it has ended.
     ending: Option<Ending>,
+    /// Set once it uses a placed queue.
+    placed: Option<Box<Placed>>,
+    /// The shards' deliveries go before the root's next time.
+    prefers_shards: bool,
+    /// The limits of [groups](ConsumerId::group) of consumers.
+    shared_credits: BTreeMap<u16, u32>,
+}
+
+/// Changes the prefetch of one consumer.
+pub struct Prefetch {
+    broker: Broker,
+    session: SessionId,
+    consumer: ConsumerId,
+    placed: Option<watch::Sender<u32>>,
 }
 
 /// One attach of a session to this node.
@@ -151,6 +174,9 @@ impl Broker {
             step: None,
             last_grant: 0,
             ending: Some(Ending::Close),
+            placed: None,
+            prefers_shards: false,
+            shared_credits: BTreeMap::new(),
         };
         Ok((position, session))
     }
@@ -197,6 +223,21 @@ impl Broker {
     }
 }
 
+impl Prefetch {
+    /// Sets it: 0 (paused) to 65,535.
+    pub async fn set(&self, credit: u32) -> Result<(), BrokerError> {
+        match &self.placed {
+            Some(prefetch) => drop(prefetch.send_replace(credit.min(CREDIT_MAX))),
+            None => drop(
+                self.broker
+                    .set_credit(self.session, self.consumer, credit)
+                    .await?,
+            ),
+        }
+        Ok(())
+    }
+}
+
 impl Session {
     /// The session's id in the state.
     #[must_use]
@@ -210,43 +251,128 @@ impl Session {
         self.attachment.is_resumed
     }
 
-    /// Adds a consumer, or sets the credit of one that is there.
+    /// Adds a consumer, or sets the credit of one that is there. That of a placed queue is in the root too, which decides on
+    /// exclusive use and on the queue's lifetime.
     pub async fn subscribe(&mut self, asked: Subscription) -> Result<Position, BrokerError> {
-        let Subscription {
-            consumer,
-            credit,
-            name,
-            priority,
-            ..
-        } = asked;
-        let (session, queue) = (self.id, asked.queue.clone());
-        let command = match asked.leases {
-            Leases::Timed(lease) => Command::Consume {
-                session,
-                consumer,
-                queue,
-                credit,
-                lease,
-                name,
-                priority,
-            },
-            Leases::Held {
-                timeout,
-                is_exclusive,
-            } => Command::Subscribe {
-                session,
-                consumer,
-                queue,
-                credit,
-                lease: timeout,
-                name,
-                priority,
-                exclusive: is_exclusive,
-            },
-        };
-        let (position, ()) = self.broker.done(None, command).await?;
-        self.consumers.insert(consumer, asked.queue);
+        let (consumer, session, credit) = (asked.consumer, self.id, asked.credit);
+        if let Some(placement) = self.broker.find_placement(&asked.queue).await {
+            self.check_shared_credit(consumer.group(), Some(&placement.shards))?;
+            self.broker.wait_for_any_leader(&placement).await?;
+        } else if self.placed.is_some() {
+            self.check_shared_credit(consumer.group(), Some(&[ShardId::ROOT]))?;
+        }
+        let (position, ()) = self.broker.done(None, asked.command(session, credit)).await?;
+        self.consumers.insert(consumer, asked.queue.clone());
+        if let Some(placement) = self.broker.placement_of(&asked.queue) {
+            let group = consumer.group();
+            let shared = self
+                .shared_credits
+                .get(&group)
+                .map(|limit| Command::SetSharedCredit {
+                    session,
+                    group,
+                    credit: Some(*limit),
+                });
+            let commands = Box::new(move |credit| {
+                shared
+                    .clone()
+                    .into_iter()
+                    .chain([asked.command(session, credit)])
+                    .collect()
+            });
+            let asked = credit::Consumer {
+                id: consumer,
+                shards: placement.shards,
+                commands,
+            };
+            if let Err(error) = Box::pin(self.placed().subscribe(asked, credit)).await {
+                self.cancel(consumer);
+                return Err(error);
+            }
+        }
         Ok(position)
+    }
+
+    /// A handle for the prefetch of one of its consumers.
+    #[must_use]
+    pub fn prefetch(&self, consumer: ConsumerId) -> Prefetch {
+        let placed = self
+            .placed
+            .as_ref()
+            .and_then(|placed| placed.prefetch(consumer))
+            .cloned();
+        Prefetch {
+            broker: self.broker.clone(),
+            session: self.id,
+            consumer,
+            placed,
+        }
+    }
+
+    /// Sets a consumer's credit after the connection's earlier commands, without waiting.
+    pub(crate) fn set_credit(&self, consumer: ConsumerId, credit: u32) {
+        match self.placed.as_ref().and_then(|placed| placed.prefetch(consumer)) {
+            Some(prefetch) => drop(prefetch.send_replace(credit.min(CREDIT_MAX))),
+            None => drop(self.broker.pipeline().submit(Some(Command::SetCredit {
+                session: self.id,
+                consumer,
+                credit,
+            }))),
+        }
+    }
+
+    /// Limits the unsettled deliveries of a group of consumers together.
+    pub(crate) async fn set_shared_credit(
+        &mut self,
+        group: u16,
+        credit: Option<u32>,
+    ) -> Result<(), BrokerError> {
+        if credit.is_some() {
+            self.check_shared_credit(group, None)?;
+        }
+        let command = Command::SetSharedCredit {
+            session: self.id,
+            group,
+            credit,
+        };
+        self.broker.done(None, command.clone()).await?;
+        for shard in self.placed.iter().flat_map(|placed| placed.shards()) {
+            drop(self.broker.submit_to(shard, Some(command.clone())));
+        }
+        match credit {
+            Some(limit) => drop(self.shared_credits.insert(group, limit)),
+            None => drop(self.shared_credits.remove(&group)),
+        }
+        Ok(())
+    }
+
+    /// One Raft group enforces a shared credit, so it must have all consumers of that group. `joining` are the shards of a
+    /// new consumer; without them, the group is about to get a shared credit.
+    fn check_shared_credit(&self, group: u16, joining: Option<&[ShardId]>) -> Result<(), Rejection> {
+        let members = self.consumers.keys().filter(|consumer| consumer.group() == group);
+        let shards = members.map(|consumer| {
+            self.placed
+                .as_ref()
+                .and_then(|it| it.shards_of(*consumer))
+                .unwrap_or(&[ShardId::ROOT])
+        });
+        let shards = BTreeSet::from_iter(shards.chain(joining).flatten());
+        if shards.len() > 1 && (joining.is_none() || self.shared_credits.contains_key(&group)) {
+            let problem = "a prefetch that consumers share cannot span partitions or placements; give each consumer its own \
+                           (global=false), or use one channel for each placement of one partition";
+            return Err(Rejection::CrossPlacement(problem.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Waits until the session exists in a shard.
+    pub(crate) async fn attach_in(&mut self, shard: ShardId) -> Result<(), BrokerError> {
+        self.placed().attach(shard).await
+    }
+
+    fn placed(&mut self) -> &mut Placed {
+        self.placed
+            .get_or_insert_with(|| Box::new(Placed::new(self.broker.clone(), self.id)))
     }
 
     /// Keeps the session for a grace period after the drop, so that its client can resume it on another node.
@@ -265,9 +391,14 @@ impl Session {
         self.ending = self.ending.and(Some(Ending::Interrupt));
     }
 
-    /// Stops passing on the events of a consumer, and returns its queue.
-    pub(crate) fn forget(&mut self, consumer: ConsumerId) -> Option<QueueName> {
-        self.consumers.remove(&consumer)
+    /// Removes a consumer without waiting, and passes on no more of its events. Returns its queue, and its shards if that is placed.
+    pub(crate) fn cancel(&mut self, consumer: ConsumerId) -> (Option<QueueName>, Vec<ShardId>) {
+        drop(self.broker.pipeline().submit(Some(Command::CancelConsumer {
+            session: self.id,
+            consumer,
+        })));
+        let shards = self.placed.as_mut().map(|placed| placed.cancel(consumer));
+        (self.consumers.remove(&consumer), shards.unwrap_or_default())
     }
 
     pub(crate) fn queues(&self) -> impl Iterator<Item = &QueueName> {
@@ -276,11 +407,15 @@ impl Session {
 
     /// Whether a lease was passed on to the connection.
     pub(crate) fn has_delivered(&self, leased: &Leased) -> bool {
-        leased.token.grant <= self.last_grant
+        match (leased.message.split().0, &self.placed) {
+            (ShardId::ROOT, _) | (_, None) => leased.token.grant <= self.last_grant,
+            (shard, Some(placed)) => placed.has_delivered(shard, leased),
+        }
     }
 
-    /// Ends the session. That of a connection ends after the connection's other commands, and returns the response.
-    pub(crate) fn end(&mut self) -> Option<Pending> {
+    /// Ends the session. That of a connection ends after the connection's other commands, and returns the responses
+    /// of the root and of the shards.
+    pub(crate) fn end(&mut self) -> Option<(Pending, Vec<Pending>)> {
         let ending = self.ending.take()?;
         self.abandon_step();
         self.attachment.outbox.unregister();
@@ -292,16 +427,24 @@ impl Session {
         // The outage may be why the client left, and no outage deletes a durable queue or uses an attempt.
         let is_in_outage = || !is_resumable && !broker.consensus().hears_leader();
         let was_evicted = || broker.socket().is_some_and(|socket| socket.is_evicted());
-        let command = match ending {
-            _ if is_resumable && broker.is_draining() => Command::DetachSession { session, epoch },
-            Ending::Detach => Command::DetachSession { session, epoch },
-            Ending::Abort if is_resumable && has_stalled() => Command::DetachSession { session, epoch },
-            Ending::Abort if can_abort() && !has_stalled() && !was_evicted() && !is_in_outage() => abort,
-            Ending::Abort | Ending::Interrupt => Command::InterruptSession { session, epoch },
-            Ending::Close => Command::CloseSession { session, epoch },
+        let ending = match ending {
+            _ if is_resumable && broker.is_draining() => Ending::Detach,
+            Ending::Abort if is_resumable && has_stalled() => Ending::Detach,
+            Ending::Abort if !can_abort() || has_stalled() || was_evicted() || is_in_outage() => {
+                Ending::Interrupt
+            }
+            ending => ending,
         };
+        let command = ending.command(session, epoch);
+        let in_shards = self
+            .placed
+            .take()
+            .map(|placed| placed.end(|epoch| ending.command(session, epoch)));
         if !is_resumable {
-            return Some(broker.pipeline().submit(Some(command)));
+            return Some((
+                broker.pipeline().submit(Some(command)),
+                in_shards.unwrap_or_default(),
+            ));
         }
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             let shard = broker.shard().clone();
@@ -326,6 +469,53 @@ impl Drop for Session {
         }
         if !mutant!("lease-leaked") {
             drop(self.end());
+        }
+    }
+}
+
+impl Subscription {
+    fn command(&self, session: SessionId, credit: u32) -> Command {
+        let (consumer, queue, name, priority) = (
+            self.consumer,
+            self.queue.clone(),
+            self.name.clone(),
+            self.priority,
+        );
+        match self.leases {
+            Leases::Timed(lease) => Command::Consume {
+                session,
+                consumer,
+                queue,
+                credit,
+                lease,
+                name,
+                priority,
+            },
+            Leases::Held {
+                timeout,
+                is_exclusive,
+            } => Command::Subscribe {
+                session,
+                consumer,
+                queue,
+                credit,
+                lease: timeout,
+                name,
+                priority,
+                exclusive: is_exclusive,
+            },
+        }
+    }
+}
+
+impl Ending {
+    /// The command for a session that the node has decided to end this way.
+    fn command(self, session: SessionId, epoch: u64) -> Command {
+        match self {
+            Self::Close => Command::CloseSession { session, epoch },
+            Self::Interrupt => Command::InterruptSession { session, epoch },
+            Self::Detach => Command::DetachSession { session, epoch },
+            Self::Abort => Command::AbortSession { session, epoch },
         }
     }
 }

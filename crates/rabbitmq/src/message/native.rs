@@ -27,7 +27,7 @@ pub fn json_of_delivery(broker: &Broker, leased: &Leased, content: &Content) -> 
     let dead_letter = leased.dead_letter.as_ref();
     let needs_details = dead_letter.is_some() || (leased.redelivered && !content.amqp_properties.is_empty());
     let details = needs_details
-        .then(|| broker.lease_details(leased.token))
+        .then(|| broker.lease_details(leased.token, content))
         .flatten();
     json(
         &leased.queue,

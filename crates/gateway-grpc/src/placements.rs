@@ -1,0 +1,127 @@
+//! RPCs for placements and their shards.
+
+use quorate_node::broker::{PlacementView, ReplicaView, ShardView};
+use quorate_node::types::{NodeId, PlacementName, Rejection, ShardId, VhostName};
+use quorate_node::{Broker, BrokerError};
+use quorate_proto::v1;
+
+use crate::convert;
+use crate::error::invalid;
+
+type Answer<T> = Result<T, BrokerError>;
+
+pub(crate) async fn create(
+    broker: Broker,
+    request: v1::CreatePlacementRequest,
+) -> Answer<v1::CreatePlacementResponse> {
+    let (id, name) = (
+        convert::request_id(request.request_id)?,
+        name("name", &request.name)?,
+    );
+    let (_, created) = broker
+        .create_placement(id, name.clone(), request.partitions as usize)
+        .await?;
+    let mut all = broker.placements().await?.placements.into_iter();
+    let placement = all
+        .find(|it| it.name == name)
+        .ok_or(Rejection::PlacementNotFound(name))?;
+    Ok(v1::CreatePlacementResponse {
+        created,
+        placement: Some(placement_info(placement)),
+    })
+}
+
+pub(crate) async fn delete(
+    broker: Broker,
+    request: v1::DeletePlacementRequest,
+) -> Answer<v1::DeletePlacementResponse> {
+    broker
+        .delete_placement(
+            convert::request_id(request.request_id)?,
+            name("name", &request.name)?,
+        )
+        .await?;
+    Ok(v1::DeletePlacementResponse {})
+}
+
+pub(crate) async fn set_default(
+    broker: Broker,
+    request: v1::SetDefaultPlacementRequest,
+) -> Answer<v1::SetDefaultPlacementResponse> {
+    let vhost = convert::optional(&request.vhost, |name| {
+        VhostName::new(name).map_err(|error| invalid("vhost", error.to_string()))
+    })?;
+    let placement = convert::optional(&request.placement, |text| name("placement", text))?;
+    broker
+        .set_default_placement(
+            convert::request_id(request.request_id)?,
+            vhost.unwrap_or_default(),
+            placement,
+        )
+        .await?;
+    Ok(v1::SetDefaultPlacementResponse {})
+}
+
+pub(crate) async fn list(broker: Broker, _: v1::ListPlacementsRequest) -> Answer<v1::ListPlacementsResponse> {
+    let view = broker.placements().await?;
+    Ok(v1::ListPlacementsResponse {
+        placements: view.placements.into_iter().map(placement_info).collect(),
+        rebalancing: view.is_rebalancing,
+        draining_node_ids: view.draining.iter().map(|node| node.0).collect(),
+        moves_left: view.moves_left.try_into().unwrap_or(u32::MAX),
+    })
+}
+
+pub(crate) async fn rebalance(broker: Broker, _: v1::RebalanceRequest) -> Answer<v1::RebalanceResponse> {
+    let moves_left = broker.rebalance().await?.try_into().unwrap_or(u32::MAX);
+    Ok(v1::RebalanceResponse { moves_left })
+}
+
+pub(crate) async fn recover(
+    broker: Broker,
+    request: v1::RecoverShardRequest,
+) -> Answer<v1::RecoverShardResponse> {
+    let shard = request
+        .shard
+        .try_into()
+        .map_err(|_| invalid("shard", format!("there is no shard {}", request.shard)))?;
+    let node = (request.node_id != 0).then_some(NodeId(request.node_id));
+    let node = broker.recover_shard(ShardId(shard), node, request.empty).await?;
+    Ok(v1::RecoverShardResponse { node_id: node.0 })
+}
+
+fn name(field: &'static str, text: &str) -> Answer<PlacementName> {
+    PlacementName::new(text).map_err(|error| invalid(field, error.to_string()))
+}
+
+fn placement_info(placement: PlacementView) -> v1::PlacementInfo {
+    v1::PlacementInfo {
+        name: placement.name.to_string(),
+        shards: (0..).zip(placement.shards).map(shard_info).collect(),
+        ready: placement.is_ready,
+        queues: placement.queues,
+        exchanges: placement.exchanges,
+        default_of: placement.default_of.iter().map(ToString::to_string).collect(),
+    }
+}
+
+fn shard_info((partition, shard): (u32, ShardView)) -> v1::ShardInfo {
+    let (problem, repair) = shard.problem.unwrap_or_default();
+    let replica = |replica: ReplicaView| v1::ReplicaInfo {
+        node_id: replica.node.0,
+        node_name: replica.node_name,
+        role: replica.role.name().to_owned(),
+        applied_index: replica.applied_index,
+        disk_bytes: replica.disk_bytes,
+    };
+    v1::ShardInfo {
+        shard: shard.shard.0.into(),
+        partition,
+        state: shard.state.name().to_owned(),
+        problem,
+        repair,
+        replicas: shard.replicas.into_iter().map(replica).collect(),
+        messages: shard.messages,
+        bytes: shard.bytes,
+    }
+}

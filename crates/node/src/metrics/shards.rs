@@ -1,0 +1,32 @@
+//! Metrics of the shards, as their nodes have reported them to this one.
+
+use super::{Families, table as metric};
+use crate::broker::{Broker, ReplicaRole, ShardState};
+
+pub(super) fn collect(broker: &Broker, families: &mut Families) {
+    let (view, node) = (broker.local_placements(), broker.node_id());
+    if view.placements.is_empty() {
+        return;
+    }
+    families.count(metric::SHARD_MOVES_LEFT, &[], view.moves_left as u64);
+    for placement in &view.placements {
+        for shard in &placement.shards {
+            let id = shard.shard.to_string();
+            let labels = [("placement", placement.name.as_str()), ("shard", &id)];
+            families.count(metric::SHARD_MESSAGES, &labels, shard.messages);
+            for state in ShardState::ALL {
+                let labels = [labels[0], labels[1], ("state", state.name())];
+                families.count(metric::SHARD_STATE, &labels, (shard.state == state).into());
+            }
+            if let Some(replica) = shard.replicas.iter().find(|replica| replica.node == node) {
+                families.count(metric::SHARD_APPLIED_INDEX, &labels, replica.applied_index);
+                families.count(metric::SHARD_DISK_BYTES, &labels, replica.disk_bytes);
+                families.count(
+                    metric::SHARD_LEADING,
+                    &labels,
+                    (replica.role == ReplicaRole::Leader).into(),
+                );
+            }
+        }
+    }
+}

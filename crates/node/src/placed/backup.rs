@@ -1,0 +1,84 @@
+//! A backup of a cluster with placements: a snapshot of each shard, from its leader, and then the root's.
+//!
+//! The root's comes last, so it has every definition that a shard's has. Each is written when the file reaches it.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use quorate_core::ids::ShardId;
+use quorate_raft::Backup;
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+type Parts = BoxStream<'static, io::Result<Bytes>>;
+
+impl Broker {
+    /// None if there are no shards. `index` is the root's read index.
+    pub(crate) async fn back_up_shards(&self, index: u64) -> Result<Option<Backup>, BrokerError> {
+        let shards = self.look_at_placements(|all| {
+            let ready = all.shards.iter().filter(|(_, record)| record.is_ready);
+            Vec::from_iter(ready.map(|(shard, _)| *shard))
+        });
+        let mut estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes);
+        for shard in &shards {
+            self.link(*shard).wait_for_leader().await?;
+            estimated_bytes += self.leader_of(*shard).map_or(0, |(_, report)| report.bytes);
+        }
+        if shards.is_empty() {
+            return Ok(None);
+        }
+        let broker = self.of_node();
+        let backups = stream::iter(shards)
+            .chain(stream::iter([ShardId::ROOT]))
+            .then(move |shard| {
+                let broker = broker.clone();
+                async move {
+                    broker
+                        .fetch_backup(shard)
+                        .await
+                        .map_err(|error| io::Error::other(format!("back up shard {shard}: {error}")))
+                }
+            });
+        Ok(Some(Backup {
+            index,
+            estimated_bytes,
+            parts: Backup::join(backups.boxed()),
+        }))
+    }
+
+    async fn fetch_backup(&self, shard: ShardId) -> Result<Parts, BrokerError> {
+        if shard == ShardId::ROOT {
+            self.root().catch_up().await?;
+            return Ok(self.back_up_group().await?.parts);
+        }
+        let leader = self.link(shard).wait_for_leader().await?;
+        if leader == self.node_id() {
+            return self.back_up_replica(shard).await;
+        }
+        let (mut client, request) = self.call_node(leader, shard, Bytes::new())?;
+        let messages = client.back_up_shard(request).await;
+        let messages = messages
+            .map_err(|status| BrokerError::Internal(status.message().to_owned()))?
+            .into_inner();
+        let truncated = stream::once(async { Err(io::Error::other("a shard's backup is truncated")) });
+        let parts = messages
+            .map_ok(|message| message.payload)
+            .map_err(io::Error::other)
+            .chain(truncated);
+        Ok(parts
+            .try_take_while(|part| std::future::ready(Ok(!part.is_empty())))
+            .boxed())
+    }
+
+    /// On a shard's leader.
+    pub(crate) async fn back_up_replica(&self, shard: ShardId) -> Result<Parts, BrokerError> {
+        let replica = self
+            .in_replica(shard)
+            .ok_or(BrokerError::ShardUnavailable(shard))?;
+        replica.read_state(|_| ()).await?;
+        Ok(replica.back_up_group().await?.parts)
+    }
+}

@@ -1,0 +1,330 @@
+//! Sends a command to where it belongs: the root, one shard, or every partition of a queue.
+//!
+//! A change of definitions commits in the root, and is answered once the partitions concerned have applied it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use quorate_core::Broker as State;
+use quorate_core::command::{Command, Operation, Selector, Settlement};
+use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
+use quorate_core::outcome::{Rejection, Reply};
+use quorate_core::placement::{Placement, ROOT};
+use quorate_mutants::mutant;
+
+use super::ids::Partition;
+use crate::broker::{Answered, Broker, Position, Proposed, unexpected};
+use crate::error::BrokerError;
+
+impl Broker {
+    /// [`propose`](Self::propose) in a cluster that has placements.
+    pub(crate) async fn propose_placed(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Proposed {
+        let answered = match &command {
+            Command::Publish(_) | Command::Offer(_) | Command::Transact { .. } => {
+                let shard = self.shard_of(&command, self.publisher_of(id)).await?;
+                if shard == ShardId::ROOT {
+                    return self.propose_in_group(id, command, contents).await;
+                }
+                self.check_for_shard(&command).await?;
+                self.propose_in(shard, id, command, contents).await
+            }
+            Command::Settle { settlements } => self.submit_settlements(id, settlements.clone()).await?.await,
+            Command::PurgeQueue { name, .. } if let Some(placement) = self.find_placement(name).await => {
+                self.check_for_shard(&command).await?;
+                self.purge(id, &placement, &command).await
+            }
+            Command::Operate {
+                queue,
+                messages,
+                operation,
+            } if let Some(placement) = self.find_placement(queue).await => {
+                self.check_for_shard(&command).await?;
+                self.operate_in(id, &placement, queue, messages, operation).await
+            }
+            _ => return self.change_definitions(id, command, contents).await,
+        };
+        answered.map(|(position, reply)| (position, false, reply))
+    }
+
+    /// The placement of a queue. If this node does not know the queue, it catches up with the root first.
+    pub(crate) async fn find_placement(&self, queue: &QueueName) -> Option<Placement> {
+        if self.routes_to_shards() && self.look_at_root(|state| state.queue_named(queue).is_none()) {
+            self.catch_up_if_possible().await;
+        }
+        self.placement_of(queue)
+    }
+
+    /// Checks a command for a shard. Any node serves it, so a client is redirected only by one that stops.
+    pub(super) async fn check_for_shard(&self, command: &Command) -> Result<(), BrokerError> {
+        match self.uses_callers_ids() {
+            true => self.check_serving()?,
+            false => self.check_open()?,
+        }
+        self.check_before_forwarding(command).await
+    }
+
+    /// Submits each settlement to the shard of its lease, all under the same request id. Returns the future of the results,
+    /// in the order of the request.
+    pub(crate) async fn submit_settlements(
+        &self,
+        id: Option<RequestId>,
+        settlements: Vec<Settlement>,
+    ) -> Result<BoxFuture<'static, Answered<Reply>>, BrokerError> {
+        let known = self.look_at_root(State::index);
+        if settlements
+            .iter()
+            .any(|settlement| settlement.token.queue.declared_at() > known)
+        {
+            self.confirm_refusal().await?;
+        }
+        let (count, parts) = (settlements.len(), self.settlements_by_shard(settlements));
+        let mut commands = Vec::with_capacity(parts.len());
+        for (shard, places, settlements) in parts {
+            let command = Command::Settle { settlements };
+            if shard != ShardId::ROOT {
+                self.check_for_shard(&command).await?;
+                self.link(shard).wait_for_leader().await?;
+            }
+            commands.push((shard, places, command));
+        }
+        // The root goes first, because only it can refuse the submission.
+        commands.sort_by_key(|(shard, ..)| *shard);
+        let (mut places_by_part, mut answers) =
+            (Vec::new(), Vec::<BoxFuture<'static, Answered<Reply>>>::new());
+        for (shard, places, command) in commands {
+            let broker = self.clone();
+            places_by_part.push(places);
+            answers.push(match shard {
+                ShardId::ROOT if self.uses_callers_ids() => {
+                    let submitted = self.submit_here(id, command).await?;
+                    Box::pin(async move {
+                        let (position, outcome) = submitted.answer().await?.into_answer();
+                        Ok((position, outcome?))
+                    })
+                }
+                ShardId::ROOT => Box::pin(async move {
+                    let (position, _, reply) = broker.propose_in_group(id, command, Vec::new()).await?;
+                    Ok((position, reply))
+                }),
+                _ => {
+                    let pending = self.enqueue_in(shard, id, command, Vec::new()).await?;
+                    Box::pin(async move { broker.answer_in_time(shard, pending).await })
+                }
+            });
+        }
+        Ok(Box::pin(async move {
+            let (position, replies) = all_or_unknown(join_all(answers).await)?;
+            let mut results = vec![Err(Rejection::StaleLease); count];
+            for (places, reply) in places_by_part.into_iter().zip(replies) {
+                match reply {
+                    Reply::Settled(part) if part.len() == places.len() => {
+                        places
+                            .into_iter()
+                            .zip(part)
+                            .for_each(|(place, result)| results[place] = result);
+                    }
+                    other => return Err(unexpected(&other)),
+                }
+            }
+            Ok((position, Reply::Settled(results)))
+        }))
+    }
+
+    async fn purge(
+        &self,
+        id: Option<RequestId>,
+        placement: &Placement,
+        command: &Command,
+    ) -> Answered<Reply> {
+        for shard in &placement.shards {
+            self.link(*shard).wait_for_leader().await?;
+        }
+        let purges = placement
+            .shards
+            .iter()
+            .map(|shard| self.propose_in(*shard, id, command.clone(), Vec::new()));
+        let (position, replies) = all_or_unknown(join_all(purges).await)?;
+        let count = replies.iter().map(|reply| match reply {
+            Reply::Purged { count } => Ok(*count),
+            other => Err(unexpected(other)),
+        });
+        let count = count.sum::<Result<_, _>>()?;
+        Ok((position, Reply::Purged { count }))
+    }
+
+    async fn operate_in(
+        &self,
+        id: Option<RequestId>,
+        placement: &Placement,
+        queue: &QueueName,
+        selectors: &[Selector],
+        operation: &Operation,
+    ) -> Answered<Reply> {
+        if let Operation::Move { to } | Operation::Redrive { to: Some(to), .. } = operation {
+            self.check_same_placement(queue, placement, to)?;
+        }
+        let parts = Partition::all(placement).map(|partition| {
+            let local = selectors.iter().enumerate();
+            let local =
+                local.filter_map(|(place, selector)| Some((place, partition.local_selector(selector)?)));
+            let (places, messages): (Vec<_>, Vec<_>) = local.unzip();
+            (partition, places, messages)
+        });
+        let mut parts: Vec<_> = parts.collect();
+        // Without any part, the first partition still gives the response its log position.
+        let is_empty = parts.iter().all(|(_, places, _)| places.is_empty());
+        parts.retain(|(partition, places, _)| !places.is_empty() || is_empty && partition.number == 0);
+        let calls = parts.iter().map(|(partition, _, messages)| {
+            let command = match is_empty {
+                true => Command::Tick,
+                false => Command::Operate {
+                    queue: queue.clone(),
+                    messages: messages.clone(),
+                    operation: operation.clone(),
+                },
+            };
+            self.propose_in(partition.shard, id, command, Vec::new())
+        });
+        let (position, replies) = all_or_unknown(join_all(calls).await)?;
+        let not_found = |message: &Selector| Rejection::MessageNotFound {
+            queue: queue.clone(),
+            message: message.clone(),
+        };
+        let mut results: Vec<Result<MessageId, _>> = selectors.iter().map(not_found).map(Err).collect();
+        let mut queues = BTreeSet::new();
+        for ((partition, places, _), reply) in parts.into_iter().zip(replies) {
+            let Reply::Operated {
+                results: part,
+                queues: reached,
+            } = reply
+            else {
+                continue;
+            };
+            queues.extend(reached);
+            for (place, result) in places.into_iter().zip(part) {
+                match result {
+                    Ok(message) => results[place] = Ok(message.in_shard(partition.shard)),
+                    Err(Rejection::MessageNotFound { .. }) => {}
+                    Err(mut rejection) => {
+                        partition.qualify_rejection(&mut rejection);
+                        results[place] = Err(rejection);
+                    }
+                }
+            }
+        }
+        let queues = queues.into_iter().collect();
+        Ok((position, Reply::Operated { results, queues }))
+    }
+
+    /// A target that does not exist is left to the shard to refuse.
+    pub(super) fn check_same_placement(
+        &self,
+        from: &QueueName,
+        placement: &Placement,
+        to: &QueueName,
+    ) -> Result<(), Rejection> {
+        let other = self.look_at_root(|state| Some(state.settings(to)?.placement.clone()));
+        match other.filter(|other| other.as_ref() != Some(&placement.name)) {
+            None => Ok(()),
+            Some(other) => Err(Rejection::CrossPlacement(format!(
+                "queue {from} is in placement {}, and queue {to} in {}; a message never leaves its placement",
+                placement.name,
+                other.as_ref().map_or(ROOT, |name| name.as_str()),
+            ))),
+        }
+    }
+
+    /// Runs a command in the root.
+    async fn change_definitions(
+        &self,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Proposed {
+        let subject = match &command {
+            Command::DeclareQueue { name, .. }
+            | Command::UpdateQueue { name, .. }
+            | Command::PauseQueue { name, .. }
+            | Command::DeleteQueue { name, .. }
+            | Command::DeleteQueueIgnoringLeases { name, .. } => Subject::Queue(name.clone()),
+            Command::DeclareExchange { name, .. }
+            | Command::UpdateExchange { name, .. }
+            | Command::DeleteExchange { name, .. }
+            | Command::DeleteExchangeIfNoSource { name } => Subject::Exchange(name.clone()),
+            Command::Bind(binding) | Command::Unbind(binding) => Subject::Exchange(binding.source.clone()),
+            _ => return self.propose_in_group(id, command, contents).await,
+        };
+        let shards_of = || {
+            self.look_at_root(|state| {
+                let placement = match &subject {
+                    Subject::Queue(name) => state.placement_of_queue(name),
+                    Subject::Exchange(name) => state.placement_of_exchange(name),
+                };
+                placement.map(|placement| placement.shards.clone())
+            })
+        };
+        let before = shards_of();
+        let deleted = match &command {
+            Command::DeleteQueue { name, .. } if before.is_some() => self
+                .counts(name)
+                .await
+                .map(|it| it.ready + it.delayed + it.dead + it.leased),
+            Command::DeleteQueueIgnoringLeases { name, .. } if before.is_some() => {
+                self.counts(name).await.map(|it| it.ready + it.delayed + it.dead)
+            }
+            _ => None,
+        };
+        let (position, is_repeated, reply) = self.propose_in_group(id, command, contents).await?;
+        self.root().dispatch().wait_applied(position.index).await;
+        self.wait_until_defined(&shards_of().or(before).unwrap_or_default())
+            .await?;
+        Ok((
+            position,
+            is_repeated,
+            deleted.map_or(reply, |count| Reply::Deleted { count }),
+        ))
+    }
+
+    /// Waits until shards have the definitions that this node's root has. After that, a request follows them even if its origin
+    /// does not know them yet.
+    pub(crate) async fn wait_until_defined(&self, shards: &[ShardId]) -> Result<(), BrokerError> {
+        if mutant!("bind-not-awaited") {
+            return Ok(());
+        }
+        let results = join_all(shards.iter().map(|shard| self.query_defined(*shard))).await;
+        results.into_iter().collect::<Result<(), _>>().map_err(|error| {
+            BrokerError::Unknown(format!(
+                "the change is committed, and has not reached every partition: {error}"
+            ))
+        })
+    }
+}
+
+enum Subject {
+    Queue(QueueName),
+    Exchange(quorate_core::ids::ExchangeName),
+}
+
+/// The replies of the parts of one request, and the log position of the last. If only some fail, the outcome is unknown.
+fn all_or_unknown(answers: Vec<Answered<Reply>>) -> Result<(Position, Vec<Reply>), BrokerError> {
+    let may_have_applied =
+        |answer: &Answered<Reply>| answer.as_ref().err().is_none_or(BrokerError::may_have_applied);
+    let is_partial = answers.iter().any(may_have_applied);
+    let answers = answers
+        .into_iter()
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(|error| match is_partial && !error.may_have_applied() {
+            true => BrokerError::Unknown(format!(
+                "one partition has applied the request, and another has not: {error}"
+            )),
+            false => error,
+        })?;
+    let position = answers.last().expect("a request has at least one part").0;
+    Ok((position, answers.into_iter().map(|(_, reply)| reply).collect()))
+}

@@ -1,0 +1,265 @@
+//! The operator's calls for placements, and the task of the root's leader that moves replicas.
+//!
+//! The task keeps no state. It records one move in the root, and the next when the shard's leader has settled that. It
+//! replaces only the replicas of nodes that an operator has removed, never those of a node that is merely silent.
+
+use std::time::Duration;
+
+use quorate_core::access::Role;
+use quorate_core::command::Command;
+use quorate_core::ids::{NodeId, PlacementName, RequestId, ShardId, VhostName};
+use quorate_core::limits::PARTITIONS_MAX;
+use quorate_core::outcome::Reply;
+use quorate_core::placement::{PlacementChange, Placements};
+use quorate_raft::MembershipError;
+
+use super::link::PATIENCE;
+use super::planner::Planner;
+use crate::broker::{Answered, Broker};
+use crate::error::BrokerError;
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How long a call waits for replicas before it answers. Shorter than a client's timeout.
+const WAIT_FOR_REPLICAS: Duration = Duration::from_secs(4);
+/// A new leader needs the reports of all nodes before it can tell that nothing is left to do.
+const FIRST_REPORTS: Duration = Duration::from_secs(2);
+
+pub(super) async fn run(broker: Broker) {
+    broker.wait_for_a_placement().await;
+    tokio::time::sleep(FIRST_REPORTS).await;
+    let mut changes = broker.placement_changes();
+    loop {
+        changes.mark_unchanged();
+        if broker.root().is_leading()
+            && let Some(change) = broker.next_change().await
+        {
+            tracing::info!("{change}");
+            broker
+                .root()
+                .propose_as_leader(Command::ChangePlacement(Box::new(change)), PATIENCE)
+                .await;
+        }
+        tokio::time::sleep(CHECK_EVERY / 10).await;
+        let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+    }
+}
+
+impl Broker {
+    /// Creates a placement, and waits briefly until it is ready. Returns true if it was created.
+    pub async fn create_placement(
+        &self,
+        id: Option<RequestId>,
+        name: PlacementName,
+        partitions: usize,
+    ) -> Answered<bool> {
+        if !(1..=PARTITIONS_MAX).contains(&partitions) {
+            let problem = format!("1 to {PARTITIONS_MAX}, not {partitions}");
+            return Err(BrokerError::Invalid {
+                field: "partitions",
+                problem,
+            });
+        }
+        self.rights_on_leader()?.role(Role::Admin)?;
+        let partitions = self
+            .planner(&self.look_at_placements(Placements::clone))
+            .place(&name, partitions);
+        let create = PlacementChange::Create {
+            name: name.clone(),
+            partitions,
+        };
+        let (position, reply) = self.change_placement(id, create).await?;
+        let is_ready = |all: &Placements| {
+            all.shards
+                .values()
+                .all(|shard| shard.placement != name || shard.is_ready)
+        };
+        self.root()
+            .wait_for(WAIT_FOR_REPLICAS, |state| is_ready(state.placements()))
+            .await;
+        Ok((position, reply == Reply::Created(true)))
+    }
+
+    /// Deletes a placement that nothing uses.
+    pub async fn delete_placement(&self, id: Option<RequestId>, name: PlacementName) -> Answered<()> {
+        Ok((
+            self.change_placement(id, PlacementChange::Delete(name)).await?.0,
+            (),
+        ))
+    }
+
+    /// Sets or clears the placement of what is declared in a vhost without one.
+    pub async fn set_default_placement(
+        &self,
+        id: Option<RequestId>,
+        vhost: VhostName,
+        name: Option<PlacementName>,
+    ) -> Answered<()> {
+        Ok((
+            self.change_placement(id, PlacementChange::SetDefault(vhost, name))
+                .await?
+                .0,
+            (),
+        ))
+    }
+
+    /// Starts spreading replicas and leaders evenly. Returns the number of moves.
+    pub async fn rebalance(&self) -> Result<usize, BrokerError> {
+        self.rights_on_leader()?.role(Role::Admin)?;
+        if self.look_at_placements(|all| all.shards.is_empty()) {
+            return Ok(0);
+        }
+        self.change_placement(None, PlacementChange::Rebalance(true))
+            .await?;
+        Ok(self.moves_left(&self.look_at_placements(Placements::clone)))
+    }
+
+    /// Makes one replica the only one of a shard that has no leader, or starts the shard without messages. Returns its node.
+    pub async fn recover_shard(
+        &self,
+        shard: ShardId,
+        node: Option<NodeId>,
+        is_empty: bool,
+    ) -> Result<NodeId, BrokerError> {
+        self.rights_on_leader()?.role(Role::Admin)?;
+        let invalid = |field, problem: String| BrokerError::Invalid { field, problem };
+        let record = self.look_at_placements(|all| all.shards.get(&shard).cloned());
+        let record = record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))?;
+        if self.link(shard).wait_for_leader().await.is_ok() {
+            return Err(invalid(
+                "shard",
+                format!("shard {shard} has a leader, and needs no recovery"),
+            ));
+        }
+        let running = record.replicas.iter().filter_map(|replica| {
+            let applied = self.report_of(replica.node)?.replicas.get(&shard)?.applied_index;
+            (applied > 0).then_some((applied, replica))
+        });
+        let (node, since) = match (
+            running
+                .clone()
+                .filter(|(_, it)| node.is_none_or(|node| node == it.node))
+                .max_by_key(|(applied, _)| *applied),
+            is_empty,
+        ) {
+            (Some((_, replica)), false) => (replica.node, Some(replica.since)),
+            (None, true) if running.count() == 0 => (self.node_id(), None),
+            (_, true) => {
+                return Err(invalid(
+                    "empty",
+                    format!("a replica of shard {shard} runs; recover from that instead"),
+                ));
+            }
+            (None, false) => {
+                let problem = format!(
+                    "no such replica of shard {shard} runs; start a node that has one, or start the shard empty, which \
+                     loses its messages"
+                );
+                return Err(invalid("node_id", problem));
+            }
+        };
+        self.change_placement(None, PlacementChange::Recover { shard, node, since })
+            .await?;
+        Ok(node)
+    }
+
+    /// Removes a node that has replicas, after they have moved. None if it has none.
+    pub(crate) async fn drain_node(&self, node: NodeId) -> Option<Result<(), MembershipError>> {
+        let has_replicas =
+            self.look_at_placements(|all| all.shards.values().any(|shard| shard.on(node).is_some()));
+        let members = self.status().members;
+        if !has_replicas
+            || !self.root().is_leading()
+            || members.len() == 1
+            || members.iter().all(|it| it.node_id != node)
+        {
+            return None;
+        }
+        let drain = Command::ChangePlacement(Box::new(PlacementChange::Drain(node, true)));
+        if !self.root().propose_as_leader(drain, PATIENCE).await {
+            return Some(Err(MembershipError::Unknown(
+                "the leadership has changed".to_owned(),
+            )));
+        }
+        let is_done = self.root().wait_for(WAIT_FOR_REPLICAS, |state| {
+            !state.placements().draining.contains(&node)
+        });
+        Some(is_done.await.then_some(()).ok_or_else(|| {
+            MembershipError::Unknown(format!(
+                "node {} leaves once its replicas have moved; `quorate placement list` shows the progress",
+                node.0
+            ))
+        }))
+    }
+
+    async fn change_placement(&self, id: Option<RequestId>, change: PlacementChange) -> Answered<Reply> {
+        let text = change.to_string();
+        self.audited(&text, self.one(id, Command::ChangePlacement(Box::new(change))))
+            .await
+    }
+
+    fn planner(&self, placements: &Placements) -> Planner {
+        let is_up = |member: &quorate_raft::MemberStatus| {
+            member.leader
+                || member.ack_age.is_some_and(|age| age < PATIENCE)
+                || self.report_of(member.node_id).is_some()
+        };
+        let members = Vec::from_iter(
+            self.root()
+                .consensus
+                .status()
+                .members
+                .iter()
+                .map(|it| (it.node_id, is_up(it))),
+        );
+        Planner::new(placements, &members, |shard| self.leader_of(shard).is_some())
+    }
+
+    pub(super) fn moves_left(&self, placements: &Placements) -> usize {
+        let running = placements
+            .shards
+            .values()
+            .filter(|shard| !shard.is_settled)
+            .count();
+        running + self.planner(placements).steps().count()
+    }
+
+    async fn next_change(&self) -> Option<PlacementChange> {
+        let placements = self.look_at_placements(Placements::clone);
+        let has_replicas = |node| placements.shards.values().any(|shard| shard.on(node).is_some());
+        if let Some(node) = placements
+            .draining
+            .iter()
+            .copied()
+            .find(|node| !has_replicas(*node))
+        {
+            if self.status().members.iter().all(|member| member.node_id != node) {
+                return Some(PlacementChange::Drain(node, false));
+            }
+            match self.consensus().remove_node(node).await {
+                Ok(()) => return Some(PlacementChange::Drain(node, false)),
+                Err(error) => {
+                    tracing::warn!(node = node.0, %error, "remove a node whose replicas have moved")
+                }
+            }
+        }
+        // A move that waits for a node that is down must not hold up the replacement of that node.
+        let is_moving = placements.shards.iter().any(|(shard, record)| {
+            !record.is_settled
+                && self.leader_of(*shard).is_some()
+                && record.wanted().all(|it| self.report_of(it.node).is_some())
+        });
+        if is_moving {
+            return None;
+        }
+        match self.planner(&placements).steps().next() {
+            Some((shard, nodes)) => Some(PlacementChange::Assign(shard, nodes)),
+            None => {
+                let is_calm = |(shard, record): (&ShardId, &quorate_core::placement::ShardRecord)| {
+                    record.is_settled && self.leader_of(*shard).is_some()
+                };
+                let is_done = placements.is_rebalancing && placements.shards.iter().all(is_calm);
+                is_done.then_some(PlacementChange::Rebalance(false))
+            }
+        }
+    }
+}

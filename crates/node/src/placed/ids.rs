@@ -1,0 +1,103 @@
+//! Makes what a shard numbers by itself unique for clients: message ids name their shard, and positions and redrive ids
+//! their partition.
+
+use quorate_core::command::{CopyId, Selector};
+use quorate_core::ids::{MessageId, ShardId};
+use quorate_core::limits::PARTITIONS_MAX;
+use quorate_core::outcome::{Published, Rejection, Reply};
+use quorate_core::placement::Placement;
+
+/// One shard of a placement.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Partition {
+    pub(super) number: u64,
+    pub(super) shard: ShardId,
+}
+
+impl Partition {
+    pub(super) fn all(placement: &Placement) -> impl Iterator<Item = Self> {
+        let shards = (0..).zip(&placement.shards);
+        shards.map(|(number, shard)| Self {
+            number,
+            shard: *shard,
+        })
+    }
+
+    /// A position or a redrive id as clients see it.
+    pub(super) fn qualify(self, local: u64) -> u64 {
+        local * PARTITIONS_MAX as u64 + self.number
+    }
+
+    /// The number of the partition in a qualified position, and the position there.
+    pub(super) fn split(qualified: u64) -> (u64, u64) {
+        (
+            qualified % PARTITIONS_MAX as u64,
+            qualified / PARTITIONS_MAX as u64,
+        )
+    }
+
+    /// None if it is of another partition.
+    pub(super) fn local(self, qualified: u64) -> Option<u64> {
+        let (number, local) = Self::split(qualified);
+        (number == self.number).then_some(local)
+    }
+
+    pub(super) fn local_id(self, id: MessageId) -> Option<MessageId> {
+        let (shard, id) = id.split();
+        (shard == self.shard).then_some(id)
+    }
+
+    pub(super) fn local_copy(self, copy: CopyId) -> Option<CopyId> {
+        Some(CopyId {
+            message: self.local_id(copy.message)?,
+            position: self.local(copy.position)?,
+        })
+    }
+
+    /// A dedup id may be in any partition, because the group of its message goes first.
+    pub(super) fn local_selector(self, selector: &Selector) -> Option<Selector> {
+        match selector {
+            Selector::Message(id) => self.local_id(*id).map(Selector::Message),
+            Selector::Copy(copy) => self.local_copy(*copy).map(Selector::Copy),
+            Selector::DedupId(_) => Some(selector.clone()),
+        }
+    }
+
+    pub(super) fn qualify_rejection(self, rejection: &mut Rejection) {
+        match rejection {
+            Rejection::WrongState { message, .. }
+            | Rejection::MessageNotFound {
+                message: Selector::Message(message),
+                ..
+            } => {
+                *message = message.in_shard(self.shard);
+            }
+            Rejection::MessageNotFound {
+                message: Selector::Copy(copy),
+                ..
+            } => {
+                (copy.message, copy.position) =
+                    (copy.message.in_shard(self.shard), self.qualify(copy.position));
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Qualifies the ids of messages that were published or leased.
+pub(super) fn qualify(reply: &mut Reply, shard: ShardId) {
+    let qualify = |published: &mut Published| {
+        published.first = published.first.in_shard(shard);
+        for duplicate in &mut published.duplicates {
+            duplicate.first = duplicate.first.in_shard(shard);
+        }
+    };
+    match reply {
+        Reply::Published(published) | Reply::Overflowed(published) => qualify(published),
+        Reply::Transacted { published, .. } => published.iter_mut().for_each(qualify),
+        Reply::Leased(leases) => leases
+            .iter_mut()
+            .for_each(|leased| leased.message = leased.message.in_shard(shard)),
+        _ => {}
+    }
+}

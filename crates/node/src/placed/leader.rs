@@ -1,0 +1,234 @@
+//! What a shard's leader does besides serving: it applies the root's definitions, makes the wanted replicas the voters,
+//! returns the leadership to the preferred one, and ends the sessions that the root has ended.
+
+use std::time::Duration;
+
+use quorate_core::command::Command;
+use quorate_core::ids::{NodeId, SessionId};
+use quorate_core::placement::{PlacementChange, Replica, ShardRecord};
+use quorate_mutants::mutant;
+use quorate_raft::{MembershipError, Status};
+use tokio::time::Instant;
+
+use super::link::PATIENCE;
+use crate::broker::Broker;
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The preferred replica must have kept up for this long, so that a node that keeps failing causes no elections.
+const RETURN_AFTER: Duration = Duration::from_secs(30);
+/// A replica that lacks no more entries than this keeps up.
+const CAUGHT_UP_ENTRIES: u64 = 1_000;
+
+/// Proposes the difference between the definitions in this node's root and in the replica.
+pub(super) async fn define(replica: Broker) {
+    let (shard, mut changes, mut leadership) = (
+        replica.consensus().shard(),
+        replica.placement_changes(),
+        replica.leadership(),
+    );
+    loop {
+        let is_behind =
+            replica.consensus().with_state(|state| state.defined_revision()) < replica.revision_of(shard);
+        if is_behind && leadership.borrow_and_update().leading {
+            let wanted = replica
+                .look_at_root(|root| root.definitions(shard))
+                .unwrap_or_default();
+            while let Some(define) = replica.consensus().with_state(|state| state.next_define(&wanted)) {
+                if !replica
+                    .shard()
+                    .propose_as_leader(Command::Define(Box::new(define)), PATIENCE)
+                    .await
+                {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    break;
+                }
+            }
+            tokio::task::yield_now().await;
+            continue;
+        }
+        tokio::select! {
+            _ = changes.changed() => {}
+            changed = leadership.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+pub(super) async fn supervise(replica: Broker) {
+    let (mut changes, mut leadership) = (replica.placement_changes(), replica.leadership());
+    let mut members = Members {
+        replica: &replica,
+        preferred_since: None,
+        transferred_for: None,
+    };
+    loop {
+        if !replica.shard().is_leading() {
+            members.preferred_since = None;
+            if leadership.wait_for(|now| now.leading).await.is_err() {
+                return;
+            }
+        }
+        changes.mark_unchanged();
+        match members.step().await {
+            Ok(true) => continue,
+            Ok(false) => {}
+            Err(error) => tracing::info!(%error, "a change of the shard's members will be tried again"),
+        }
+        end_orphans(&replica).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
+        let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+    }
+}
+
+struct Members<'a> {
+    replica: &'a Broker,
+    /// Since when the preferred replica has been fit to lead.
+    preferred_since: Option<Instant>,
+    /// The [`changed_at`](ShardRecord::changed_at) of the assignment for which the leadership was handed over once.
+    transferred_for: Option<u64>,
+}
+
+impl Members<'_> {
+    /// Takes one step, and returns whether another may follow at once. New voters are added before old ones are removed.
+    async fn step(&mut self) -> Result<bool, MembershipError> {
+        let Some(record) = self.record() else {
+            return Ok(false);
+        };
+        if record.is_settled {
+            self.return_leadership(&record).await?;
+            return Ok(false);
+        }
+        // An old state of the root could undo a move.
+        if self.replica.root().catch_up().await.is_err() {
+            return Ok(false);
+        }
+        let Some(record) = self
+            .record()
+            .filter(|record| !record.is_settled && !record.is_recovering)
+        else {
+            return Ok(false);
+        };
+        let (consensus, status) = (self.replica.consensus(), self.replica.status());
+        let is_voter = |replica: &&Replica| {
+            status
+                .members
+                .iter()
+                .any(|it| it.voter && Some(it.node_id) == replica.id)
+        };
+        let missing = Vec::from_iter(record.wanted().filter(|replica| !is_voter(replica)));
+        if !missing.is_empty() {
+            let nodes = self.replica.root().consensus.status().members;
+            let running = missing.iter().filter(|replica| self.is_running(replica));
+            let Some(node) = running
+                .filter_map(|replica| nodes.iter().find(|it| it.node_id == replica.node))
+                .next()
+            else {
+                return Ok(false);
+            };
+            return consensus.add_node(&node.peer_address).await.map(|_| true);
+        }
+        let is_wanted = |id: NodeId| record.wanted().any(|replica| replica.id == Some(id));
+        let successor = record.wanted().find(|replica| self.can_lead(replica, &status));
+        if !is_wanted(status.node_id) {
+            return consensus
+                .transfer_leader(successor.and_then(|replica| replica.id))
+                .await
+                .map(|()| false);
+        }
+        if let Some(member) = status.members.iter().find(|member| !is_wanted(member.node_id)) {
+            return consensus.remove_node(member.node_id).await.map(|()| true);
+        }
+        if let Some(preferred) = self.other_preferred(&record, &status)
+            && self.transferred_for.replace(record.changed_at) != Some(record.changed_at)
+        {
+            return consensus.transfer_leader(Some(preferred)).await.map(|()| false);
+        }
+        let settle = PlacementChange::Settle(consensus.shard(), record.changed_at);
+        self.replica
+            .root()
+            .propose_own(Command::ChangePlacement(Box::new(settle)), PATIENCE)
+            .await;
+        Ok(false)
+    }
+
+    async fn return_leadership(&mut self, record: &ShardRecord) -> Result<(), MembershipError> {
+        let is_preferred = record.replicas[0].id == Some(self.replica.consensus().node_id());
+        let preferred = (!is_preferred)
+            .then(|| self.other_preferred(record, &self.replica.status()))
+            .flatten();
+        self.preferred_since = preferred.map(|_| self.preferred_since.unwrap_or_else(Instant::now));
+        match self
+            .preferred_since
+            .take_if(|since| since.elapsed() >= RETURN_AFTER)
+        {
+            Some(_) => self.replica.consensus().transfer_leader(preferred).await,
+            None => Ok(()),
+        }
+    }
+
+    /// The preferred replica, if it is another one and can lead.
+    fn other_preferred(&self, record: &ShardRecord, status: &Status) -> Option<NodeId> {
+        let preferred = record
+            .wanted()
+            .next()
+            .filter(|replica| self.can_lead(replica, status))?;
+        preferred
+            .id
+            .filter(|id| *id != status.node_id && !mutant!("leader-not-returned"))
+    }
+
+    fn can_lead(&self, replica: &Replica, status: &Status) -> bool {
+        let keeps_up = status.members.iter().any(|member| {
+            Some(member.node_id) == replica.id
+                && member.ack_age.is_some_and(|age| age < CHECK_EVERY)
+                && member
+                    .matched_index
+                    .is_some_and(|index| index + CAUGHT_UP_ENTRIES >= status.last_log_index)
+        });
+        keeps_up
+            && self
+                .replica
+                .report_of(replica.node)
+                .is_some_and(|report| !report.is_unfit)
+    }
+
+    fn is_running(&self, replica: &Replica) -> bool {
+        let report = self.replica.report_of(replica.node);
+        let shard = self.replica.consensus().shard();
+        report.is_some_and(|report| {
+            report
+                .replicas
+                .get(&shard)
+                .is_some_and(|it| Some(it.id) == replica.id)
+        })
+    }
+
+    fn record(&self) -> Option<ShardRecord> {
+        let shard = self.replica.consensus().shard();
+        self.replica
+            .look_at_placements(|all| all.shards.get(&shard).cloned())
+    }
+}
+
+/// Every session is in the root for as long as it lives. One that is detached here and gone there need not wait for the
+/// end of its grace period.
+async fn end_orphans(replica: &Broker) {
+    let detached: Vec<(SessionId, u64)> = replica.consensus().with_state(|state| {
+        let sessions = state
+            .nodes_with_sessions()
+            .into_iter()
+            .flat_map(|(node, _)| state.sessions_on(node));
+        sessions
+            .filter_map(|session| Some((session, state.detached_epoch(session)?)))
+            .collect()
+    });
+    let is_gone = |(session, _): &(SessionId, u64)| replica.node_of_session(*session).is_none();
+    if detached.iter().any(is_gone) && replica.catch_up_if_possible().await {
+        for (session, epoch) in detached.into_iter().filter(is_gone) {
+            replica
+                .shard()
+                .propose_as_leader(Command::InterruptSession { session, epoch }, PATIENCE)
+                .await;
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! This node's way to one shard's leader, whether or not it has a replica, and the leader's end of it.
+//!
+//! Every command for a shard goes through the [pipeline](crate::pipeline) of its link, which keeps it in order and
+//! retries it under one request id. A shard without a majority therefore holds up no other.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::Broker as State;
+use quorate_core::command::Command;
+use quorate_core::ids::{NodeId, RequestId, ShardId};
+use quorate_core::outcome::Reply;
+use quorate_core::placement::Placement;
+use quorate_mutants::mutant;
+use quorate_raft::Leadership;
+use tokio::sync::watch;
+
+use super::{Task, ids};
+use crate::batcher::Committed;
+use crate::broker::{Answered, Broker};
+use crate::error::BrokerError;
+use crate::forward::{self, Decided, IdleStream, Submission};
+use crate::pipeline::{Pending, Pipeline};
+
+/// How long a call waits for a shard to have a leader, and a leader for its definitions. Longer than an election.
+pub(super) const PATIENCE: Duration = Duration::from_secs(2);
+
+pub(crate) struct Link {
+    pub(crate) shard: ShardId,
+    /// As the [reports](super::reports) have it. The leader is named by its node's id in the root.
+    pub(crate) leadership: watch::Sender<Leadership>,
+    pub(crate) pipeline: Pipeline,
+    stream: IdleStream,
+}
+
+/// A link with the task of its pipeline.
+pub(super) struct Connected {
+    pub(super) link: Arc<Link>,
+    _task: Task,
+}
+
+impl Link {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.leadership
+            .borrow()
+            .leader
+            .as_ref()
+            .map(|leader| leader.node_id)
+    }
+
+    pub(crate) async fn wait_for_leader(&self) -> Result<NodeId, BrokerError> {
+        let mut leadership = self.leadership.subscribe();
+        let known = leadership.wait_for(|now| now.leader.is_some());
+        drop(tokio::time::timeout(PATIENCE, known).await);
+        self.leader().ok_or(BrokerError::ShardUnavailable(self.shard))
+    }
+
+    /// Sends requests to the leader once.
+    pub(crate) async fn attempt(
+        &self,
+        broker: &Broker,
+        submission: &Submission,
+    ) -> Result<Decided, BrokerError> {
+        if submission.proposal.requests.is_empty() {
+            return Ok(Decided::nothing(0));
+        }
+        let (root, leader) = (
+            &broker.root().consensus,
+            self.leader().ok_or(BrokerError::NoLeader)?,
+        );
+        let revision = broker.revision_of(self.shard);
+        let mut decided = if leader == root.node_id() {
+            broker
+                .decide_in_shard(self.shard, revision, submission.clone())
+                .await?
+        } else {
+            let to = forward::Addressee {
+                group: root,
+                node: leader,
+                stream: &self.stream,
+                shard: self.shard,
+                revision,
+            };
+            forward::send(to, submission, broker.deadline()).await?
+        };
+        let Committed { outcomes, .. } = &mut decided.committed;
+        outcomes
+            .iter_mut()
+            .flatten()
+            .for_each(|reply| ids::qualify(reply, self.shard));
+        Ok(decided)
+    }
+}
+
+impl Broker {
+    /// The link to a shard. It is dropped when the shard is deleted.
+    pub(crate) fn link(&self, shard: ShardId) -> Arc<Link> {
+        if let Some(connected) = self.shards().links.read().get(&shard) {
+            return connected.link.clone();
+        }
+        let mut links = self.shards().links.write();
+        let connected = links.entry(shard).or_insert_with(|| {
+            let (pipeline, commands) = Pipeline::new();
+            let link = Arc::new(Link {
+                shard,
+                leadership: watch::Sender::new(self.leadership_of(shard)),
+                pipeline,
+                stream: IdleStream::default(),
+            });
+            let _task = Task::spawn(commands.run(self.of_node(), Some(link.clone())));
+            Connected { link, _task }
+        });
+        connected.link.clone()
+    }
+
+    /// Submits a command of the node itself to the pipeline of a shard or of the root.
+    pub(crate) fn submit_to(&self, shard: ShardId, command: Option<Command>) -> Pending {
+        match shard {
+            ShardId::ROOT => self.root().pipeline.submit(command),
+            _ => self.link(shard).pipeline.submit(command),
+        }
+    }
+
+    /// Submits the caller's command, which this node has authorized, to a shard. One with contents waits for buffer space.
+    pub(crate) async fn enqueue_in(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Result<Pending, BrokerError> {
+        let id = id
+            .filter(|_| self.uses_callers_ids())
+            .map(|id| self.scoped_request(id));
+        let (link, root) = (self.link(shard), &self.root().consensus);
+        link.pipeline
+            .submit_for(root, self.caller().clone(), id, command, contents)
+            .await
+    }
+
+    /// Runs the caller's command, which this node has authorized, in a shard. A connection waits for as long as the
+    /// pipeline retries. A call is refused while the shard has no leader, and ends at its deadline.
+    pub(crate) async fn propose_in(
+        &self,
+        shard: ShardId,
+        id: Option<RequestId>,
+        command: Command,
+        contents: Vec<Bytes>,
+    ) -> Answered<Reply> {
+        let enqueued = self.enqueue_in(shard, id, command, contents);
+        if !self.caller().is_call() {
+            return enqueued.await?.with_position().await;
+        }
+        self.link(shard).wait_for_leader().await?;
+        let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
+        self.answer_in_time(shard, enqueued.map_err(|_| BrokerError::Overloaded)??)
+            .await
+    }
+
+    pub(crate) async fn answer_in_time(&self, shard: ShardId, pending: Pending) -> Answered<Reply> {
+        let answer = tokio::time::timeout_at(self.deadline(), pending.with_position()).await;
+        answer.unwrap_or_else(|_| {
+            Err(BrokerError::Unknown(format!(
+                "shard {shard} has not answered in time"
+            )))
+        })
+    }
+
+    /// Fails if no partition has a leader.
+    pub(crate) async fn wait_for_any_leader(&self, placement: &Placement) -> Result<(), BrokerError> {
+        let leaders = placement
+            .shards
+            .iter()
+            .map(|shard| Box::pin(async { self.link(*shard).wait_for_leader().await }));
+        futures_util::future::select_ok(leaders).await.map(drop)
+    }
+
+    /// The revision of the definitions that a shard should have, as far as this node knows.
+    pub(super) fn revision_of(&self, shard: ShardId) -> u64 {
+        self.look_at_placements(|all| all.of_shard(shard).map_or(0, |placement| placement.revision))
+    }
+
+    /// On a shard's leader: a client of that node waits for its replica, if it has one.
+    pub(crate) fn replicate_promptly_in(&self, shard: ShardId, node: NodeId) {
+        let id = self.look_at_placements(|all| all.shards.get(&shard)?.on(node)?.id);
+        if let Some((replica, id)) = self.in_replica(shard).zip(id) {
+            replica.consensus().replicate_promptly_to(id);
+        }
+    }
+
+    /// On a shard's leader: decides on requests that were routed by this revision of the definitions.
+    pub(crate) async fn decide_in_shard(
+        &self,
+        shard: ShardId,
+        revision: u64,
+        submission: Submission,
+    ) -> Result<Decided, BrokerError> {
+        let replica = self
+            .in_replica(shard)
+            .filter(|replica| replica.shard().is_leading());
+        let replica = replica.ok_or(BrokerError::NoLeader)?;
+        replica.check_serving()?;
+        if mutant!("shards-wait-for-root") {
+            self.root().catch_up().await?;
+        }
+        replica.wait_for_definitions(revision).await?;
+        replica.decide(submission, self.deadline()).await
+    }
+
+    /// Waits until this replica has the definitions of a revision, and those that this node's root has.
+    pub(super) async fn wait_for_definitions(&self, revision: u64) -> Result<(), BrokerError> {
+        let wanted = revision.max(self.revision_of(self.consensus().shard())).max(1);
+        let wanted = if mutant!("bind-not-awaited") { 1 } else { wanted };
+        let defined = self
+            .shard()
+            .wait_for(PATIENCE, |state: &State| state.defined_revision() >= wanted);
+        defined.await.then_some(()).ok_or(BrokerError::NoLeader)
+    }
+}

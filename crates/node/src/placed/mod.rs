@@ -1,0 +1,166 @@
+//! Placed queues: their messages are in shards, which are further Raft groups. ADR 0052 has the design.
+//!
+//! A node plays up to two parts for a shard. As the *origin* of a client's request it needs no replica: it finds the
+//! shard in its copy of the root's state, and sends the request to the shard's leader. As a *replica* it runs the same
+//! code as for the root, through a [`Broker`] handle that is bound to that replica. Permissions are always those in the
+//! root's state.
+//!
+//! | file | part | purpose |
+//! | --- | --- | --- |
+//! | `router` | origin | finds the shard of a publish or a settlement |
+//! | `link` | origin | the leader and the pipeline of one shard |
+//! | `commands` | origin | sends a command to the root, to one shard, or to all partitions |
+//! | `leasing` | origin | pull leases over several partitions |
+//! | `queues`, `messages` | origin | merges the partitions' counts, and pages through their messages |
+//! | `ids` | both | makes message ids and positions unique across shards |
+//! | `queries`, `wire` | both | the reads that a replica serves, and their encoding |
+//! | `reports` | both | tells every node the leaders and the health of all shards |
+//! | `backup` | both | collects the shards' snapshots |
+//! | `replicas` | replica | opens, stops and deletes the replicas that the root assigns to this node |
+//! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
+//! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
+//! | `status` | any | describes placements, and what a shard needs from an operator |
+
+mod backup;
+mod commands;
+mod controller;
+mod ids;
+mod leader;
+mod leasing;
+mod link;
+mod messages;
+mod planner;
+mod queries;
+mod queues;
+mod replicas;
+mod reports;
+mod router;
+mod status;
+pub(crate) mod wire;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use parking_lot::{Mutex, RwLock};
+use quorate_core::Broker as State;
+use quorate_core::ids::{QueueName, ShardId};
+use quorate_core::placement::{Placement, Placements};
+use quorate_raft::Failure;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+pub(crate) use self::link::Link;
+pub(crate) use self::replicas::Replicas;
+#[cfg(feature = "simulation")]
+pub use self::replicas::ShardDisks;
+pub use self::status::{PlacementView, PlacementsView, ReplicaRole, ReplicaView, ShardState, ShardView};
+use crate::broker::Broker;
+use crate::shard::Shard;
+
+/// What a node keeps for all shards.
+pub(crate) struct Shards {
+    /// The replicas that run here.
+    replicas: RwLock<BTreeMap<ShardId, Arc<Shard>>>,
+    links: RwLock<BTreeMap<ShardId, link::Connected>>,
+    reports: reports::Reports,
+    summaries: Mutex<queues::Summaries>,
+    /// Set when a replica has failed, which stops the node.
+    pub(crate) failure: watch::Sender<Option<Failure>>,
+}
+
+/// Aborts its task when it is dropped.
+pub(crate) struct Task(JoinHandle<()>);
+
+impl Default for Shards {
+    fn default() -> Self {
+        Self {
+            replicas: RwLock::default(),
+            links: RwLock::default(),
+            reports: reports::Reports::default(),
+            summaries: Mutex::default(),
+            failure: watch::Sender::new(None),
+        }
+    }
+}
+
+impl Task {
+    pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) -> Self {
+        Self(tokio::spawn(tracing::Instrument::in_current_span(task)))
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The tasks of a node for shards. Each sleeps until there is a placement.
+pub(crate) fn spawn(broker: &Broker, replicas: Replicas) -> [JoinHandle<()>; 4] {
+    [
+        tokio::spawn(replicas.run()),
+        tokio::spawn(reports::run(broker.clone())),
+        tokio::spawn(controller::run(broker.clone())),
+        tokio::spawn(queues::follow(broker.clone())),
+    ]
+}
+
+impl Broker {
+    /// Whether this handle must look for placements. It takes no lock, so a cluster without any pays nothing more.
+    #[inline]
+    pub(crate) fn routes_to_shards(&self) -> bool {
+        self.has_placements() && !self.is_bound_to_replica()
+    }
+
+    #[inline]
+    fn has_placements(&self) -> bool {
+        self.root().observers.has_placements.load(Ordering::Relaxed)
+    }
+
+    /// The placement of a queue, if this handle routes to it.
+    pub(crate) fn placement_of(&self, queue: &QueueName) -> Option<Placement> {
+        let look = |state: &State| state.placement_of_queue(queue).cloned();
+        self.routes_to_shards().then(|| self.look_at_root(look))?
+    }
+
+    pub(crate) fn look_at_root<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        self.root().consensus.with_state(look)
+    }
+
+    fn look_at_placements<T>(&self, look: impl FnOnce(&Placements) -> T) -> T {
+        self.look_at_root(|state| look(state.placements()))
+    }
+
+    /// Signals each change of the placements or of their definitions.
+    fn placement_changes(&self) -> watch::Receiver<u64> {
+        self.root().observers.placements_changed_at.subscribe()
+    }
+
+    async fn wait_for_a_placement(&self) {
+        // The sender is in `self`, so this cannot fail.
+        let _ = self.placement_changes().wait_for(|index| *index > 0).await;
+    }
+
+    /// This handle, bound to this node's replica of a shard.
+    pub(crate) fn in_replica(&self, shard: ShardId) -> Option<Self> {
+        let replica = self.shards().replicas.read().get(&shard).cloned();
+        replica.map(|replica| self.bound_to(replica))
+    }
+
+    /// This handle, bound to each replica of this node.
+    pub(crate) fn in_replicas(&self) -> Vec<Self> {
+        let replicas = self.shards().replicas.read();
+        replicas
+            .values()
+            .map(|replica| self.bound_to(replica.clone()))
+            .collect()
+    }
+
+    /// Stops the pipelines and the replicas, and closes their stores.
+    pub(crate) async fn stop_shards(&self) {
+        self.shards().links.write().clear();
+        let replicas = std::mem::take(&mut *self.shards().replicas.write());
+        futures_util::future::join_all(replicas.values().map(|replica| replica.consensus.shutdown())).await;
+    }
+}

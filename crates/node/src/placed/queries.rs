@@ -1,0 +1,217 @@
+//! The reads that a replica serves for any node. Each is declared once, for both ends.
+//!
+//! A query goes to the shard's leader. It runs for the origin's caller, after the replica has the definitions that the
+//! origin knows, and is linearizable within its shard.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quorate_core::browse::Obstacle;
+use quorate_core::command::Selector;
+use quorate_core::effect::Leased;
+use quorate_core::ids::{ConsumerId, MessageId, Millis, QueueName, RequestId, SessionId, ShardId};
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::link::PATIENCE;
+use super::queues::{Scope, ShardSummary};
+use super::wire::{self, Refusal};
+use crate::access::Caller;
+use crate::broker::{Broker, Browse, BrowsedMessage, Page, Redrive, Redriven, Undone};
+use crate::content::Content;
+use crate::error::BrokerError;
+use crate::forward;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+#[derive(Serialize, Deserialize)]
+struct Request {
+    caller: Caller,
+    revision: u64,
+    query: Query,
+}
+
+/// A row is the origin's method, the variant on the wire, the arguments, the answer, and the replica's code.
+macro_rules! queries {
+    ($($(#[$doc:meta])* $method:ident $variant:ident($replica:ident $(, $argument:ident: $type:ty)*) -> $answer:ty $body:block)*) => {
+        #[derive(Serialize, Deserialize)]
+        #[allow(clippy::large_enum_variant, reason = "it is encoded at once")]
+        enum Query {
+            $($variant($($type),*),)*
+        }
+
+        impl Broker {
+            $($(#[$doc])*
+            pub(crate) async fn $method(&self, shard: ShardId $(, $argument: $type)*) -> Result<$answer, BrokerError> {
+                self.ask(shard, Query::$variant($($argument),*)).await
+            })*
+        }
+
+        async fn answer(replica: &Broker, query: Query) -> Result<Bytes, BrokerError> {
+            match query {
+                $(Query::$variant($($argument),*) => {
+                    let $replica = replica;
+                    let answer: $answer = $body;
+                    Ok(wire::encode(&answer))
+                })*
+            }
+        }
+    };
+}
+
+// New rows go to the end.
+queries! {
+    /// Returns once the shard has the definitions.
+    query_defined Defined(_replica) -> () {}
+
+    query_summary Summary(replica, scope: Scope) -> ShardSummary {
+        replica.summarize(&scope).await?
+    }
+
+    query_obstacles Obstacles(replica, queue: QueueName) -> Vec<Obstacle> {
+        replica.read_state(|state| state.explain(&queue)).await?.unwrap_or_default()
+    }
+
+    query_consumers Consumers(replica, queue: QueueName) -> (Vec<(SessionId, ConsumerView)>, LeaseHolders) {
+        let found = replica.read_state(|state| state.consumers(&queue).zip(state.lease_holders(&queue)));
+        let (consumers, holders) = found.await?.unwrap_or_default();
+        (consumers.into_iter().map(|(session, _, view)| (session, view)).collect(), holders)
+    }
+
+    query_page Page(replica, browse: Browse) -> Page {
+        Box::pin(replica.browse(&browse)).await?.1
+    }
+
+    query_message Message(replica, queue: QueueName, selector: Selector, with_content: bool) -> BrowsedMessage {
+        Box::pin(replica.message(&queue, &selector, with_content, false)).await?.1
+    }
+
+    query_redrive Redrive(replica, id: Option<RequestId>, redrive: Redrive) -> Redriven {
+        Box::pin(replica.redrive(id, redrive)).await?
+    }
+
+    query_undo Undo(replica, id: Option<RequestId>, queue: QueueName, redrive: u64, from: u64) -> Undone {
+        Box::pin(replica.undo_redrive(id, queue, redrive, from)).await?
+    }
+
+    /// Whether the shard has executed a request, and whether the queue can deliver now or within `wait`.
+    query_demand Demand(replica, queue: QueueName, id: Option<RequestId>, wait: Millis) -> (bool, bool) {
+        let is_known = replica.read_state(|state| id.is_some_and(|id| state.knows_request(id))).await?;
+        let wait = Duration::from_millis(wait.0).min(PATIENCE / 2);
+        (is_known, is_known || replica.shard().wait_for(wait, |state| state.can_deliver(&queue)).await)
+    }
+
+    /// None if the message is gone.
+    query_content Content(replica, leased: Leased) -> Option<Content> {
+        replica.read_leased(&leased, None).await
+    }
+
+    query_outstanding Outstanding(replica, session: SessionId) -> Vec<(ConsumerId, Leased)> {
+        let mut leases = replica.read_state(|state| state.outstanding(session)).await?;
+        for (_, leased) in &mut leases {
+            leased.message = leased.message.in_shard(replica.consensus().shard());
+        }
+        leases
+    }
+
+    query_is_pending IsPending(replica, message: MessageId) -> bool {
+        replica.read_state(|state| state.is_pending_anywhere(message)).await?
+    }
+}
+
+impl Broker {
+    /// Retries across a change of leader, for [`PATIENCE`].
+    async fn ask<T: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<T, BrokerError> {
+        let is_write = matches!(query, Query::Redrive(..) | Query::Undo(..));
+        let caller = Caller::clone(self.caller());
+        let request = wire::encode(&Request {
+            caller,
+            revision: self.revision_of(shard),
+            query,
+        });
+        wire::decode(&self.send_query(shard, request, is_write).await?)
+    }
+
+    #[inline(never)]
+    fn send_query(
+        &self,
+        shard: ShardId,
+        request: Bytes,
+        is_write: bool,
+    ) -> BoxFuture<'_, Result<Bytes, BrokerError>> {
+        Box::pin(async move {
+            let (link, until) = (self.link(shard), Instant::now() + PATIENCE);
+            let mut leadership = link.leadership.subscribe();
+            loop {
+                let leader = link.wait_for_leader().await?;
+                leadership.mark_unchanged();
+                let call = async {
+                    if leader == self.root().consensus.node_id() {
+                        return Some(self.serve_query(shard, &request).await);
+                    }
+                    let (mut client, message) = self.call_node(leader, shard, request.clone()).ok()?;
+                    Some(client.query(message).await.ok()?.into_inner().payload)
+                };
+                let response = tokio::select! {
+                    biased;
+                    response = call => response,
+                    _ = leadership.changed() => None,
+                    () = tokio::time::sleep_until(self.deadline()) => None,
+                };
+                match response
+                    .map(|payload| wire::decode::<Result<Bytes, Refusal>>(&payload))
+                    .transpose()?
+                {
+                    Some(Ok(answer)) => return Ok(answer),
+                    None if is_write => {
+                        return Err(BrokerError::Unknown(format!("shard {shard} has not answered")));
+                    }
+                    None | Some(Err(Refusal::Unavailable)) => {}
+                    Some(Err(refusal)) => return Err(refusal.into_error(shard)),
+                }
+                if Instant::now() >= until || !forward::may_try_again(&mut leadership, RETRY_PAUSE).await {
+                    return Err(BrokerError::ShardUnavailable(shard));
+                }
+            }
+        })
+    }
+
+    /// The replica's end of a query.
+    #[inline(never)]
+    pub(crate) fn serve_query<'a>(&'a self, shard: ShardId, request: &'a [u8]) -> BoxFuture<'a, Bytes> {
+        let serve = async move || {
+            let Request {
+                caller,
+                revision,
+                query,
+            } = wire::decode(request)?;
+            let replica = self.for_peer(caller).in_replica(shard);
+            let replica = replica
+                .filter(|replica| replica.shard().is_leading())
+                .ok_or(BrokerError::NoLeader)?;
+            replica.wait_for_definitions(revision).await?;
+            answer(&replica, query).await
+        };
+        Box::pin(async move {
+            let mut answer = serve().await;
+            // This node's root may lack a permission that the origin's has.
+            if matches!(
+                answer,
+                Err(BrokerError::LoginRefused(_) | BrokerError::AccessRefused(_))
+            ) {
+                self.catch_up_if_possible().await;
+                answer = serve().await;
+            }
+            wire::encode(&answer.map_err(Refusal::from))
+        })
+    }
+
+    /// A linearizable read on a leader, for which the origin has checked the permissions.
+    pub(super) async fn read_state<T>(&self, look: impl FnOnce(&State) -> T) -> Result<T, BrokerError> {
+        self.shard().read_barrier(PATIENCE).await?;
+        Ok(self.consensus().with_state(look))
+    }
+}

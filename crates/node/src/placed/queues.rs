@@ -1,0 +1,445 @@
+//! The counts of placed queues and exchanges: sums of separate reads of their partitions.
+//!
+//! A call reads the partitions that it concerns. Besides, every node reads all of them once in each period of the
+//! [meter](crate::rates), for its metrics, history and findings. A partition without a leader counts as it was last read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::discriminant;
+
+use futures_util::future::{BoxFuture, join_all};
+use quorate_core::browse::{ExchangeView, Obstacle};
+use quorate_core::ids::{ExchangeName, NodeId, QueueId, QueueName, SessionId, ShardId, Timestamp};
+use quorate_core::placement::Placement;
+use quorate_core::{Broker as State, ConsumerView, LeaseHolders, QueueCounts, QueueView};
+use serde::{Deserialize, Serialize};
+
+use crate::broker::Broker;
+use crate::error::BrokerError;
+use crate::monitoring::{QueueFinding, SAMPLE_DELAY};
+use crate::rates::{Rates, Traffic};
+
+/// Queues that are read under one lock of a shard's state.
+const PAGE_SIZE: usize = 500;
+
+/// What to read of a shard.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Scope {
+    /// These queues.
+    Queues(Vec<QueueName>),
+    /// All exchanges.
+    Exchanges,
+    /// All queues and exchanges, and the findings.
+    All,
+}
+
+/// What was read of a shard.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct ShardSummary {
+    queues: BTreeMap<QueueId, QueueSummary>,
+    /// Received, unroutable and duplicate messages.
+    exchanges: BTreeMap<ExchangeName, [u64; 3]>,
+    findings: Vec<QueueFinding>,
+    /// The last period of the meter that has ended, and its traffic.
+    period: u64,
+    traffic: BTreeMap<QueueId, Traffic>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct QueueSummary {
+    /// The log index of the read. Concurrent reads may arrive in any order.
+    index: u64,
+    counts: QueueCounts,
+    /// The four times of a [`QueueView`], in their order.
+    oldest: [Option<Timestamp>; 4],
+    active_consumer: Option<String>,
+    free_consumers: u64,
+    reached_limits: Vec<Obstacle>,
+    rates: Rates,
+}
+
+/// The last reads of all shards.
+pub(super) type Summaries = BTreeMap<ShardId, ShardSummary>;
+
+/// Reads all shards after each period.
+pub(super) async fn follow(broker: Broker) {
+    broker.wait_for_a_placement().await;
+    loop {
+        broker.read_all_shards().await;
+        tokio::time::sleep(broker.root().observers.meter.rest_of_period() + SAMPLE_DELAY / 2).await;
+    }
+}
+
+impl Broker {
+    /// On a shard's leader.
+    pub(super) async fn summarize(&self, scope: &Scope) -> Result<ShardSummary, BrokerError> {
+        let (meter, mut summary) = (&self.shard().observers.meter, ShardSummary::default());
+        let names = self.read_state(|state| match scope {
+            Scope::Queues(names) => names.clone(),
+            Scope::Exchanges => Vec::new(),
+            Scope::All => state.probes(None).map(|queue| queue.name().clone()).collect(),
+        });
+        for page in names.await?.chunks(PAGE_SIZE) {
+            self.consensus().with_state(|state| {
+                for queue in page.iter().filter_map(|name| state.queue(name)) {
+                    let read = QueueSummary {
+                        index: state.index(),
+                        counts: queue.counts,
+                        oldest: [
+                            queue.oldest_ready,
+                            queue.oldest_leased,
+                            queue.oldest_ready_due,
+                            queue.oldest_leased_due,
+                        ],
+                        active_consumer: queue.active_consumer,
+                        free_consumers: state.demand(&queue.name).unwrap_or_default().consumers,
+                        reached_limits: state
+                            .probe(&queue.name)
+                            .into_iter()
+                            .flat_map(|it| it.reached_limits())
+                            .collect(),
+                        rates: meter.rates(queue.id),
+                    };
+                    summary.queues.insert(queue.id, read);
+                }
+            });
+            tokio::task::yield_now().await;
+        }
+        if !matches!(scope, Scope::Queues(_)) {
+            let exchanges = self
+                .consensus()
+                .with_state(|state| state.exchange_counts(None, usize::MAX));
+            let counts = exchanges
+                .into_iter()
+                .map(|it| (it.name, [it.received, it.unroutable, it.duplicates]));
+            summary.exchanges = counts.collect();
+        }
+        if matches!(scope, Scope::All) {
+            summary.findings = self.survey().await;
+            (summary.period, summary.traffic) = meter.last_period();
+        }
+        Ok(summary)
+    }
+
+    pub(crate) async fn read_all_shards(&self) {
+        if self.routes_to_shards() {
+            let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
+            self.shards()
+                .summaries
+                .lock()
+                .retain(|shard, _| shards.contains(shard));
+            join_all(shards.into_iter().map(|shard| self.read_shard(shard, Scope::All))).await;
+        }
+    }
+
+    async fn read_shard(&self, shard: ShardId, scope: Scope) {
+        if self.link(shard).leader().is_none() {
+            return;
+        }
+        let Ok(mut read) = self.query_summary(shard, scope.clone()).await else {
+            return;
+        };
+        let mut summaries = self.shards().summaries.lock();
+        let known = summaries.entry(shard).or_default();
+        for (id, queue) in &mut read.queues {
+            // A shard that was recovered may be at a lower index, which the next complete read accepts.
+            if let Some(other) = known.queues.get_mut(id).filter(|other| other.index > queue.index)
+                && !matches!(scope, Scope::All)
+            {
+                std::mem::swap(queue, other);
+            }
+        }
+        match scope {
+            Scope::Queues(_) => known.queues.extend(read.queues),
+            Scope::Exchanges => known.exchanges = read.exchanges,
+            Scope::All => *known = read,
+        }
+    }
+
+    /// Gives the root's views of placed queues the current counts of their partitions.
+    pub(crate) async fn complete_queues(&self, queues: &mut [QueueView]) {
+        if self.routes_to_shards() {
+            self.read_partitions(queues).await;
+        }
+    }
+
+    #[inline(never)]
+    fn read_partitions<'a>(&'a self, queues: &'a mut [QueueView]) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut wanted: BTreeMap<ShardId, Vec<QueueName>> = BTreeMap::new();
+            for queue in queues.iter().filter(|queue| queue.settings.placement.is_some()) {
+                for shard in self
+                    .placement_of(&queue.name)
+                    .into_iter()
+                    .flat_map(|it| it.shards)
+                {
+                    wanted.entry(shard).or_default().push(queue.name.clone());
+                }
+            }
+            join_all(
+                wanted
+                    .into_iter()
+                    .map(|(shard, names)| self.read_shard(shard, Scope::Queues(names))),
+            )
+            .await;
+            queues.iter_mut().for_each(|queue| self.add_partitions(queue));
+        })
+    }
+
+    /// Adds what was last read of a queue's partitions to the root's view.
+    pub(crate) fn add_partitions(&self, queue: &mut QueueView) {
+        if queue.settings.placement.is_none() {
+            return;
+        }
+        self.add_partition_counts(queue.id, &mut queue.counts);
+        self.visit_partitions(queue.id, |part| {
+            let own = [
+                &mut queue.oldest_ready,
+                &mut queue.oldest_leased,
+                &mut queue.oldest_ready_due,
+                &mut queue.oldest_leased_due,
+            ];
+            for (own, other) in own.into_iter().zip(part.oldest) {
+                *own = own.iter().copied().chain(other).min();
+            }
+            queue.active_consumer.clone_from(&part.active_consumer);
+        });
+    }
+
+    /// The root knows the consumers.
+    pub(crate) fn add_partition_counts(&self, queue: QueueId, counts: &mut QueueCounts) {
+        self.visit_partitions(queue, |part| {
+            counts.add(&QueueCounts {
+                consumers: 0,
+                ..part.counts
+            })
+        });
+    }
+
+    /// The counts of all placed queues together, as last read.
+    pub(crate) fn add_all_partition_counts(&self, counts: &mut QueueCounts) {
+        let summaries = self.shards().summaries.lock();
+        summaries
+            .values()
+            .flat_map(|shard| shard.queues.values())
+            .for_each(|part| counts.add(&part.counts));
+    }
+
+    /// The current counts of a queue, placed or not.
+    pub(crate) async fn counts(&self, name: &QueueName) -> Option<QueueCounts> {
+        if self.placement_of(name).is_none() {
+            return self.look_at_root(|state| state.counts(name));
+        }
+        let mut queue = [self.look_at_root(|state| state.queue(name))?];
+        self.read_partitions(&mut queue).await;
+        Some(queue[0].counts)
+    }
+
+    pub(crate) fn add_partition_rates(&self, queue: QueueId, rates: &mut Rates) {
+        self.visit_partitions(queue, |part| rates.add(&part.rates));
+    }
+
+    /// The most consumers with free credit in one partition, and the limits that any has reached.
+    pub(crate) fn demand_of_partitions(&self, queue: QueueId) -> (u64, Vec<Obstacle>) {
+        let (mut consumers, mut limits) = (0, Vec::new());
+        self.visit_partitions(queue, |part| {
+            consumers = consumers.max(part.free_consumers);
+            limits.extend(&part.reached_limits);
+        });
+        (consumers, limits)
+    }
+
+    /// Adds the traffic of placed queues in one period.
+    pub(crate) fn add_partition_traffic(&self, period: u64, traffic: &mut BTreeMap<QueueId, Traffic>) {
+        let summaries = self.shards().summaries.lock();
+        let current = summaries
+            .values()
+            .filter(|shard| shard.period.abs_diff(period) <= 1);
+        for (queue, more) in current.flat_map(|shard| &shard.traffic) {
+            traffic.entry(*queue).or_default().add(more);
+        }
+    }
+
+    /// The findings of all partitions, as last read. A queue may have the same one several times.
+    pub(crate) fn findings_of_partitions(&self) -> Vec<QueueFinding> {
+        let summaries = self.shards().summaries.lock();
+        summaries
+            .values()
+            .flat_map(|shard| shard.findings.clone())
+            .collect()
+    }
+
+    fn visit_partitions(&self, queue: QueueId, visit: impl FnMut(&QueueSummary)) {
+        let summaries = self.shards().summaries.lock();
+        summaries
+            .values()
+            .filter_map(|shard| shard.queues.get(&queue))
+            .for_each(visit);
+    }
+
+    /// Gives the root's views of placed exchanges the current counts of their partitions.
+    pub(crate) async fn complete_exchanges(&self, exchanges: &mut [ExchangeView]) {
+        if !self.routes_to_shards() {
+            return;
+        }
+        let shards: BTreeSet<ShardId> = self.look_at_root(|state| {
+            let placements = exchanges
+                .iter()
+                .filter_map(|exchange| state.placement_of_exchange(&exchange.name));
+            placements
+                .flat_map(|placement| placement.shards.clone())
+                .collect()
+        });
+        join_all(
+            shards
+                .into_iter()
+                .map(|shard| self.read_shard(shard, Scope::Exchanges)),
+        )
+        .await;
+        for it in exchanges {
+            self.add_exchange_counts(
+                &it.name,
+                [&mut it.received, &mut it.unroutable, &mut it.duplicates],
+            );
+        }
+    }
+
+    /// Adds the received, unroutable and duplicate messages of an exchange's partitions, as last read.
+    pub(crate) fn add_exchange_counts(&self, name: &ExchangeName, mut counts: [&mut u64; 3]) {
+        let summaries = self.shards().summaries.lock();
+        for part in summaries.values().filter_map(|shard| shard.exchanges.get(name)) {
+            counts.iter_mut().zip(part).for_each(|(sum, more)| **sum += more);
+        }
+    }
+
+    /// The obstacles of all partitions, each kind once, and the shards that do not answer.
+    pub(crate) async fn explain_partitions(
+        &self,
+        queue: &QueueName,
+        placement: &Placement,
+    ) -> (Vec<Obstacle>, Vec<ShardId>) {
+        let shards = &placement.shards;
+        let answers = join_all(
+            shards
+                .iter()
+                .map(|shard| self.query_obstacles(*shard, queue.clone())),
+        )
+        .await;
+        let silent = shards.iter().zip(&answers).filter(|(_, answer)| answer.is_err());
+        let unavailable = silent.map(|(shard, _)| *shard).collect();
+        let is_empty = answers
+            .iter()
+            .all(|answer| answer.as_ref().is_ok_and(|it| it.contains(&Obstacle::Empty)));
+        let mut obstacles: Vec<Obstacle> = Vec::new();
+        for obstacle in answers
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|it| is_empty || *it != Obstacle::Empty)
+        {
+            match obstacles
+                .iter_mut()
+                .find(|known| discriminant(*known) == discriminant(&obstacle))
+            {
+                Some(known) => merge(known, obstacle),
+                None => obstacles.push(obstacle),
+            }
+        }
+        let whole =
+            self.look_at_root(|state| state.settings(queue).map(|it| (it.queue_limit(), it.leased_max)));
+        for obstacle in &mut obstacles {
+            match (obstacle, whole) {
+                (Obstacle::RateLimit { limit, .. }, Some((Some(whole), _))) => *limit = whole,
+                (Obstacle::MaxLeased { max, .. }, Some((_, whole))) => *max = whole,
+                _ => {}
+            }
+        }
+        (obstacles, unavailable)
+    }
+
+    /// Gives the root's consumers of a placed queue their credit and leases in its partitions.
+    pub(crate) async fn complete_consumers(
+        &self,
+        queue: &QueueName,
+        consumers: &mut [(SessionId, NodeId, ConsumerView)],
+        holders: &mut LeaseHolders,
+    ) {
+        let Some(placement) = self.placement_of(queue) else {
+            return;
+        };
+        let answers = join_all(
+            placement
+                .shards
+                .iter()
+                .map(|shard| self.query_consumers(*shard, queue.clone())),
+        )
+        .await;
+        let mut sums: BTreeMap<_, (u32, u32)> = BTreeMap::new();
+        for (views, leases) in answers.into_iter().flatten() {
+            for (session, view) in views {
+                let (credit, in_flight) = sums.entry((session, view.id)).or_default();
+                (*credit, *in_flight) = (*credit + view.credit, *in_flight + view.in_flight);
+            }
+            for (holder, mut held) in leases {
+                held.node = self.node_of_session(holder.0).unwrap_or(held.node);
+                let merged = holders.entry(holder).and_modify(|known| {
+                    (known.count, known.since) = (known.count + held.count, known.since.min(held.since));
+                });
+                merged.or_insert(held);
+            }
+        }
+        for (session, _, view) in consumers {
+            let (credit, in_flight) = sums.get(&(*session, view.id)).copied().unwrap_or_default();
+            // Credit that is on its way between partitions is in neither.
+            (view.credit, view.in_flight) = (
+                if placement.shards.len() == 1 {
+                    credit
+                } else {
+                    view.credit.max(credit)
+                },
+                in_flight,
+            );
+        }
+    }
+
+    /// A shard knows only the replica that hosts a session, and the root the node of its connection.
+    pub(crate) fn node_of_session(&self, session: SessionId) -> Option<NodeId> {
+        self.look_at_root(|state: &State| Some(state.session(session)?.node))
+    }
+}
+
+/// Adds the messages of another partition's obstacle of the same kind.
+fn merge(known: &mut Obstacle, mut other: Obstacle) {
+    fn extent(obstacle: &mut Obstacle) -> (Vec<&mut u64>, Option<&mut Timestamp>) {
+        match obstacle {
+            Obstacle::Paused | Obstacle::Empty | Obstacle::Full => (Vec::new(), None),
+            Obstacle::NoConsumer { ready: count }
+            | Obstacle::MaxLeased { ready: count, .. }
+            | Obstacle::NoCredit { in_flight: count, .. }
+            | Obstacle::DeadLetterBacklog { messages: count } => (vec![count], None),
+            Obstacle::GroupsBusy { groups, messages } => (vec![groups, messages], None),
+            Obstacle::Isolation { ready, until } => (vec![ready], until.as_mut()),
+            Obstacle::SingleActiveBusy { leases: count, until }
+            | Obstacle::Delayed {
+                messages: count,
+                until,
+            }
+            | Obstacle::AllLeased {
+                messages: count,
+                until,
+            }
+            | Obstacle::RateLimit {
+                ready: count, until, ..
+            }
+            | Obstacle::GroupRateLimit {
+                messages: count,
+                until,
+                ..
+            } => (vec![count], Some(until)),
+        }
+    }
+    let ((sums, until), (counts, other_until)) = (extent(known), extent(&mut other));
+    sums.into_iter().zip(counts).for_each(|(sum, more)| *sum += *more);
+    if let Some((until, other)) = until.zip(other_until) {
+        *until = (*until).min(*other);
+    }
+}

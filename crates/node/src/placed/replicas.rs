@@ -1,0 +1,384 @@
+//! Opens, stops and deletes this node's replicas, as the root assigns them.
+//!
+//! A replica's directory is named `<shard>-<since>`, after its assignment. This node's copy of the root may lag, so a
+//! directory is obsolete only if that copy has passed `since` and does not list it. It is deleted once the shard has a
+//! leader elsewhere, or no longer exists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::Broker as State;
+use quorate_core::command::Command;
+use quorate_core::ids::ShardId;
+use quorate_core::placement::{PlacementChange, ShardRecord};
+use quorate_mutants::mutant;
+use quorate_raft::{Failure, OpenError, Recovery, ShardDirs, StartError};
+use tracing::Instrument as _;
+
+use super::{Task, leader};
+use crate::audit::Audit;
+use crate::broker::Broker;
+use crate::config::Config;
+use crate::dispatch::Dispatch;
+use crate::observers::Observers;
+use crate::pipeline::Pipeline;
+use crate::shard::Shard;
+use crate::{liveness, monitoring, ticker, upgrade};
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
+/// A replica has this share of the node's buffer for proposals.
+const BUFFER_DIVISOR: usize = 8;
+
+/// The disks of a simulated node's replicas, in place of their directories.
+#[cfg(feature = "simulation")]
+pub trait ShardDisks: std::fmt::Debug + Send + Sync {
+    /// The names of all.
+    fn names(&self) -> Vec<String>;
+    /// The disk of this name, which is created if there is none.
+    fn open(&self, name: &str) -> quorate_raft::simulation::Disk;
+    /// Deletes one, if it exists.
+    fn delete(&self, name: &str);
+}
+
+/// A replica's directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Dir {
+    shard: ShardId,
+    since: u64,
+}
+
+/// The task that owns this node's replicas.
+pub(crate) struct Replicas {
+    broker: Broker,
+    disk: ShardDirs,
+    #[cfg(feature = "simulation")]
+    simulated: Option<Arc<dyn ShardDisks>>,
+    node_down_after: Duration,
+    has_resources: bool,
+    dirs: BTreeSet<Dir>,
+    open: BTreeMap<ShardId, Open>,
+}
+
+struct Open {
+    dir: Dir,
+    /// The [`changed_at`](ShardRecord::changed_at) of the recovery that it was opened for.
+    recovered_at: Option<u64>,
+    _tasks: Vec<Task>,
+}
+
+impl Replicas {
+    /// Finds the directories, and adds those of a backup that is being restored.
+    pub(crate) async fn new(
+        broker: Broker,
+        config: &Config,
+        has_resources: bool,
+    ) -> Result<Self, StartError> {
+        let mut replicas = Self {
+            broker,
+            disk: ShardDirs::new(&config.data_dir),
+            #[cfg(feature = "simulation")]
+            simulated: config.shard_disks.clone(),
+            node_down_after: config.node_down_after,
+            has_resources,
+            dirs: BTreeSet::new(),
+            open: BTreeMap::new(),
+        };
+        replicas.dirs = replicas
+            .names()?
+            .iter()
+            .filter_map(|name| Dir::parse(name))
+            .collect();
+        if let Some(restore @ Recovery::Restore(_)) = &config.recovery {
+            for shard in restore.check().await? {
+                replicas
+                    .start(Dir { shard, since: 0 }, Some(restore.clone()))
+                    .await?;
+            }
+        }
+        Ok(replicas)
+    }
+
+    pub(super) async fn run(mut self) {
+        if self.dirs.is_empty() {
+            self.broker.wait_for_a_placement().await;
+        }
+        let mut changes = self.broker.placement_changes();
+        loop {
+            changes.mark_unchanged();
+            let (own, dirs) = (self.broker.node_id(), self.dirs.iter().map(|dir| dir.shard));
+            let mut shards = BTreeSet::from_iter(dirs);
+            self.broker.look_at_placements(|all| {
+                shards.extend(
+                    all.shards
+                        .iter()
+                        .filter(|(_, record)| record.on(own).is_some())
+                        .map(|(shard, _)| *shard),
+                );
+            });
+            for shard in shards {
+                match self.follow(shard).await {
+                    Ok(()) => {}
+                    // The replica that was just stopped, or the others that a recovery drops, need a moment.
+                    Err(
+                        error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
+                    ) => {
+                        tracing::info!(%shard, %error, "a replica cannot start yet");
+                    }
+                    Err(error) => {
+                        let failure = Failure::Replica {
+                            shard,
+                            cause: error.to_string(),
+                        };
+                        tracing::error!("this node must stop: {failure}");
+                        self.broker.shards().failure.send_replace(Some(failure));
+                        return;
+                    }
+                }
+            }
+            let _ = tokio::time::timeout(CHECK_EVERY, changes.changed()).await;
+        }
+    }
+
+    /// Brings this node's replica of a shard one step closer to what the root says.
+    async fn follow(&mut self, shard: ShardId) -> Result<(), StartError> {
+        let (mut index, mut record) = self.record(shard);
+        // A recovery drops members, so it must never follow from an old state of the root.
+        if record
+            .as_ref()
+            .is_some_and(|record| record.is_recovering || self.is_stranded(record))
+        {
+            if self.broker.root().catch_up().await.is_err() {
+                return Ok(());
+            }
+            (index, record) = self.record(shard);
+        }
+        let node = self.broker.node_id();
+        let mut present = Vec::from_iter(self.dirs.iter().copied().filter(|dir| dir.shard == shard));
+        if let Some(dir) = present
+            .last()
+            .filter(|_| record.as_ref().is_some_and(|record| self.is_stranded(record)))
+        {
+            self.propose(PlacementChange::Recover {
+                shard,
+                node,
+                since: Some(dir.since),
+            })
+            .await;
+            return Ok(());
+        }
+        let assigned = record.as_ref().and_then(|record| record.on(node)).copied();
+        let assigned = assigned.filter(|replica| !(mutant!("replica-deleted-early") && replica.is_leaving));
+        let listed = assigned.map(|replica| Dir {
+            shard,
+            since: replica.since,
+        });
+        let newest = present.last().copied().filter(|dir| dir.since > index);
+        let wanted = listed
+            .filter(|_| record.as_ref().is_some_and(|it| it.is_recovering))
+            .or(newest)
+            .or(listed);
+        let recovery = record
+            .as_ref()
+            .filter(|record| record.is_recovering)
+            .map(|record| record.changed_at);
+
+        let is_outdated =
+            |open: &Open| Some(open.dir) != wanted || recovery.is_some() && open.recovered_at != recovery;
+        if self.open.get(&shard).is_some_and(is_outdated) {
+            self.stop(shard).await;
+        }
+        let has_leader = self
+            .broker
+            .leader_of(shard)
+            .is_some_and(|(leader, _)| leader != node || wanted.is_some());
+        present.retain(|dir| Some(*dir) != wanted && dir.since <= index && (record.is_none() || has_leader));
+        for dir in present {
+            self.delete(dir).await;
+        }
+        if let Some(dir) = wanted.filter(|_| !self.open.contains_key(&shard)) {
+            self.start(dir, recovery.map(|_| Recovery::ForceNewCluster))
+                .await?;
+            self.open
+                .entry(shard)
+                .and_modify(|open| open.recovered_at = recovery);
+        }
+        if let (Some(replica), Some(record), Some(assigned)) =
+            (self.broker.in_replica(shard), record, assigned)
+            && wanted == listed
+        {
+            let id = replica.consensus().node_id();
+            if assigned.id != Some(id) {
+                let (since, revision) = (
+                    assigned.since,
+                    replica.consensus().with_state(State::defined_revision),
+                );
+                self.propose(PlacementChange::Register {
+                    shard,
+                    node,
+                    since,
+                    id,
+                    revision,
+                })
+                .await;
+            } else if record.founder == Some(id)
+                && !record.is_settled
+                && let Err(error) = replica.consensus().initialize().await
+            {
+                tracing::warn!(%shard, %error, "initialize a shard");
+            }
+        }
+        Ok(())
+    }
+
+    /// The root's index, and its record of a shard.
+    fn record(&self, shard: ShardId) -> (u64, Option<ShardRecord>) {
+        self.broker
+            .look_at_root(|state| (state.index(), state.placements().shards.get(&shard).cloned()))
+    }
+
+    /// Whether this node is the cluster's only member, as after a restore or a forced new cluster, and the shard is still
+    /// assigned to others.
+    fn is_stranded(&self, record: &ShardRecord) -> bool {
+        let own = self.broker.node_id();
+        record.wanted().any(|replica| replica.node != own)
+            && self
+                .broker
+                .status()
+                .members
+                .iter()
+                .map(|member| member.node_id)
+                .eq([own])
+    }
+
+    async fn propose(&self, change: PlacementChange) {
+        let root = self.broker.root();
+        if root.consensus.hears_leader() {
+            let command = Command::ChangePlacement(Box::new(change));
+            if let Some(index) = root.propose_own(command, PROPOSE_WITHIN).await {
+                let _ = tokio::time::timeout(PROPOSE_WITHIN, root.dispatch().wait_applied(index)).await;
+            }
+        }
+    }
+
+    async fn start(&mut self, dir: Dir, recovery: Option<Recovery>) -> Result<(), StartError> {
+        let span = tracing::info_span!("replica", shard = dir.shard.0);
+        let (root, shard) = (&self.broker.root().consensus, dir.shard);
+        let mut config = root.replica_config(shard, self.disk.path(&dir.name()));
+        config.recovery = recovery;
+        #[cfg(feature = "simulation")]
+        if let Some(disks) = &self.simulated {
+            config.storage.disk = Some(disks.open(&dir.name()));
+        }
+        self.dirs.insert(dir);
+        let observers = Arc::new(Observers::new(Dispatch::new().0, Audit::default()));
+        let consensus = root
+            .start_replica(config, observers.clone())
+            .instrument(span.clone())
+            .await?;
+        let _entered = span.enter();
+        observers.start(consensus.node_id());
+        let mut limits = self.broker.limits().clone();
+        limits.proposal_bytes /= BUFFER_DIVISOR;
+        let replica = Shard::start(consensus, observers, Pipeline::new().0, &limits);
+        let (bound, down_after) = (self.broker.bound_to(replica.clone()), self.node_down_after);
+        let mut _tasks = vec![
+            Task::spawn(ticker::run(replica.clone())),
+            Task::spawn(upgrade::run(replica.clone())),
+            Task::spawn(liveness::watch(replica.clone(), down_after)),
+            Task::spawn(liveness::end_abandoned(replica.clone(), down_after)),
+            Task::spawn(leader::define(bound.clone())),
+            Task::spawn(leader::supervise(bound.clone())),
+            Task::spawn(watch(bound.clone())),
+        ];
+        if self.has_resources {
+            _tasks.push(Task::spawn(monitoring::sample(bound, 0)));
+        }
+        self.broker.shards().replicas.write().insert(shard, replica);
+        self.open.insert(
+            shard,
+            Open {
+                dir,
+                recovered_at: None,
+                _tasks,
+            },
+        );
+        Ok(())
+    }
+
+    async fn stop(&mut self, shard: ShardId) {
+        self.open.remove(&shard);
+        let replica = self.broker.shards().replicas.write().remove(&shard);
+        self.broker.shards().reports.changed.notify_one();
+        if let Some(replica) = replica {
+            replica
+                .consensus
+                .shutdown()
+                .instrument(tracing::info_span!("replica", shard = shard.0))
+                .await;
+        }
+    }
+
+    fn names(&self) -> Result<Vec<String>, StartError> {
+        #[cfg(feature = "simulation")]
+        if !self.has_resources {
+            return Ok(self
+                .simulated
+                .as_ref()
+                .map(|disks| disks.names())
+                .unwrap_or_default());
+        }
+        Ok(self.disk.names().map_err(OpenError::from)?)
+    }
+
+    async fn delete(&mut self, dir: Dir) {
+        #[cfg(feature = "simulation")]
+        if let Some(disks) = &self.simulated {
+            self.dirs.remove(&dir);
+            return disks.delete(&dir.name());
+        }
+        let disk = self.disk.clone();
+        match tokio::task::spawn_blocking(move || disk.delete(&dir.name())).await {
+            Ok(Err(error)) => tracing::warn!(shard = %dir.shard, %error, "delete a replica"),
+            _ => tracing::info!(shard = %dir.shard, "deleted a replica that this node no longer needs"),
+        }
+        self.dirs.remove(&dir);
+    }
+}
+
+/// Reports each change of leadership. A failure of the replica stops the node, unless the shard has removed it.
+async fn watch(replica: Broker) {
+    let (shards, mut leadership) = (replica.shards(), replica.leadership());
+    let report = async {
+        shards.reports.changed.notify_one();
+        while leadership.changed().await.is_ok() {
+            shards.reports.changed.notify_one();
+        }
+        std::future::pending().await
+    };
+    let failure = tokio::select! {
+        failure = replica.consensus().failed() => failure,
+        never = report => never,
+    };
+    if failure != Failure::Removed {
+        let (shard, cause) = (replica.consensus().shard(), failure.to_string());
+        shards
+            .failure
+            .send_replace(Some(Failure::Replica { shard, cause }));
+    }
+}
+
+impl Dir {
+    fn name(self) -> String {
+        format!("{}-{}", self.shard, self.since)
+    }
+
+    fn parse(name: &str) -> Option<Self> {
+        let (shard, since) = name.split_once('-')?;
+        Some(Self {
+            shard: ShardId(shard.parse().ok()?),
+            since: since.parse().ok()?,
+        })
+    }
+}

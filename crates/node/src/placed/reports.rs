@@ -1,0 +1,297 @@
+//! Every node tells all others the state of its replicas: once a second, and when one of them gains or loses a
+//! leadership. From these reports a node knows each shard's leader, health, alarm and bytes, without the root.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use quorate_core::Broker as State;
+use quorate_core::command::{Command, Publish, Target};
+use quorate_core::ids::{NodeId, QueueName, RequestId, ShardId};
+use quorate_core::outcome::Rejection;
+use quorate_core::quota::QuotaOwner;
+use quorate_raft::{LeaderInfo, Leadership};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::wire;
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// A node whose last report is older counts as down.
+const VALID_FOR: Duration = Duration::from_millis(3_500);
+/// The least time between two reports.
+const PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(super) struct Reports {
+    /// With their times of arrival. This node's own is among them.
+    by_node: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
+    /// The byte quotas that the root and the shards together have reached, with their limits.
+    full_quotas: RwLock<Vec<(QuotaOwner, u64)>>,
+    /// This node's report has changed.
+    pub(super) changed: Notify,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct NodeReport {
+    /// The node's incarnation and a counter, which order its reports.
+    number: (u64, u64),
+    /// The node is shutting down or past a watermark, so it should get no leadership.
+    pub(super) is_unfit: bool,
+    pub(super) replicas: BTreeMap<ShardId, ReplicaReport>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReplicaReport {
+    /// Its Raft id.
+    pub(super) id: NodeId,
+    term: u64,
+    pub(super) is_leading: bool,
+    pub(super) is_voter: bool,
+    pub(super) applied_index: u64,
+    pub(super) disk_bytes: u64,
+    pub(super) diverged: Option<String>,
+    /// The rest is set only by a leader.
+    pub(super) alarm: Option<String>,
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    /// The bytes of the owners that have a byte quota.
+    quota_bytes: Vec<(QuotaOwner, u64)>,
+}
+
+pub(super) async fn run(broker: Broker) {
+    broker.wait_for_a_placement().await;
+    let (own, mut calls) = (broker.node_id(), JoinSet::new());
+    for count in 0.. {
+        let report = broker.own_report(count);
+        let payload = wire::encode(&report);
+        broker.take_report(own, report);
+        while calls.try_join_next().is_some() {}
+        for member in broker
+            .root()
+            .consensus
+            .status()
+            .members
+            .iter()
+            .filter(|member| member.node_id != own)
+        {
+            let (broker, node, payload) = (broker.clone(), member.node_id, payload.clone());
+            calls.spawn(tokio::time::timeout(REPORT_EVERY, async move {
+                let (mut client, message) = broker.call_node(node, ShardId::ROOT, payload).ok()?;
+                broker
+                    .receive_report(node, &client.report(message).await.ok()?.get_ref().payload)
+                    .ok()
+            }));
+        }
+        tokio::time::sleep(PAUSE).await;
+        let _ = tokio::time::timeout(REPORT_EVERY, broker.shards().reports.changed.notified()).await;
+    }
+}
+
+impl Broker {
+    fn own_report(&self, count: u64) -> NodeReport {
+        let owners = Vec::from_iter(self.byte_quotas().into_iter().map(|(owner, _)| owner));
+        let replicas = self.in_replicas().into_iter().map(|replica| {
+            let (status, is_leading) = (replica.status(), replica.shard().is_leading());
+            let mut report = ReplicaReport {
+                id: status.node_id,
+                term: status.term,
+                is_leading,
+                is_voter: status
+                    .members
+                    .iter()
+                    .any(|member| member.node_id == status.node_id && member.voter),
+                applied_index: status.applied_index,
+                disk_bytes: status.disk_bytes,
+                diverged: status.diverged.map(|found| found.to_string()),
+                alarm: None,
+                messages: 0,
+                bytes: 0,
+                quota_bytes: Vec::new(),
+            };
+            if is_leading {
+                report.alarm = replica.consensus().alarm();
+                replica.consensus().with_state(|state| {
+                    let counts = state.totals().counts;
+                    (report.messages, report.bytes) = (
+                        counts.ready + counts.delayed + counts.leased + counts.dead,
+                        counts.bytes,
+                    );
+                    report.quota_bytes = owners
+                        .iter()
+                        .map(|owner| (owner.clone(), state.bytes_held_by(owner)))
+                        .collect();
+                });
+            }
+            (replica.consensus().shard(), report)
+        });
+        let levels = *self.reports().levels.lock();
+        NodeReport {
+            number: (self.root().consensus.incarnation().0, count),
+            is_unfit: self.is_draining() || levels.has_disk_alarm || levels.has_memory_alarm,
+            replicas: replicas.collect(),
+        }
+    }
+
+    /// Takes another node's report, and returns this node's last one.
+    pub(crate) fn receive_report(&self, node: NodeId, payload: &[u8]) -> Result<Bytes, BrokerError> {
+        self.take_report(node, wire::decode(payload)?);
+        Ok(wire::encode(&self.report_of(self.node_id()).unwrap_or_default()))
+    }
+
+    fn take_report(&self, node: NodeId, report: NodeReport) {
+        let mut reports = self.shards().reports.by_node.lock();
+        reports.retain(|_, (at, _)| at.elapsed() < VALID_FOR);
+        if reports
+            .get(&node)
+            .is_none_or(|(_, known)| known.number < report.number)
+        {
+            reports.insert(node, (Instant::now(), report));
+        }
+        drop(reports);
+
+        let mut links = self.shards().links.write();
+        self.look_at_placements(|all| links.retain(|shard, _| all.shards.contains_key(shard)));
+        for (shard, connected) in links.iter() {
+            let now = self.leadership_of(*shard);
+            connected
+                .link
+                .leadership
+                .send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+        }
+        drop(links);
+        if node == self.node_id() {
+            self.sum_quotas();
+        }
+    }
+
+    /// None if the node is down.
+    pub(super) fn report_of(&self, node: NodeId) -> Option<NodeReport> {
+        let reports = self.shards().reports.by_node.lock();
+        reports.get(&node).map(|(_, report)| report.clone())
+    }
+
+    /// The node that leads a shard in the highest term, and its report. A replica that a recovery has dropped does not count.
+    pub(super) fn leader_of(&self, shard: ShardId) -> Option<(NodeId, ReplicaReport)> {
+        let listed: Vec<NodeId> = self.look_at_placements(|all| {
+            let record = all.shards.get(&shard).filter(|record| record.is_recovering);
+            record
+                .iter()
+                .flat_map(|record| &record.replicas)
+                .map(|replica| replica.node)
+                .collect()
+        });
+        let reports = self.shards().reports.by_node.lock();
+        let replicas = reports
+            .iter()
+            .filter_map(|(node, (_, report))| Some((*node, report.replicas.get(&shard)?)));
+        let leaders = replicas
+            .filter(|(node, replica)| replica.is_leading && (listed.is_empty() || listed.contains(node)));
+        leaders
+            .max_by_key(|(_, replica)| replica.term)
+            .map(|(node, replica)| (node, replica.clone()))
+    }
+
+    pub(super) fn leadership_of(&self, shard: ShardId) -> Leadership {
+        self.leader_of(shard)
+            .map_or_else(Leadership::default, |(node_id, replica)| Leadership {
+                term: replica.term,
+                leader: Some(LeaderInfo {
+                    node_id,
+                    client_address: String::new(),
+                    peer_address: String::new(),
+                }),
+                ..Leadership::default()
+            })
+    }
+
+    /// The alarm that stops publishes to a shard.
+    pub(crate) fn alarm_of(&self, shard: ShardId) -> Option<String> {
+        self.leader_of(shard)?.1.alarm
+    }
+
+    fn byte_quotas(&self) -> Vec<(QuotaOwner, u64)> {
+        self.look_at_root(|state| {
+            let quotas = state.quotas().iter();
+            quotas
+                .filter_map(|(owner, quota)| Some((owner.clone(), quota.bytes?)))
+                .collect()
+        })
+    }
+
+    fn sum_quotas(&self) {
+        let mut quotas = self.byte_quotas();
+        if !quotas.is_empty() {
+            let shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
+            let leaders = shards.into_iter().filter_map(|shard| self.leader_of(shard));
+            let placed = Vec::from_iter(leaders.flat_map(|(_, report)| report.quota_bytes));
+            quotas.retain(|(owner, max)| {
+                let placed: u64 = placed
+                    .iter()
+                    .filter(|(of, _)| of == owner)
+                    .map(|(_, bytes)| bytes)
+                    .sum();
+                placed + self.look_at_root(|state| state.bytes_held_by(owner)) >= *max
+            });
+        }
+        *self.shards().reports.full_quotas.write() = quotas;
+    }
+
+    /// On a leader: refuses a new publish to a queue whose byte quota all Raft groups together have reached. The state
+    /// machine can check only its own group.
+    pub(crate) fn check_byte_quotas(
+        &self,
+        id: Option<RequestId>,
+        command: &Command,
+    ) -> Result<(), BrokerError> {
+        if !self.has_placements() {
+            return Ok(());
+        }
+        let full = self.shards().reports.full_quotas.read();
+        if full.is_empty()
+            || !crate::broker::is_refused_by_alarm(command)
+            || id.is_some_and(|id| self.consensus().with_state(|state| state.knows_request(id)))
+        {
+            return Ok(());
+        }
+        self.look_at_root(|state| {
+            for queue in command
+                .publishes()
+                .iter()
+                .flat_map(|publish| destinations(state, publish))
+            {
+                let mut owners = state
+                    .settings(&queue)
+                    .into_iter()
+                    .flat_map(|it| QuotaOwner::of_queue(&queue, it));
+                if let Some((owner, max)) = owners.find_map(|owner| full.iter().find(|(of, _)| *of == owner))
+                {
+                    let limit = format!("the quota of {owner} is {max} bytes");
+                    return Err(Rejection::QueueFull {
+                        queue: queue.clone(),
+                        limit,
+                    }
+                    .into());
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+fn destinations(state: &State, publish: &Publish) -> Vec<QueueName> {
+    let name = match &publish.target {
+        Target::Queue(queue) => return vec![queue.clone()],
+        Target::Exchange { name, .. } | Target::ExchangeWithKeys { name, .. } => name,
+    };
+    let routes = publish.messages.iter().filter_map(|message| {
+        let fields = message.routing_fields.clone().unwrap_or_default();
+        state.preview_route(name, &fields.routing_key, &fields.headers)
+    });
+    routes.flat_map(|(queues, _)| queues).collect()
+}

@@ -1,0 +1,276 @@
+//! Describes the placements, and what each shard needs from an operator, from the root's state and the nodes' reports.
+
+use quorate_core::access::Role;
+use quorate_core::command::Destination;
+use quorate_core::ids::{NodeId, PlacementName, ShardId, VhostName};
+use quorate_core::placement::{Placements, Replica, ShardRecord};
+use quorate_raft::MemberStatus;
+
+use super::planner::REPLICAS;
+use crate::broker::Broker;
+use crate::error::BrokerError;
+
+/// All placements.
+#[derive(Clone, Debug, Default)]
+pub struct PlacementsView {
+    /// By name.
+    pub placements: Vec<PlacementView>,
+    /// A rebalance is running.
+    pub is_rebalancing: bool,
+    /// The nodes that leave once their replicas have moved.
+    pub draining: Vec<NodeId>,
+    /// The changes of replicas or leaders that are running or still to come.
+    pub moves_left: usize,
+}
+
+/// One placement.
+#[derive(Clone, Debug)]
+pub struct PlacementView {
+    /// Its name.
+    pub name: PlacementName,
+    /// By partition.
+    pub shards: Vec<ShardView>,
+    /// Queues can be declared in it.
+    pub is_ready: bool,
+    /// The number of its queues.
+    pub queues: u64,
+    /// The number of its exchanges.
+    pub exchanges: u64,
+    /// The vhosts whose default it is.
+    pub default_of: Vec<VhostName>,
+}
+
+/// One shard.
+#[derive(Clone, Debug)]
+pub struct ShardView {
+    /// Its id.
+    pub shard: ShardId,
+    /// Its health.
+    pub state: ShardState,
+    /// What is wrong, and what to do about it.
+    pub problem: Option<(String, String)>,
+    /// The preferred leader first.
+    pub replicas: Vec<ReplicaView>,
+    /// In any state.
+    pub messages: u64,
+    /// Of those messages.
+    pub bytes: u64,
+}
+
+/// One replica.
+#[derive(Clone, Debug)]
+pub struct ReplicaView {
+    /// Its node.
+    pub node: NodeId,
+    /// Empty if the node is no longer a member.
+    pub node_name: String,
+    /// What it does.
+    pub role: ReplicaRole,
+    /// The last entry in its state.
+    pub applied_index: u64,
+    /// The size of its directory.
+    pub disk_bytes: u64,
+}
+
+/// The health of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShardState {
+    /// All its replicas run.
+    Ok,
+    /// It is new, or is being recovered.
+    Starting,
+    /// Its replicas are changing.
+    Moving,
+    /// It serves, but needs attention.
+    Degraded,
+    /// It has no leader.
+    Unavailable,
+}
+
+/// What a replica does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaRole {
+    /// It leads.
+    Leader,
+    /// It votes and follows.
+    Follower,
+    /// It is not a voter yet.
+    Joining,
+    /// It is removed once the others are voters.
+    Leaving,
+    /// Its node does not report.
+    Down,
+}
+
+impl ShardState {
+    /// Every one.
+    pub const ALL: [Self; 5] = [
+        Self::Ok,
+        Self::Starting,
+        Self::Moving,
+        Self::Degraded,
+        Self::Unavailable,
+    ];
+
+    /// As the API and the metrics spell it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["ok", "starting", "moving", "degraded", "unavailable"][self as usize]
+    }
+}
+
+impl ReplicaRole {
+    /// As the API spells it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        ["leader", "follower", "joining", "leaving", "down"][self as usize]
+    }
+}
+
+impl Broker {
+    /// The placements as this node knows them. It needs no leader.
+    pub async fn placements(&self) -> Result<PlacementsView, BrokerError> {
+        self.require_role(Role::Monitor)?;
+        self.catch_up_if_possible().await;
+        Ok(self.local_placements())
+    }
+
+    pub(crate) fn local_placements(&self) -> PlacementsView {
+        let all = self.look_at_placements(Placements::clone);
+        if all.by_name.is_empty() {
+            return PlacementsView::default();
+        }
+        let members = self.root().consensus.status().members;
+        let placements = all.by_name.values().map(|placement| {
+            let (queues, exchanges) = self.look_at_root(|state| {
+                state
+                    .placed_in(&placement.name)
+                    .fold((0, 0), |(queues, exchanges), placed| match placed {
+                        Destination::Queue(_) => (queues + 1, exchanges),
+                        Destination::Exchange(_) => (queues, exchanges + 1),
+                    })
+            });
+            let defaults = all.defaults.iter().filter(|(_, name)| **name == placement.name);
+            PlacementView {
+                name: placement.name.clone(),
+                shards: placement
+                    .shards
+                    .iter()
+                    .map(|shard| self.shard_view(*shard, &all.shards[shard], &members))
+                    .collect(),
+                is_ready: placement.shards.iter().all(|shard| all.shards[shard].is_ready),
+                queues,
+                exchanges,
+                default_of: defaults.map(|(vhost, _)| vhost.clone()).collect(),
+            }
+        });
+        PlacementsView {
+            placements: placements.collect(),
+            is_rebalancing: all.is_rebalancing,
+            draining: all.draining.iter().copied().collect(),
+            moves_left: self.moves_left(&all),
+        }
+    }
+
+    fn shard_view(&self, shard: ShardId, record: &ShardRecord, members: &[MemberStatus]) -> ShardView {
+        let leader = self.leader_of(shard);
+        let mut diverged = None;
+        let replicas = record.replicas.iter().map(|Replica { node, is_leaving, .. }| {
+            let report = self.report_of(*node);
+            let own = report.as_ref().and_then(|report| report.replicas.get(&shard));
+            let member = members.iter().find(|member| member.node_id == *node);
+            let node_name = member.map(|member| member.name.clone()).unwrap_or_default();
+            if let Some(found) = own.and_then(|own| own.diverged.clone()) {
+                diverged = Some((node_name.clone(), found));
+            }
+            ReplicaView {
+                node: *node,
+                node_name,
+                role: match own {
+                    _ if report.is_none() => ReplicaRole::Down,
+                    _ if leader.as_ref().is_some_and(|(leader, _)| leader == node) => ReplicaRole::Leader,
+                    _ if *is_leaving => ReplicaRole::Leaving,
+                    Some(own) if own.is_voter => ReplicaRole::Follower,
+                    _ => ReplicaRole::Joining,
+                },
+                applied_index: own.map_or(0, |own| own.applied_index),
+                disk_bytes: own.map_or(0, |own| own.disk_bytes),
+            }
+        });
+        let replicas: Vec<_> = replicas.collect();
+        let down = replicas
+            .iter()
+            .zip(&record.replicas)
+            .filter(|(view, it)| view.role == ReplicaRole::Down && (!it.is_leaving || leader.is_none()));
+        let down = Vec::from_iter(down.map(|(view, _)| match view.node_name.as_str() {
+            "" => view.node.0.to_string(),
+            name => name.to_owned(),
+        }));
+        let (is_any_down, down) = (!down.is_empty(), down.join(", "));
+        let start = format!("start the nodes that are down ({down})");
+        let (state, problem) = match &leader {
+            None if (!record.is_ready || record.is_recovering) && !is_any_down => {
+                (ShardState::Starting, None)
+            }
+            None if is_any_down => {
+                let how = if replicas.iter().any(|it| it.applied_index > 0) {
+                    ""
+                } else {
+                    " --empty"
+                };
+                let repair = format!(
+                    "{start}; if they are lost for good, run `quorate placement recover {shard}{how}`"
+                );
+                (
+                    ShardState::Unavailable,
+                    Some(("has no majority".to_owned(), repair)),
+                )
+            }
+            None => {
+                let repair = format!(
+                    "if that lasts, check that its nodes reach each other; if two have lost its directory, run `quorate \
+                     placement recover {shard}`"
+                );
+                (
+                    ShardState::Unavailable,
+                    Some(("has no leader".to_owned(), repair)),
+                )
+            }
+            Some(_) if is_any_down => {
+                let repair = format!("{start}, or replace their replicas with `quorate cluster remove`");
+                (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
+            }
+            Some(_) if let Some((node, found)) = diverged => {
+                let repair =
+                    format!("stop node {node}, delete shards/{shard}-* in its data directory, and start it");
+                (
+                    ShardState::Degraded,
+                    Some((format!("has a diverged replica: {found}"), repair)),
+                )
+            }
+            Some((_, report)) if let Some(alarm) = &report.alarm => {
+                let repair =
+                    "consume or purge its messages, or add nodes and run `quorate cluster rebalance`"
+                        .to_owned();
+                (
+                    ShardState::Degraded,
+                    Some((format!("refuses publishes: {alarm}"), repair)),
+                )
+            }
+            Some(_) if !record.is_ready => (ShardState::Starting, None),
+            Some(_) if !record.is_settled || replicas.len() < REPLICAS.min(members.len()) => {
+                (ShardState::Moving, None)
+            }
+            Some(_) => (ShardState::Ok, None),
+        };
+        let (messages, bytes) = leader.map_or((0, 0), |(_, report)| (report.messages, report.bytes));
+        ShardView {
+            shard,
+            state,
+            problem,
+            replicas,
+            messages,
+            bytes,
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Occurrences whose target is in a placement.
+//!
+//! The leader publishes to the shard first, and then records that in the root. The request id follows from the
+//! schedule's revision, so a leader that repeats the step after a failure gets the first outcome from the shard.
+
+use bytes::Bytes;
+use quorate_core::command::{Command, Publish};
+use quorate_core::ids::{ClientId, RequestId, ShardId};
+use quorate_core::outcome::Reply;
+use quorate_core::schedule::{OccurrenceResult, Schedule};
+use ring::digest;
+
+use crate::broker::{Broker, unexpected};
+use crate::error::BrokerError;
+
+impl Broker {
+    /// Whether the occurrences of a schedule go to a shard.
+    pub(crate) fn is_schedule_placed(&self, schedule: &Schedule) -> bool {
+        let publish = &schedule.definition.publish;
+        self.routes_to_shards()
+            && self.is_placed(&publish.target, publish.routing_keys().next().unwrap_or_default())
+    }
+
+    /// The id of the occurrence that a schedule is due for. A restored cluster has other ones, because its revisions repeat.
+    pub(crate) fn occurrence_id(&self, schedule: &Schedule) -> RequestId {
+        let cluster = self.consensus().cluster_id().map(|id| id.0).unwrap_or_default();
+        let hash = digest::digest(
+            &digest::SHA256,
+            &[&cluster, schedule.name.stored().as_bytes()].concat(),
+        );
+        let client = u64::from_le_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+        RequestId {
+            client: ClientId(client.max(1)),
+            sequence: schedule.revision,
+            oldest_unanswered: schedule.revision,
+        }
+    }
+
+    /// Publishes an occurrence with this handle's permissions, unless the previous message is pending.
+    pub(crate) async fn publish_placed_occurrence(
+        &self,
+        id: Option<RequestId>,
+        schedule: &Schedule,
+        (publish, content): (Publish, Bytes),
+    ) -> Result<OccurrenceResult, BrokerError> {
+        let command = Command::Publish(publish);
+        let shard = self
+            .shard_of(&command, self.occurrence_id(schedule).client.0)
+            .await?;
+        if shard == ShardId::ROOT || self.link(shard).leader().is_none() {
+            return Err(BrokerError::ShardUnavailable(shard));
+        }
+        if let Some((of, previous)) = schedule
+            .last_message
+            .filter(|_| schedule.definition.skip_if_pending)
+            .map(|id| id.split())
+            && of == shard
+            && self.query_is_pending(shard, previous).await?
+        {
+            return Ok(OccurrenceResult::Pending);
+        }
+        match self.propose_in(shard, id, command, vec![content]).await? {
+            (_, Reply::Published(published)) => Ok(OccurrenceResult::of(&published)),
+            (_, other) => Err(unexpected(&other)),
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Divides a consumer's prefetch among the partitions of its queue.
+//!
+//! A partition *occupies* its credit, or its unsettled deliveries if those are more, and the partitions together never
+//! occupy more than the prefetch. So credit is lowered first, and raised elsewhere only when the host has reported that
+//! it is free. Credit moves to the partitions that have a backlog. If it does not suffice for all of them, they take
+//! turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quorate_core::command::Command;
+use quorate_core::ids::{ConsumerId, ShardId};
+use quorate_mutants::mutant;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::host::Usage;
+use super::placed::Shared;
+use crate::error::BrokerError;
+
+/// As a prefetch, it ends the task.
+pub(super) const CANCELLED: u32 = u32::MAX;
+/// How long a partition keeps credit that another one with a backlog lacks.
+const TURN: Duration = Duration::from_millis(100);
+/// While every partition has credit, it is divided anew at most this often.
+const DIVIDE_EVERY: Duration = Duration::from_millis(500);
+/// How long a new consumer waits for all partitions, before it starts with those that have answered.
+const WAIT_FOR_ALL: Duration = Duration::from_secs(2);
+
+/// A consumer of a placed queue.
+pub(super) struct Consumer {
+    pub(super) id: ConsumerId,
+    pub(super) shards: Vec<ShardId>,
+    /// The commands that add it to a shard, given its first credit.
+    pub(super) commands: Box<dyn Fn(u32) -> Vec<Command> + Send>,
+}
+
+/// The consumer in one partition.
+#[derive(Clone, Copy, Debug)]
+struct Share {
+    step: Step,
+    usage: Usage,
+    /// It has had a backlog since the credit was last divided.
+    had_backlog: bool,
+    /// When its credit last rose from zero.
+    turn_began: Option<Instant>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// The consumer is not in the shard yet.
+    Absent,
+    /// A command for this credit is in flight.
+    Setting(u32),
+    /// That was applied at this index, and the host has not reported it yet.
+    Set(u32, u64),
+    /// `usage` is current.
+    Known,
+}
+
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    consumer: Consumer,
+    mut prefetch: watch::Receiver<u32>,
+    done: oneshot::Sender<Result<(), BrokerError>>,
+) {
+    let (began, is_single, session) = (Instant::now(), consumer.shards.len() == 1, shared.id);
+    let absent = Share {
+        step: Step::Absent,
+        usage: Usage::default(),
+        had_backlog: false,
+        turn_began: None,
+    };
+    let (mut shares, mut done) = (vec![absent; consumer.shards.len()], Some(done));
+    let (mut attachments, mut in_flight) = (shared.attachments.subscribe(), FuturesUnordered::new());
+    let (mut targets, mut divided) = (vec![0; shares.len()], None::<(Instant, u32)>);
+    loop {
+        let wake_at = {
+            // The borrow is held while commands are submitted, so that they precede a cancel.
+            let (total, attached, now) = (
+                prefetch.borrow_and_update(),
+                attachments.borrow_and_update(),
+                Instant::now(),
+            );
+            if *total == CANCELLED {
+                return;
+            }
+            let submit = |place: usize, share: &mut Share, credit, commands: Vec<Command>| {
+                share.step = Step::Setting(credit);
+                let submit = |command| shared.broker.submit_to(consumer.shards[place], Some(command));
+                let last = Vec::from_iter(commands.into_iter().map(submit))
+                    .pop()
+                    .expect("there is a command");
+                in_flight.push(async move { (place, last.with_position().await) });
+            };
+            for (place, (share, shard)) in shares.iter_mut().zip(&consumer.shards).enumerate() {
+                let Some(attachment) = attached.get(shard) else {
+                    continue;
+                };
+                if share.step == Step::Absent {
+                    let credit = if is_single { *total } else { 0 };
+                    submit(place, share, credit, (consumer.commands)(credit));
+                } else if let Some(usage) = attachment.consumers.get(&consumer.id) {
+                    share.observe(*usage, attachment.index);
+                }
+            }
+            let known = shares.iter().filter(|share| share.step == Step::Known).count();
+            if let Some(done) =
+                done.take_if(|_| known == shares.len() || known > 0 && now >= began + WAIT_FOR_ALL)
+            {
+                let _ = done.send(Ok(()));
+            }
+            let is_ample = *total as usize >= 2 * shares.len();
+            let next_division = divided
+                .filter(|(_, of)| is_ample && *of == *total)
+                .map(|(at, _)| at + DIVIDE_EVERY);
+            if done.is_none() && next_division.is_none_or(|at| now >= at) {
+                targets = divide(*total, &shares, now);
+                shares
+                    .iter_mut()
+                    .for_each(|share| share.had_backlog = share.usage.has_backlog);
+                divided = Some((now, *total));
+            }
+            let mut free = total.saturating_sub(shares.iter().map(Share::occupied).sum());
+            for (place, (share, target)) in shares.iter_mut().zip(&targets).enumerate() {
+                let Usage {
+                    credit: before,
+                    occupied,
+                    ..
+                } = share.usage;
+                let credit = if is_single || mutant!("credit-raised-first") {
+                    *target
+                } else {
+                    (*target).min(occupied + free)
+                };
+                if done.is_none() && share.step == Step::Known && credit != before {
+                    free = free.saturating_sub(credit.saturating_sub(occupied));
+                    share.turn_began = if before == 0 { Some(now) } else { share.turn_began };
+                    submit(
+                        place,
+                        share,
+                        credit,
+                        vec![Command::SetCredit {
+                            session,
+                            consumer: consumer.id,
+                            credit,
+                        }],
+                    );
+                }
+            }
+            let is_waiting = done.is_some() || shares.iter().any(|share| share.had_backlog);
+            is_waiting.then(|| now + if is_ample { DIVIDE_EVERY / 2 } else { TURN / 2 })
+        };
+        tokio::select! {
+            biased;
+            Some((place, answer)) = in_flight.next() => {
+                let share = &mut shares[place];
+                match (answer, share.step) {
+                    (Ok(_), Step::Setting(credit)) if is_single => {
+                        (share.step, share.usage.credit) = (Step::Known, credit);
+                    }
+                    (Ok((position, _)), Step::Setting(credit)) => share.step = Step::Set(credit, position.index),
+                    // The queue or the session is gone, which the session learns by itself.
+                    (Err(refused @ BrokerError::Rejected(_)), _) => {
+                        return done.into_iter().for_each(|done| drop(done.send(Err(refused.clone()))));
+                    }
+                    (_, step) => {
+                        share.usage.occupied = Share { step, ..*share }.occupied();
+                        share.step = Step::Absent;
+                    }
+                }
+            }
+            changed = prefetch.changed() => if changed.is_err() { return },
+            _ = attachments.changed() => {}
+            () = tokio::time::sleep_until(wake_at.unwrap_or(began)), if wake_at.is_some() => {}
+        }
+    }
+}
+
+impl Share {
+    /// Takes a host's report, unless it may be older than the last command.
+    fn observe(&mut self, usage: Usage, index: u64) {
+        match self.step {
+            Step::Set(credit, at) if usage.credit == credit || index >= at => self.step = Step::Known,
+            Step::Known => {}
+            _ => return,
+        }
+        self.usage = usage;
+        self.had_backlog |= usage.has_backlog;
+    }
+
+    fn occupied(&self) -> u32 {
+        match self.step {
+            Step::Setting(credit) | Step::Set(credit, _) => credit.max(self.usage.occupied),
+            Step::Absent | Step::Known => self.usage.occupied,
+        }
+    }
+
+    /// Whether its shard has the consumer, so that it can use credit.
+    fn is_present(&self) -> bool {
+        !matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some()
+    }
+}
+
+/// The credit that each partition should have. Half of the prefetch is spread evenly, so that a new message is delivered
+/// at once, and the rest follows the backlog.
+fn divide(prefetch: u32, shares: &[Share], now: Instant) -> Vec<u32> {
+    let present = Vec::from_iter((0..shares.len()).filter(|place| shares[*place].is_present()));
+    let base = prefetch / (2 * present.len().max(1) as u32);
+    let has_backlog = |place: &usize| shares[*place].had_backlog && !mutant!("credit-not-moved");
+    let mut takers = Vec::from_iter(present.iter().copied().filter(has_backlog));
+    if takers.is_empty() {
+        takers.clone_from(&present);
+    }
+    let (mut targets, rest) = (vec![0; shares.len()], prefetch - base * present.len() as u32);
+    present.iter().for_each(|place| targets[*place] = base);
+    if (rest as usize) < takers.len() {
+        // First those whose turn lasts, and then those that have waited longest.
+        takers.sort_by_key(|place| {
+            let Share {
+                usage, turn_began, ..
+            } = shares[*place];
+            let is_over = has_backlog(place) && turn_began.is_none_or(|at| now >= at + TURN);
+            (
+                usage.credit == 0 && shares[*place].occupied() == usage.occupied || is_over,
+                turn_began,
+            )
+        });
+    }
+    let count = takers.len() as u32;
+    for (rank, place) in (0..).zip(takers) {
+        targets[place] += rest / count + u32::from(rank < rest % count);
+    }
+    targets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each partition has a credit, maybe a backlog, and the age of its last turn in milliseconds.
+    fn divided(prefetch: u32, partitions: &[(u32, bool, u64)]) -> Vec<u32> {
+        let now = Instant::now() + Duration::from_secs(60);
+        let share = |&(credit, has_backlog, age): &(u32, bool, u64)| Share {
+            step: Step::Known,
+            usage: Usage {
+                credit,
+                occupied: credit,
+                has_backlog,
+            },
+            had_backlog: has_backlog,
+            turn_began: Some(now - Duration::from_millis(age)),
+        };
+        divide(prefetch, &Vec::from_iter(partitions.iter().map(share)), now)
+    }
+
+    #[test]
+    fn half_of_an_ample_prefetch_follows_the_backlog() {
+        assert_eq!(divided(31, &[(0, false, 0); 3]), [11, 10, 10]);
+        assert_eq!(
+            divided(30, &[(10, false, 0), (10, true, 0), (10, false, 0)]),
+            [5, 20, 5]
+        );
+    }
+
+    #[test]
+    fn partitions_with_a_backlog_take_turns_at_a_prefetch_of_one() {
+        assert_eq!(
+            divided(1, &[(1, true, 10), (0, true, 300), (0, true, 500)]),
+            [1, 0, 0]
+        );
+        assert_eq!(
+            divided(1, &[(1, true, 150), (0, true, 300), (0, true, 500)]),
+            [0, 0, 1]
+        );
+        assert_eq!(
+            divided(1, &[(1, false, 10), (0, true, 300), (0, false, 500)]),
+            [0, 1, 0]
+        );
+    }
+
+    #[test]
+    fn credit_stays_where_it_is_without_a_backlog() {
+        assert_eq!(
+            divided(1, &[(0, false, 900), (1, false, 200), (0, false, 500)]),
+            [0, 1, 0]
+        );
+    }
+}
