@@ -23,6 +23,7 @@ mod lost_worker;
 mod many_queues;
 mod membership;
 mod overuse;
+mod placements;
 mod power_loss;
 mod protocols;
 mod recovery;

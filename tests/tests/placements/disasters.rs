@@ -1,0 +1,134 @@
+//! A shard without a majority affects no other, and can be recovered. Backups include the shards.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use quorate_client::placement::Recovery;
+use quorate_test_cluster::Cluster;
+use quorate_tests::program;
+
+use super::load::Load;
+use super::{nodes_of, place, settled, spread};
+use crate::amqp::AmqpCluster;
+
+async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
+    Ok(cluster.client().await?.describe_queue(queue).await?.counts.ready)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<()> {
+    let mut cluster = AmqpCluster::start(6).await?;
+    let client = place(&cluster.nodes, "sick", 1).await?;
+    place(&cluster.nodes, "well", 1).await?;
+    let shards = settled(&cluster.nodes).await?;
+    let (sick, well) = (nodes_of(&shards[0])?, nodes_of(&shards[1])?);
+    spread(&client, "sick", 10).await?;
+    let mut load = Load::amqp(cluster.channel(well[1]).await?, "well").await?;
+    let nodes = &mut cluster.nodes;
+
+    nodes.kill_together(&sick).await?;
+    let status = async || {
+        program::run(nodes, &["cluster", "status"])
+            .ok()
+            .filter(|told| told.output.contains("placement recover"))
+    };
+    nodes.wait_until("the repair in the status", status).await?;
+    load.progress(nodes).await?;
+
+    nodes.restart(sick[0]).await?;
+    nodes.leader().await?;
+    let hasty = client.with_timeout(Duration::from_secs(3));
+    ensure!(
+        hasty
+            .publish("sick", "refused")
+            .await
+            .is_err_and(|error| !error.may_have_applied())
+    );
+    ensure!(client.explain_queue("sick").await?.obstacles[0].kind == "shard-unavailable");
+    ensure!(
+        client
+            .recover_shard(shards[0].id, None, Recovery::Empty)
+            .await
+            .is_err()
+    );
+    client
+        .recover_shard(shards[0].id, None, Recovery::FromReplica)
+        .await?;
+    settled(nodes).await?;
+    ensure!(ready_messages(nodes, "sick").await? == 10);
+
+    // The replicas that the recovery has dropped do not come back.
+    nodes.restart(sick[1]).await?;
+    let is_empty = async || {
+        fs::read_dir(nodes.node_dir(sick[1]).join("shards"))
+            .ok()?
+            .next()
+            .is_none()
+            .then_some(())
+    };
+    nodes
+        .wait_until("the old replica to be deleted", is_empty)
+        .await?;
+    spread(&client, "sick", 1).await?;
+    load.finish(nodes).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    let client = place(&cluster, "orders", 3).await?;
+    spread(&client, "orders", 20).await?;
+    let file = cluster.node_dir(0).with_extension("backup");
+    let path = file.to_str().context("a path that is no text")?;
+    program::run(&cluster, &["cluster", "backup", path])?.exits(0)?;
+
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.start_with(0, &["--force-new-cluster"]).await?;
+    settled(&cluster).await?;
+    ensure!(ready_messages(&cluster, "orders").await? == 20);
+
+    cluster.kill(0).await?;
+    cluster.wipe(0)?;
+    cluster.start_with(0, &["--restore", path]).await?;
+    settled(&cluster).await?;
+    for node in [1, 2] {
+        cluster.wipe(node)?;
+        cluster.restart(node).await?;
+        program::run(
+            &cluster,
+            &[
+                "cluster",
+                "add",
+                &format!("127.0.0.1:{}", cluster.ports(node).peer),
+            ],
+        )?
+        .exits(0)?;
+    }
+    ensure!(
+        settled(&cluster)
+            .await?
+            .iter()
+            .all(|shard| shard.replicas.len() == 3)
+    );
+
+    // A node copies a replica again whose directory is gone.
+    cluster.kill(1).await?;
+    fs::remove_dir_all(cluster.node_dir(1).join("shards"))?;
+    cluster.restart(1).await?;
+    let has_copied = async || {
+        let all = cluster.client().await.ok()?.placements().await.ok()?;
+        all.shards()
+            .flat_map(|shard| &shard.replicas)
+            .all(|it| it.role != "joining" && it.applied_index > 0)
+            .then_some(())
+    };
+    cluster.wait_until("the copies", has_copied).await?;
+    settled(&cluster).await?;
+    cluster.kill(0).await?;
+    let bodies = program::run(&cluster, &["consume", "orders", "--count", "20"])?
+        .exits(0)?
+        .output;
+    ensure!(bodies.lines().count() == 20, "{bodies}");
+    Ok(())
+}

@@ -1,0 +1,56 @@
+//! Queues in placements, on real nodes.
+
+mod disasters;
+mod load;
+mod moves;
+mod partitions;
+
+use anyhow::{Context, Result};
+use quorate_client::placement::Shard;
+use quorate_client::{Client, Message, Reason};
+use quorate_test_cluster::Cluster;
+
+/// Creates a placement with a queue of the same name.
+async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
+    let client = cluster.client().await?;
+    client.create_placement(name, partitions).await?;
+    settled(cluster).await?;
+    client.declare_queue(name).placement(name).send().await?;
+    Ok(client)
+}
+
+/// Waits until every shard has all its replicas and no move is left.
+async fn settled(cluster: &Cluster) -> Result<Vec<Shard>> {
+    let shards = async || {
+        let all = cluster.client().await.ok()?.placements().await.ok()?;
+        let is_calm =
+            all.moves_left == 0 && !all.rebalancing && all.shards().all(|shard| shard.state == "ok");
+        is_calm.then(|| all.shards().cloned().collect())
+    };
+    cluster.wait_until("every shard to be ok", shards).await
+}
+
+/// The numbers of a shard's nodes in the test cluster, its leader first.
+fn nodes_of(shard: &Shard) -> Result<Vec<usize>> {
+    let mut replicas = shard.replicas.clone();
+    replicas.sort_by_key(|replica| replica.role != "leader");
+    let number = |name: Option<&str>| Ok(name.context("no name")?.trim_start_matches("node-").parse()?);
+    replicas
+        .iter()
+        .map(|replica| number(replica.node_name.as_deref()))
+        .collect()
+}
+
+/// Publishes one message in each of `count` groups, and returns their ids.
+async fn spread(client: &Client, queue: &str, count: usize) -> Result<Vec<String>> {
+    let mut ids = Vec::new();
+    for number in 0..count {
+        let message = Message::new(number.to_string()).group(format!("group-{number}"));
+        ids.push(client.publish(queue, message).await?.message_id().to_owned());
+    }
+    Ok(ids)
+}
+
+fn is_cross_placement<T>(result: quorate_client::Result<T>) -> bool {
+    result.err().and_then(|error| error.reason()) == Some(Reason::CrossPlacement)
+}
