@@ -299,7 +299,8 @@ async fn take(
                         credit.0.store(set, Ordering::Relaxed);
                     }
                     Some(Ok(v1::ConsumeRequest { request: Some(Request::Settle(settle)) })) => {
-                        in_flight.push(submit(broker, addresses, settle, credit).await);
+                        let submitted = submit(broker, addresses, settle, credit).await;
+                        in_flight.push(submitted);
                     }
                     Some(Ok(_)) => {
                         let error = error::invalid("request", "credit or settle is expected here");
