@@ -69,7 +69,7 @@ enum PlacementCommand {
         #[arg(long)]
         node: Option<String>,
         /// Start without messages, because no replica is left
-        #[arg(long)]
+        #[arg(long, conflicts_with = "node")]
         empty: bool,
         /// Accept the loss of messages; without it, nothing is changed
         #[arg(long)]
@@ -105,15 +105,15 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
             empty,
             force,
         } => {
-            let recovery = if empty {
-                Recovery::Empty
-            } else {
-                Recovery::FromReplica
-            };
             if !force {
-                return Err(unconfirmed(shard, recovery));
+                return Err(unconfirmed(shard, empty));
             }
-            recover(shard, node.as_deref(), recovery, context).await
+            let recovery = match node {
+                Some(node) => Recovery::FromNode(cluster::resolve(&node, context).await?),
+                None if empty => Recovery::Empty,
+                None => Recovery::FromBestReplica,
+            };
+            recover(shard, recovery, context).await
         }
     }
 }
@@ -124,7 +124,7 @@ pub(crate) fn problem_text(shard: &Shard) -> Option<String> {
         id, placement, state, ..
     } = shard;
     let mut text = format!(
-        "Shard {id} of placement {placement} is {state}: {}.",
+        "Shard {id} of placement {placement} is {state}: it {}.",
         shard.problem.as_ref()?
     );
     if let Some(repair) = &shard.repair {
@@ -140,6 +140,31 @@ pub(crate) fn problems_text<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> 
         .filter_map(problem_text)
         .map(|line| format!("\n{line}\n"))
         .collect()
+}
+
+/// Whether a queue is known to have several partitions. Only a monitor may ask.
+pub(crate) async fn is_partitioned(queue: &str, context: &Context) -> bool {
+    let partitions = async {
+        let name = context
+            .client
+            .queue_details(queue)
+            .await
+            .ok()?
+            .settings
+            .placement()?;
+        Some(
+            context
+                .client
+                .cluster()
+                .placements()
+                .await
+                .ok()?
+                .get(&name)?
+                .shards
+                .len(),
+        )
+    };
+    partitions.await > Some(1)
 }
 
 async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Failure> {
@@ -319,31 +344,18 @@ async fn set_default(placement: String, context: &Context) -> Result<(), Failure
         .show(|| json::DefaultPlacement { vhost, placement }, || text)
 }
 
-fn unconfirmed(shard: u32, recovery: Recovery) -> Failure {
-    let loss = match recovery {
-        Recovery::FromReplica => "loses the confirmed changes that the kept replica lacks",
-        Recovery::Empty => "with --empty loses all its messages",
+fn unconfirmed(shard: u32, is_empty: bool) -> Failure {
+    let loss = match is_empty {
+        false => "loses the confirmed changes that the kept replica lacks",
+        true => "with --empty loses all its messages",
     };
     Failure::Usage(format!(
         "recovering shard {shard} {loss}; start its nodes if you can, or else repeat the command with --force"
     ))
 }
 
-async fn recover(
-    shard: u32,
-    node: Option<&str>,
-    recovery: Recovery,
-    context: &Context,
-) -> Result<(), Failure> {
-    let node_id = match node {
-        Some(node) => Some(cluster::resolve(node, context).await?),
-        None => None,
-    };
-    let node_id = context
-        .client
-        .cluster()
-        .recover_shard(shard, node_id, recovery)
-        .await?;
+async fn recover(shard: u32, recovery: Recovery, context: &Context) -> Result<(), Failure> {
+    let node_id = context.client.cluster().recover_shard(shard, recovery).await?;
     context.output.show(
         || json::ShardRecovered { shard, node_id: node_id.to_string() },
         || format!("shard {shard} restarts on node {node_id}; `quorate cluster status` shows when it has all replicas\n"),
@@ -364,7 +376,7 @@ pub(crate) mod tests {
         };
         let mut shard = Shard::default();
         (shard.id, shard.placement, shard.state) = (3, "orders".to_owned(), state.to_owned());
-        (shard.problem, shard.repair) = (Some("node 33 is down".to_owned()), Some("start it".to_owned()));
+        (shard.problem, shard.repair) = (Some("lacks a replica".to_owned()), Some("start it".to_owned()));
         shard.replicas = vec![
             replica(11, Some("a"), "leader"),
             replica(22, Some("b"), "follower"),
@@ -388,7 +400,7 @@ default of  vhost shop
 PARTITION  SHARD  STATE     MESSAGES  SIZE  REPLICAS
         0      3  degraded         0   0 B  a (leader), b, 33 (down)
 
-Shard 3 of placement orders is degraded: node 33 is down. Repair: start it.
+Shard 3 of placement orders is degraded: it lacks a replica. Repair: start it.
 ";
         assert_eq!(show_text(&placement), expected);
         placement.shards.extend(["unavailable", "ok"].map(sick_shard));

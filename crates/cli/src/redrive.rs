@@ -12,9 +12,10 @@ use crate::exit::{Class, Failure, quoted};
 use crate::filter::FilterArgs;
 use crate::hint::vhost_flag;
 use crate::interrupts::Interrupts;
-use crate::json;
+
 use crate::options::{Context, Options};
 use crate::values::{messages, rate};
+use crate::{json, placement};
 
 /// Arguments of `redrive`.
 #[derive(Debug, Args)]
@@ -81,6 +82,8 @@ struct Tally {
     redrive: Option<u64>,
     /// The queues that received messages.
     queues: BTreeSet<String>,
+    /// The queue has several partitions, so there is no undo.
+    is_partitioned: bool,
     /// The vhost that was given.
     vhost: Option<String>,
     /// The error that stopped the redrive early.
@@ -103,7 +106,11 @@ pub(crate) async fn run(args: RedriveArgs, context: &Context) -> Result<(), Fail
     if let Some(rate) = args.rate {
         redrive = redrive.rate(rate);
     }
-    let tally = follow(redrive.batches(), context).await?;
+    let mut tally = follow(redrive.batches(), context).await?;
+    // After an error or an interrupt, further calls would delay the result.
+    if tally.redriven > 0 && tally.stopped.is_none() && !tally.interrupted {
+        tally.is_partitioned = placement::is_partitioned(&queue, context).await;
+    }
     match tally {
         // No message was processed, so the error is the whole result.
         Tally {
@@ -173,7 +180,7 @@ impl Tally {
 
     /// The undo commands, one for each queue that received messages.
     fn undo(&self) -> Vec<String> {
-        let Some(redrive) = self.redrive else {
+        let Some(redrive) = self.redrive.filter(|_| !self.is_partitioned) else {
             return Vec::new();
         };
         let (queues, vhost) = (self.queues.iter(), vhost_flag(self.vhost.as_deref()));

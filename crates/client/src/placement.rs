@@ -63,7 +63,7 @@ pub struct Shard {
     pub partition: u32,
     /// `ok`, `starting`, `moving`, `degraded` (it serves, with fewer replicas than it should) or `unavailable`.
     pub state: String,
-    /// What is wrong, if it needs attention.
+    /// What is wrong, such as `has no majority`, if it needs attention.
     pub problem: Option<String>,
     /// What to do about the problem.
     pub repair: Option<String>,
@@ -104,8 +104,10 @@ pub struct Created {
 /// The data with which [`Cluster::recover_shard`] restarts a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
-    /// That of one replica. Confirmed changes that it lacks are lost.
-    FromReplica,
+    /// That of the running replica that has applied the most. Confirmed changes that it lacks are lost.
+    FromBestReplica,
+    /// That of the running replica on this node.
+    FromNode(u64),
     /// None: all messages of the shard are lost. Refused while one of its replicas runs.
     Empty,
 }
@@ -198,19 +200,22 @@ impl Cluster {
         Ok(self.client.call(v1::RebalanceRequest {}).await?.moves_left)
     }
 
-    /// Restarts a shard that has lost its majority for good, with `node_id` as its only replica, and returns that
-    /// node. For `None` the broker selects the running replica that has applied the most. **This can lose confirmed
-    /// messages.**
+    /// Restarts a shard that has lost its majority for good with one replica, and returns the node of that replica.
+    /// **This can lose confirmed messages.**
     ///
     /// # Errors
     ///
     /// [`Refused`](Error::Refused) if the leader rejects the request. [`Unknown`](Error::Unknown) or
     /// [`Unreachable`](Error::Unreachable) if no response arrives. After an unknown outcome, check
     /// [`placements`](Self::placements).
-    pub async fn recover_shard(&self, shard: u32, node_id: Option<u64>, recovery: Recovery) -> Result<u64> {
+    pub async fn recover_shard(&self, shard: u32, recovery: Recovery) -> Result<u64> {
         let request = v1::RecoverShardRequest {
             shard,
-            node_id: node_id.unwrap_or(0),
+            node_id: if let Recovery::FromNode(node_id) = recovery {
+                node_id
+            } else {
+                0
+            },
             empty: recovery == Recovery::Empty,
         };
         Ok(self.client.call_slow(request).await?.node_id)

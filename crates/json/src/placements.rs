@@ -48,7 +48,7 @@ pub struct Shard {
     partition: u32,
     /// `ok`, `starting`, `moving`, `degraded` (it serves, with fewer replicas than it should) or `unavailable`.
     state: String,
-    /// What is wrong, if it needs attention.
+    /// What is wrong, such as `has no majority`, if it needs attention.
     problem: Option<String>,
     /// What to do about the problem.
     repair: Option<String>,

@@ -48,12 +48,14 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     ensure!(client.explain_queue("sick").await?.obstacles[0].kind == "shard-unavailable");
     ensure!(
         client
-            .recover_shard(shards[0].id, None, Recovery::Empty)
+            .cluster()
+            .recover_shard(shards[0].id, Recovery::Empty)
             .await
             .is_err()
     );
     client
-        .recover_shard(shards[0].id, None, Recovery::FromReplica)
+        .cluster()
+        .recover_shard(shards[0].id, Recovery::FromBestReplica)
         .await?;
     settled(nodes).await?;
     ensure!(ready_messages(nodes, "sick").await? == 10);
@@ -117,7 +119,7 @@ async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() 
     fs::remove_dir_all(cluster.node_dir(1).join("shards"))?;
     cluster.restart(1).await?;
     let has_copied = async || {
-        let all = cluster.client().await.ok()?.placements().await.ok()?;
+        let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
         all.shards()
             .flat_map(|shard| &shard.replicas)
             .all(|it| it.role != "joining" && it.applied_index > 0)

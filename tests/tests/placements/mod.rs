@@ -13,7 +13,7 @@ use quorate_test_cluster::Cluster;
 /// Creates a placement with a queue of the same name.
 async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
     let client = cluster.client().await?;
-    client.create_placement(name, partitions).await?;
+    client.cluster().create_placement(name, partitions).await?;
     settled(cluster).await?;
     client.declare_queue(name).placement(name).send().await?;
     Ok(client)
@@ -22,7 +22,7 @@ async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client>
 /// Waits until every shard has all its replicas and no move is left.
 async fn settled(cluster: &Cluster) -> Result<Vec<Shard>> {
     let shards = async || {
-        let all = cluster.client().await.ok()?.placements().await.ok()?;
+        let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
         let is_calm =
             all.moves_left == 0 && !all.rebalancing && all.shards().all(|shard| shard.state == "ok");
         is_calm.then(|| all.shards().cloned().collect())

@@ -25,7 +25,7 @@ async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Res
         .cluster()
         .add(format!("127.0.0.1:{}", nodes.ports(spare).peer))
         .await?;
-    ensure!(client.rebalance().await? >= 3);
+    ensure!(client.cluster().rebalance().await? >= 3);
     let shards = settled(nodes)
         .await?
         .iter()

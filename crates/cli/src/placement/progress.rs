@@ -56,7 +56,8 @@ impl<'a> Progress<'a> {
             ),
         })?;
         let text = moves_text(&all) + &wrapped(&problems_text(all.shards()));
-        if all.moves_left > 0 && text != self.shown && !self.context.output.is_json() {
+        let is_running = all.rebalancing || !all.draining_node_ids.is_empty();
+        if is_running && text != self.shown && !self.context.output.is_json() {
             note!("{}", text.trim_end());
             self.shown = text;
         }

@@ -129,7 +129,9 @@ export function redrive(queue, max, filter, which = "") {
   const inVhost = { vhost: vhost() };
   ask({
     title: `Redrive ${count(max, "message")}?`,
-    text: `${which}They become ready again. You can undo this for those that have not been delivered yet.`,
+    text:
+      `${which}They become ready again. You can undo this for those that have not been delivered yet, ` +
+      "unless the queue has several partitions.",
     fields: [{ name: "to", label: "To queue", hint: "the queue that each came from" }],
     submit: "Redrive",
     run: async ({ to }) => {

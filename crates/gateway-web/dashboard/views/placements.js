@@ -34,7 +34,7 @@ export function shardProblems(all) {
   return sick.map(({ shard, placement, state, problem, repair }) =>
     alert(
       state === "unavailable" ? "danger" : "warning",
-      `Shard ${shard} of placement ${placement} is ${state}: ${problem}. `,
+      `Shard ${shard} of placement ${placement} is ${state}: it ${problem}. `,
       repair && sentence(repair),
     ),
   );

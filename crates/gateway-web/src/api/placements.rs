@@ -128,16 +128,13 @@ async fn recover_shard(
     let shard = shard
         .parse()
         .map_err(|_| Problem::of_field("shard", "the id of a shard is a number, such as 3"))?;
-    let node_id = match node {
-        Some(node) => Some(member_id(&client, &node).await?),
-        None => None,
+    let recovery = match (node, empty) {
+        (None, false) => Recovery::FromBestReplica,
+        (Some(node), false) => Recovery::FromNode(member_id(&client, &node).await?),
+        (None, true) => Recovery::Empty,
+        (Some(_), true) => return Err(Problem::invalid("give either node or empty")),
     };
-    let recovery = if empty {
-        Recovery::Empty
-    } else {
-        Recovery::FromReplica
-    };
-    let node_id = client.cluster().recover_shard(shard, node_id, recovery).await?;
+    let node_id = client.cluster().recover_shard(shard, recovery).await?;
     Ok(Json(ShardRecovered {
         shard,
         node_id: node_id.to_string(),

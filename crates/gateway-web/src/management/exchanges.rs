@@ -135,6 +135,7 @@ fn json(exchange: &ExchangeView) -> Value {
         "internal": settings.internal,
         "arguments": declared::exchange_arguments(settings),
         "policy": exchange.policies.regular.as_ref().map(|policy| policy.id.name.as_str()),
+        "placement": settings.placement.as_ref().map(ToString::to_string),
         "message_stats": { "publish_in": exchange.received },
     })
 }

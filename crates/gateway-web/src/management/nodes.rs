@@ -49,9 +49,12 @@ pub(super) async fn memory(call: &Call) -> Answer {
     call.show(json!({ "memory": memory }))
 }
 
-/// One node leads all queues, so there is nothing to move.
+/// Only shards move: one node leads all queues without a placement.
 pub(super) async fn rebalance(call: &Call) -> Answer {
     call.broker.require_role(Role::Admin)?;
+    if !call.broker.placements().await?.placements.is_empty() {
+        call.visitor.login().await?.cluster().rebalance().await?;
+    }
     done()
 }
 

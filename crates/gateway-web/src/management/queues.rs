@@ -97,6 +97,7 @@ fn json(queue: &QueueView) -> Value {
         "arguments": declared::queue_arguments(settings),
         "policy": queue.policies.regular.as_ref().map(name),
         "operator_policy": queue.policies.operator.as_ref().map(name),
+        "placement": settings.placement.as_ref().map(ToString::to_string),
         "effective_policy_definition": policy::effective_definition(&queue.policies),
         "delivery_limit": settings.deliveries_max.checked_sub(1).map_or_else(|| "unlimited".into(), Value::from),
         "state": if queue.paused { "paused" } else { "running" },

@@ -24,7 +24,7 @@ const FORMAT_VERSION: &str = "4.2.0";
 pub struct Exported {
     /// Its content.
     pub json: String,
-    /// What the format cannot express: a line for each such queue or exchange, and one for all schedules.
+    /// What the format cannot express: a line for each such queue, exchange or placement, and one for all schedules.
     pub notes: Vec<String>,
 }
 
@@ -43,7 +43,10 @@ async fn read(broker: &Broker) -> Result<Exported, BrokerError> {
         .audited("export definitions", Topology::read(broker))
         .await?;
     let schedules = "schedules are not exported: the format cannot express them, but a backup has them";
-    let notes = Vec::from_iter(broker.has_schedules().then(|| schedules.to_owned()));
+    let mut notes = Vec::from_iter(broker.has_schedules().then(|| schedules.to_owned()));
+    notes.extend(topology.placements.iter().map(|name| {
+        format!("placement {name} is not exported: create it before an import, and set the vhosts' defaults")
+    }));
     super::off_runtime(move || write(topology, notes)).await
 }
 

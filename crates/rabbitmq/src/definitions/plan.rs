@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::types::{
     Binding, Destination, ExchangeKind, ExchangeName, ExchangeSettings, ExchangeSettingsPatch, Permissions,
-    Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota, QuotaOwner, Settings, SettingsPatch,
-    TopicPermissions, User, UserName, VhostInfo, VhostName,
+    PlacementName, Policy, PolicyId, PolicyKind, PolicyName, QueueName, Quota, QuotaOwner, Settings,
+    SettingsPatch, TopicPermissions, User, UserName, VhostInfo, VhostName,
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -19,6 +19,9 @@ use crate::arguments::{self, ExchangeFlags, Invalid, NOT_COMPARED, PLACEMENT};
 use crate::exchanges::{self, DEFAULT_EXCHANGE, RESERVED_PREFIX};
 use crate::policy;
 use crate::table::field_table;
+
+/// The name that stands for no placement.
+const ROOT: &str = "root";
 
 pub(super) enum Change {
     Vhost(VhostName, VhostInfo),
@@ -104,6 +107,7 @@ impl Planner {
             given.priority,
             &given.definition,
         )?;
+        self.check_placement(policy.queue.placement.as_ref())?;
         Ok(put(&mut self.topology.policies, id, policy, |_, policy| {
             Change::Policy(Box::new(policy))
         }))
@@ -132,6 +136,7 @@ impl Planner {
             internal: exchange.internal,
         };
         let patch = arguments::exchange_settings(&vhost, kind, flags, &table)?;
+        self.check_placement(patch.placement.as_ref())?;
         self.ignore_arguments(&exchange.arguments, |name| {
             ["alternate-exchange", "x-delayed-type", PLACEMENT].contains(&name)
                 || patch.hash_header.is_some() && name.starts_with("hash-")
@@ -168,9 +173,14 @@ impl Planner {
         self.ignore_arguments(&queue.arguments, |name| {
             is_read(name) || NOT_COMPARED.contains(&name)
         });
+        self.check_placement(patch.placement.as_ref())?;
         if let Some(known) = self.topology.queues.get(&name) {
             check_shared(&name, known)?;
-            return equivalent(&known.conflicts(&patch));
+            let mut differences = known.conflicts(&patch);
+            let is = known.placement.as_ref().map_or(ROOT, PlacementName::as_str);
+            let other = patch.placement.iter().filter(|asked| asked.as_str() != is);
+            differences.extend(other.map(|asked| format!("placement: is {is}, asked {asked}")));
+            return equivalent(&differences);
         }
         let settings = Settings::default().patched(&patch);
         settings.check()?;
@@ -243,6 +253,15 @@ impl Planner {
         match name.map_or_else(|| Ok(self.default_vhost.clone()), VhostName::new)? {
             vhost if self.topology.vhosts.contains_key(&vhost) => Ok(vhost),
             vhost => Err(missing("vhost", &vhost)),
+        }
+    }
+
+    fn check_placement(&self, name: Option<&PlacementName>) -> Result<(), Invalid> {
+        match name.filter(|name| name.as_str() != ROOT && !self.topology.placements.contains(name)) {
+            None => Ok(()),
+            Some(name) => Err(Invalid(format!(
+                "there is no placement {name}; create it with `quorate placement create`"
+            ))),
         }
     }
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::types::{
-    Binding, ExchangeKind, ExchangeName, ExchangeSettings, Policy, PolicyId, QueueName, Quota, QuotaOwner,
-    Settings, User, UserName, VhostInfo, VhostName,
+    Binding, ExchangeKind, ExchangeName, ExchangeSettings, PlacementName, Policy, PolicyId, QueueName, Quota,
+    QuotaOwner, Settings, User, UserName, VhostInfo, VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 
@@ -19,6 +19,7 @@ pub(super) struct Topology {
     pub(super) quotas: BTreeMap<QuotaOwner, Quota>,
     pub(super) parameters: BTreeMap<String, String>,
     pub(super) policies: BTreeMap<PolicyId, Policy>,
+    pub(super) placements: BTreeSet<PlacementName>,
     pub(super) users: BTreeMap<UserName, User>,
     pub(super) queues: BTreeMap<QueueName, Settings>,
     pub(super) exchanges: BTreeMap<ExchangeName, (ExchangeKind, ExchangeSettings)>,
@@ -51,6 +52,13 @@ impl Topology {
                 .users
                 .into_iter()
                 .map(|(name, user)| (name, User::clone(&user)))
+                .collect(),
+            placements: broker
+                .placements()
+                .await?
+                .placements
+                .into_iter()
+                .map(|placement| placement.name)
                 .collect(),
             ..Self::default()
         };
