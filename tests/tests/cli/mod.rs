@@ -7,6 +7,7 @@ mod exec;
 mod input;
 mod messages;
 mod mistakes;
+mod placements;
 mod policies;
 mod rate_limits;
 mod routing;

@@ -11,6 +11,7 @@ mod line;
 mod management;
 mod misuse;
 mod monitoring;
+mod placements;
 mod policies;
 mod redis;
 mod rules;

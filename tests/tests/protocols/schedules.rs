@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Nodes;
 
 /// A request that must succeed. `Value::Null` is no body.
-async fn call(nodes: &Nodes, node: usize, request: &str, body: Value) -> Result<Value> {
+pub(super) async fn call(nodes: &Nodes, node: usize, request: &str, body: Value) -> Result<Value> {
     let body = if body.is_null() {
         String::new()
     } else {

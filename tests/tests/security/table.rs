@@ -194,6 +194,12 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" cluster.transfer_leader TransferLeaderRequest { to: 1_u64 };
         "a" cluster.snapshot SnapshotRequest {};
         "a" cluster.backup BackupRequest {};
+        "a" cluster.create_placement CreatePlacementRequest { name: "p", partitions: 1_u32 };
+        "a" cluster.delete_placement DeletePlacementRequest { name: "p" };
+        "a" cluster.set_default_placement SetDefaultPlacementRequest { vhost: "/" };
+        "ma" cluster.list_placements ListPlacementsRequest {};
+        "a" cluster.rebalance RebalanceRequest {};
+        "a" cluster.recover_shard RecoverShardRequest { shard: 9_u32 };
     };
     let (mut publisher, mut consumer) = (broker.clone(), broker);
     let publish_stream = async move {

@@ -1,0 +1,116 @@
+//! `quorate placement`, and the commands that show or move shards.
+
+use anyhow::{Result, ensure};
+use quorate_test_cluster::Cluster;
+use quorate_tests::program::run;
+use serde_json::{Value, json};
+
+use super::{DONE, UNREACHABLE, USAGE, ids, many, one, publish, refused, shown, text};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_placement_is_created_used_and_deleted() -> Result<()> {
+    let cluster = Cluster::start(1).await?;
+    let missing = refused(&cluster, "queue declare jobs --placement shop")?;
+    ensure!(
+        text(&missing["advice"])?.contains("`quorate placement create shop`"),
+        "{missing}"
+    );
+    let created = one(&cluster, "placement create shop --partitions 2")?;
+    ensure!(
+        created["created"] == true && created["ready"] == true,
+        "{created}"
+    );
+    ensure!(refused(&cluster, "placement create shop")?["reason"] == "PLACEMENT_CONFLICT");
+    ensure!(refused(&cluster, "placement create wide --partitions 65")?["reason"] == "INVALID_ARGUMENT");
+    refused(&cluster, "placement show other")?;
+
+    one(&cluster, "queue declare jobs --placement shop")?;
+    one(&cluster, "exchange declare in --kind fanout --placement shop")?;
+    one(&cluster, "placement default shop")?;
+    one(&cluster, "queue declare by-default")?;
+    one(&cluster, "queue declare local --placement root")?;
+    let placements: Vec<_> = many(&cluster, "queue list")?
+        .iter()
+        .map(|it| it["settings"]["placement"].clone())
+        .collect();
+    ensure!(
+        placements == [json!("shop"), json!("shop"), Value::Null],
+        "{placements:?}"
+    );
+    ensure!(one(&cluster, "exchange show in")?["settings"]["placement"] == "shop");
+    ensure!(shown(&cluster, "queue show jobs")?.contains("\nplacement "));
+    ensure!(refused(&cluster, "bind in local")?["reason"] == "CROSS_PLACEMENT");
+    ensure!(refused(&cluster, "queue update jobs --placement root")?["reason"] == "INVALID_ARGUMENT");
+    let listed = one(&cluster, "placement list")?;
+    ensure!(
+        listed["queues"] == 2 && listed["default_of"] == json!(["/"]),
+        "{listed}"
+    );
+
+    let id = publish(&cluster, "jobs --body parcel")?;
+    ensure!(id.starts_with('s'), "{id}");
+    let browsed = many(&cluster, &format!("browse jobs --id {id}"))?;
+    ensure!(ids(&browsed) == [&id], "{browsed:?}");
+    let copy_id = text(&browsed[0]["copy_id"])?;
+    ensure!(one(&cluster, &format!("message get jobs {copy_id}"))?["body"] == "parcel");
+    one(&cluster, &format!("message delete jobs {id}"))?;
+    ensure!(shown(&cluster, &format!("trace {id}"))?.contains("deleted"));
+
+    publish(&cluster, "jobs --body broken")?;
+    one(
+        &cluster,
+        &format!("dead-letter {}", text(&one(&cluster, "lease jobs")?["token"])?),
+    )?;
+    let redriven = one(&cluster, "redrive jobs")?;
+    ensure!(
+        redriven["redriven"] == 1 && redriven["undo"] == json!([]),
+        "{redriven}"
+    );
+
+    ensure!(refused(&cluster, "placement delete shop")?["reason"] == "PLACEMENT_CONFLICT");
+    for line in [
+        "queue delete jobs",
+        "queue delete by-default",
+        "exchange delete in",
+        "placement default root",
+        "placement delete shop",
+    ] {
+        one(&cluster, line)?;
+    }
+    ensure!(many(&cluster, "placement list")?.is_empty());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_follow_the_members_and_a_sick_shard_is_named() -> Result<()> {
+    let mut cluster = Cluster::start(3).await?;
+    one(&cluster, "placement create shop --partitions 2")?;
+    let spare = cluster.start_spare().await?;
+    one(
+        &cluster,
+        &format!("cluster add 127.0.0.1:{}", cluster.ports(spare).peer),
+    )?;
+    ensure!(one(&cluster, "cluster rebalance --timeout 60s")?["moves_left"] == 0);
+    ensure!(shown(&cluster, "placement show shop")?.contains("node-3"));
+    one(&cluster, "cluster remove node-3 --timeout 60s")?;
+    cluster.wait_exit(spare).await?;
+    ensure!(!shown(&cluster, "placement show shop")?.contains("node-3"));
+
+    // The exit code of `cluster status`, once it names a shard in this state.
+    let status = async |cluster: &Cluster, state: &str| {
+        let names_it = async || {
+            let told = run(cluster, &["cluster", "status", "--json"]).ok()?;
+            let shard = &serde_json::from_str::<Value>(&told.output).ok()?["shard_problems"][0];
+            (shard["state"] == state && shard["repair"].is_string()).then_some(told.code)
+        };
+        cluster.wait_until(state, names_it).await
+    };
+    let leader = cluster.leader().await?;
+    cluster.kill((leader + 1) % 3).await?;
+    ensure!(status(&cluster, "degraded").await? == DONE);
+    cluster.kill((leader + 2) % 3).await?;
+    ensure!(status(&cluster, "unavailable").await? == UNREACHABLE);
+    let unconfirmed = run(&cluster, &["placement", "recover", "1"])?.exits(USAGE)?;
+    ensure!(unconfirmed.error.contains("--force"), "{unconfirmed:?}");
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Placements through the HTTP API, the management API, AMQP arguments and definitions files.
+
+use anyhow::{Context as _, Result};
+use serde_json::{Value, json};
+
+use super::Nodes;
+use super::schedules::call;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_placement_is_a_setting_an_argument_and_a_policy_key() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    let send = async |request: &str, body| call(&nodes, 0, request, body).await;
+    let http = async |request: &str| send(request, Value::Null).await;
+    let is_ready = async || {
+        let created = send("PUT /api/v1/placements/shop", json!({ "partitions": 2 }))
+            .await
+            .ok()?;
+        (created["ready"] == true).then_some(())
+    };
+    nodes.cluster().wait_until("the placement", is_ready).await?;
+
+    let argument = json!({ "durable": true, "arguments": { "x-placement": "shop" } });
+    let policy = json!({ "pattern": "^by-policy$", "definition": { "placement": "shop" } });
+    send("PUT /api/policies/%2F/place", policy).await?;
+    for (kind, native) in [
+        ("queues", json!({ "placement": "shop" })),
+        ("exchanges", json!({ "kind": "direct", "placement": "shop" })),
+    ] {
+        send(&format!("PUT /api/v1/{kind}/native"), native).await?;
+        send(&format!("PUT /api/{kind}/%2F/rabbit"), argument.clone()).await?;
+        send(
+            &format!("PUT /api/{kind}/%2F/by-policy"),
+            json!({ "durable": true }),
+        )
+        .await?;
+        send(&format!("PUT /api/{kind}/%2F/by-policy"), argument.clone()).await?;
+        for name in ["native", "rabbit", "by-policy"] {
+            let path = format!("/api/v1/{kind}/{name}");
+            let settings = http(&format!("GET {path}")).await?["settings"].take();
+            assert_eq!(settings["placement"], "shop", "{path}");
+            send(&format!("PATCH {path}"), settings).await?;
+        }
+    }
+
+    let id = http("POST /topics/native").await?["message_ids"][0].take();
+    let id = id.as_str().context("no id")?;
+    assert_eq!(
+        http(&format!("GET /api/v1/queues/native/messages/{id}")).await?["message_id"],
+        id
+    );
+    assert_eq!(
+        http(&format!("GET /api/v1/trace?message_id={id}")).await?["events"][0]["message_id"],
+        id
+    );
+
+    let file = http("GET /api/v1/definitions").await?;
+    for item in ["queues", "exchanges"]
+        .iter()
+        .filter_map(|kind| file[kind].as_array())
+        .flatten()
+    {
+        assert_eq!(item["arguments"]["x-placement"], "shop", "{item}");
+    }
+    let file = json!({ "queues": [
+        { "name": "new", "arguments": { "x-placement": "other" } },
+        { "name": "rabbit", "durable": true, "arguments": { "x-placement": "root" } },
+    ] });
+    for query in ["?dry_run=true", ""] {
+        let report = send(&format!("POST /api/v1/definitions{query}"), file.clone())
+            .await?
+            .to_string();
+        for problem in ["there is no placement other", "placement: is shop, asked root"] {
+            assert!(report.contains(problem), "{report}");
+        }
+    }
+
+    send(
+        "PUT /api/v1/vhosts/%2F/default-placement",
+        json!({ "placement": "shop" }),
+    )
+    .await?;
+    assert_eq!(
+        http("GET /api/v1/placements/shop").await?["default_of"],
+        json!(["/"])
+    );
+    assert_eq!(http("POST /api/v1/cluster/rebalance").await?["moves_left"], 0);
+    let other = r#"{"durable":true,"arguments":{"x-placement":"root"}}"#;
+    for (request, body, status) in [
+        ("GET /api/v1/placements/other", "", 404),
+        ("PUT /api/v1/placements/root", "", 400),
+        ("PUT /api/v1/placements/shop", r#"{"partitions":3}"#, 409),
+        ("DELETE /api/v1/placements/shop", "", 409),
+        ("PUT /api/v1/queues/new", r#"{"placement":"other"}"#, 404),
+        ("PUT /api/queues/%2F/rabbit", other, 400),
+        ("POST /api/v1/shards/first/recover", "", 400),
+        ("POST /api/v1/shards/9/recover", "", 400),
+    ] {
+        let response = nodes.http(0, request, body).await?;
+        assert_eq!(response.status, status, "{request}: {}", response.json);
+    }
+    Ok(())
+}
