@@ -39,6 +39,28 @@ tests:
           - exp_labels: { severity: critical }
             exp_annotations: { summary: No node reports that it is the leader. Run `quorate cluster status`. }
 
+  - name: a shard is degraded and then unavailable, but not in the view of a node that is cut off
+    interval: 1m
+    input_series:
+      - { series: 'quorate_leading{instance="a"}', values: 1x6 }
+      - { series: 'quorate_applied_index{instance="a"}', values: 10x6 }
+      - { series: 'quorate_shard_state{instance="a", placement="p", shard="3", state="degraded"}', values: 0 1x3 0 0 }
+      - { series: 'quorate_shard_state{instance="a", placement="p", shard="3", state="unavailable"}', values: 0x4 1 1 }
+      - { series: 'quorate_shard_state{instance="b", placement="p", shard="3", state="unavailable"}', values: 1x6 }
+    alert_rule_test:
+      - { alertname: QuorateShardDegraded, eval_time: 2m }
+      - alertname: QuorateShardDegraded
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: warning, placement: p, shard: "3", state: degraded }
+            exp_annotations: { summary: Shard 3 of placement p is degraded. Run `quorate cluster status`. }
+      - { alertname: QuorateShardUnavailable, eval_time: 4m }
+      - alertname: QuorateShardUnavailable
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, placement: p, shard: "3", state: unavailable }
+            exp_annotations: { summary: Shard 3 of placement p is unavailable. Run `quorate cluster status`. }
+
   - name: a node is down, but not during a restart
     interval: 1m
     input_series:

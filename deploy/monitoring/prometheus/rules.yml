@@ -37,6 +37,9 @@ groups:
           max by (vhost, schedule) (
             quorate_schedule_occurrences_total{result="refused"} and on (instance) quorate:source)
 
+      - record: quorate:shard_state
+        expr: max by (placement, shard, state) (quorate_shard_state and on (instance) quorate:source)
+
       - alert: QuorateNoLeader
         expr: absent(quorate_leading == 1)
         for: 30s
@@ -90,6 +93,22 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The state of {{ $labels.instance }} differs from the cluster's. See docs/upgrading.md."
+
+      - alert: QuorateShardUnavailable
+        expr: quorate:shard_state{state="unavailable"} == 1
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: >-
+            Shard {{ $labels.shard }} of placement {{ $labels.placement }} is unavailable. Run `quorate cluster status`.
+
+      - alert: QuorateShardDegraded
+        expr: quorate:shard_state{state="degraded"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: >-
+            Shard {{ $labels.shard }} of placement {{ $labels.placement }} is degraded. Run `quorate cluster status`.
 
       # The maximum bridges an election, during which the followers of an idle cluster report too low an age.
       - alert: QuorateOldMessage

@@ -57,7 +57,7 @@ def test_every_query_returns_data_before_and_after_a_leader_change(
         leader = f"{HOST}:{cluster.leader().client_port + 80}"
         wait_for("the new source", lambda: values(f'quorate:queue_source{{instance="{leader}"}}'), TIMEOUT_S)
         check_boards(cluster)
-        wait_for_alerts({"QuorateNodeDown", *ALERTS})
+        wait_for_alerts({"QuorateNodeDown", "QuorateShardDegraded", *ALERTS})
         check_rules()
         assert len(values("quorate_follower_lag_entries")) == 2
         assert values(f'quorate_follower_lag_entries{{node="{killed.name}"}} > 0')
@@ -66,6 +66,7 @@ def test_every_query_returns_data_before_and_after_a_leader_change(
 def fill(cluster: Cluster) -> None:
     """Leaves dead, leased and ready messages in each vhost."""
     cluster.cli("vhost", "add", "shop")
+    cluster.cli("placement", "create", "unused")
     for vhost, dead_count in DEAD_COUNTS.items():
         option = f"--vhost={vhost}"
         cluster.cli(
