@@ -389,9 +389,13 @@ impl Broker {
 
     /// Completes a waiting request with its leases.
     pub(crate) fn answer(&mut self, client: ClientId, sequence: u64, leased: Vec<Leased>) {
-        let Some(Waiter { node, request, .. }) = self.remove_waiter(client, sequence) else {
+        let Some(Waiter {
+            node, request, queue, ..
+        }) = self.remove_waiter(client, sequence)
+        else {
             return;
         };
+        self.wait_ended(queue);
         self.requests
             .replace(client, sequence, Ok(Reply::Leased(leased.clone())));
         self.effects.push(Effect::LeaseAnswered {

@@ -487,9 +487,7 @@ impl Broker {
                 Some(Due::Suspects { queue }) => self.end_suspects_wait(queue),
                 Some(Due::Trial { session, consumer }) => self.end_trial(session, consumer),
                 Some(Due::Bucket { queue, key }) => self.refill_bucket(queue, key),
-                Some(Due::Queue { queue }) => {
-                    self.remove_queue(queue);
-                }
+                Some(Due::Queue { queue }) => self.queue_due(queue),
                 Some(Due::Backlog { queue }) => self.retry_backlog(queue),
                 Some(Due::QueueWindow { queue }) => {
                     self.change_queue_window(queue, |queue| queue.dedup.forget_some());
@@ -519,6 +517,7 @@ impl Broker {
                 let message = record.id;
                 self.change(queue, position, |record| record.state = State::Ready);
                 self.restart_age(queue, position);
+                self.follow_due_suspect(queue, position);
                 self.tell(queue, message, Change::Due);
             }
             State::Delayed { .. } | State::Ready => self.expire(queue, position),

@@ -6,7 +6,7 @@
 //! - An `auto_delete` exchange is deleted when the last binding from it is removed.
 //!
 //! From machine version 3 on, an outage deletes no durable queue: a consumer that is interrupted does not trigger
-//! `auto_delete`, and idle times start again with each leadership.
+//! `auto_delete`, and idle times start again with each leadership. A lease call is a use for as long as it waits.
 
 use crate::broker::Broker;
 use crate::deadlines::Due;
@@ -21,6 +21,27 @@ impl Broker {
         let idle_ttl = queue.head.settings.idle_ttl;
         let is_idle = idle_ttl != Millis(0) && queue.consumers.is_empty();
         self.set_expiry(id, is_idle.then(|| self.now.after(idle_ttl)));
+    }
+
+    /// A lease call has stopped waiting.
+    pub(crate) fn wait_ended(&mut self, id: QueueId) {
+        if self.queues.contains_key(&id) && self.counts_waits_as_use(id) {
+            self.note_use(id);
+        }
+    }
+
+    pub(crate) fn queue_due(&mut self, id: QueueId) {
+        // Without consumers, the recipients are lease calls.
+        if self.counts_waits_as_use(id) && !self.held(id).recipients.is_empty() {
+            self.note_use(id);
+        } else {
+            self.remove_queue(id);
+        }
+    }
+
+    /// The expiry of an `auto_delete` queue may be due to its last consumer, which a wait does not undo.
+    fn counts_waits_as_use(&self, id: QueueId) -> bool {
+        self.version >= MachineVersion::V3 && !self.held(id).head.settings.auto_delete
     }
 
     pub(crate) fn last_consumer_left(&mut self, id: QueueId, ending: Ending) {

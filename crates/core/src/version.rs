@@ -13,6 +13,7 @@
 //! | 2 | a message may have any priority up to 255 | `publish` |
 //! | 3 | isolation needs an attempt limit, and is bounded in time | `poison` |
 //! | 3 | an outage deletes no durable queue | `lifetime` |
+//! | 3 | a queue is not idle while a lease call waits | `lifetime` |
 //! | 3 | a dead-letter exchange can route by the `x-first-death-*` and `x-last-death-*` headers | `publish`, `dead_letter` |
 //! | 3 | a history keeps the exchange of a repeated death | `history` |
 //! | 3 | a message may have more bytes of headers | `publish` |

@@ -25,6 +25,7 @@ use crate::rate_limit::Rate;
 pub struct Definitions {
     revision: u64,
     partition: u8,
+    is_one_of_several: bool,
     root_grants: u64,
     queues: BTreeMap<QueueId, QueueDefinition>,
     exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
@@ -40,6 +41,7 @@ pub struct Define {
     /// No further changes are needed for that revision.
     is_complete: bool,
     partition: u8,
+    is_one_of_several: bool,
     root_grants: u64,
     changes: Vec<Change>,
 }
@@ -51,6 +53,8 @@ pub(crate) struct ShardRole {
     revision: u64,
     /// The number of [`Define`] commands that it has applied.
     defines: u64,
+    /// Its placement has further partitions.
+    pub(crate) is_one_of_several: bool,
 }
 
 /// Persisted: new variants go to the end.
@@ -87,6 +91,7 @@ impl Broker {
         let mut definitions = Definitions {
             revision: placement.revision,
             partition: partition as u8,
+            is_one_of_several: placement.shards.len() > 1,
             root_grants: self.grants,
             ..Definitions::default()
         };
@@ -180,6 +185,7 @@ impl Broker {
             revision: wanted.revision,
             follows: self.shard_role.unwrap_or_default().defines,
             partition: wanted.partition,
+            is_one_of_several: wanted.is_one_of_several,
             root_grants: wanted.root_grants,
             changes: changes.by_ref().take(DEFINITIONS_PER_ENTRY_MAX).collect(),
             is_complete: changes.next().is_none(),
@@ -267,6 +273,7 @@ impl Broker {
         }
         let role = self.shard_role.get_or_insert_default();
         role.defines += 1;
+        role.is_one_of_several = define.is_one_of_several;
         if define.is_complete {
             role.revision = define.revision;
         }

@@ -14,6 +14,10 @@
 //!    A break within the hold bisects that subset again.
 //! 4. A break is *blamed* on a message if that is the only one within its hold, or else if it is the oldest suspect and
 //!    was held for [`SUBSET_HOLD_MAX`](crate::limits::SUBSET_HOLD_MAX). The second blame uses its last attempt.
+//!
+//! One of several partitions cannot see what a consumer holds in the others. It gives its suspects to no consumer until
+//! [`ISOLATION`] has passed. By then the nodes have seen [`Broker::isolates`], and let each consumer hold the messages of
+//! only one partition at a time.
 
 mod bisect;
 mod v2;
@@ -61,6 +65,39 @@ impl Broker {
         self.change(queue, position, |record| {
             record.extra_mut().suspect = Some(Box::new(suspect));
         });
+        self.begin_suspects_wait(queue);
+    }
+
+    /// A delayed message has become ready. In one of several partitions, a suspect waits again.
+    pub(crate) fn follow_due_suspect(&mut self, queue: QueueId, position: u64) {
+        if self.is_one_of_several() && self.record(queue, position).suspect().is_some() {
+            self.begin_suspects_wait(queue);
+        }
+    }
+
+    fn is_one_of_several(&self) -> bool {
+        self.shard_role.is_some_and(|role| role.is_one_of_several)
+    }
+
+    /// Whether a consumer may soon get a suspect, or is on trial.
+    #[must_use]
+    pub fn isolates(&self, session: SessionId, id: ConsumerId) -> bool {
+        let consumer = self
+            .sessions
+            .by_id
+            .get(&session)
+            .and_then(|it| it.consumers.get(&id));
+        consumer.is_some_and(|consumer| {
+            let queue = self.held(consumer.queue);
+            queue.isolation().is_some_and(|wait| {
+                wait.is_running
+                    || queue.suspects().next().is_some()
+                    || consumer.trial.and_then(Trial::deadline).is_some()
+            })
+        })
+    }
+
+    fn begin_suspects_wait(&mut self, queue: QueueId) {
         let wait = Period::from(self.now);
         let before = self.held_mut(queue).suspects_wait.replace(wait);
         self.deadlines
@@ -95,6 +132,7 @@ impl Broker {
                 false => Allowed::NoSuspects,
             },
             None if wait.is_running && consumer.in_flight > 0 => Allowed::NoSuspects,
+            _ if wait.is_running && self.is_one_of_several() => Allowed::NoSuspects,
             _ => Allowed::Anything,
         }
     }

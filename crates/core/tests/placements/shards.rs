@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use quorate_core::Meta;
 use quorate_core::command::{Command, Publish, Request, SettingsPatch, Settlement, Verdict};
-use quorate_core::ids::{ClientId, Millis, NodeId, RequestId, Timestamp};
-use quorate_core::limits::{CLIENT_SWEEP, CLIENT_TTL, DEFINITIONS_PER_ENTRY_MAX};
+use quorate_core::ids::{ClientId, ConsumerId, Millis, NodeId, RequestId, Timestamp};
+use quorate_core::limits::{CLIENT_SWEEP, CLIENT_TTL, DEFINITIONS_PER_ENTRY_MAX, ISOLATION};
 use quorate_core::outcome::{Outcome, Rejection, Reply};
 use quorate_core::rate_limit::Rate;
 
-use crate::log::{Log, message, patch, queue, support};
+use crate::log::{Log, SESSION, attach, message, patch, queue, subscribe, support};
 use crate::{ONE, THREE, declare, delete, placed};
 
 impl Log {
@@ -224,4 +224,44 @@ fn a_difference_from_an_outdated_state_is_refused() {
     shard.refusal(changes_nothing);
     shard.follow(&root, ONE);
     assert_eq!(shard.broker.queues(None, 1), []);
+}
+
+#[test]
+fn one_of_several_partitions_announces_a_suspect_before_it_delivers_it() {
+    for (placement, shard, waits) in [("one", ONE, false), ("three", THREE[0], true)] {
+        let mut log = root_with_queue(placement, patch!(deliveries_max: 2)).shard(shard);
+        let (worker, consumer) = (subscribe(ConsumerId(1), "q", 5, false), ConsumerId(1));
+        log.run(attach());
+        log.run(publish());
+        assert_eq!(log.run(worker.clone()).len(), 1);
+        assert!(!log.broker.isolates(SESSION, consumer));
+        log.end_session(|session, epoch| Command::AbortSession { session, epoch });
+        log.run(attach());
+        assert_eq!(log.run(worker).is_empty(), waits);
+        assert!(log.broker.isolates(SESSION, consumer));
+        log.now += ISOLATION.0;
+        assert_eq!(log.run(Command::Tick).len(), usize::from(waits));
+        log.now += ISOLATION.0;
+        log.run(Command::Tick);
+        assert!(!log.broker.isolates(SESSION, consumer));
+    }
+}
+
+#[test]
+fn a_queue_is_not_idle_while_a_lease_call_waits() {
+    let mut log = Log::new();
+    log.declare("q", patch!(idle_ttl: Millis(100)));
+    let lease = Command::Lease {
+        queue: queue("q"),
+        count_max: 1,
+        lease: None,
+        wait: Millis(250),
+        node: NodeId(1),
+    };
+    assert_eq!(log.request(0, lease), Ok(Reply::Waiting));
+    for (step, queues) in [(100, 1), (100, 1), (50, 1), (99, 1), (1, 0)] {
+        log.now += step;
+        log.run(Command::Tick);
+        assert_eq!(log.broker.totals().queues, queues);
+    }
 }
