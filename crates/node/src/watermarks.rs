@@ -103,12 +103,8 @@ impl Watermarks {
             };
             let groups = Vec::from_iter(broker.in_replicas().into_iter().chain([broker.clone()]));
             let messages = || {
-                let counts = groups
-                    .iter()
-                    .map(|group| group.consensus().with_state(State::totals).counts);
-                counts
-                    .map(|counts| counts.ready + counts.delayed + counts.leased + counts.dead)
-                    .sum()
+                let counts = consensus.with_state(State::totals).counts;
+                counts.ready + counts.delayed + counts.leased + counts.dead + broker.messages_in_replicas()
             };
             let is_disk_short = disk.is_some_and(|disk| disk.free_bytes / 2 < self.disk_free_min(disk));
             let is_memory_short = resident > Some(self.memory_max() as u64 / 100 * MEMORY_PRESSURE_PERCENT);

@@ -120,6 +120,8 @@ pub(crate) struct Shared {
     pub(crate) node_id: u64,
     pub(crate) store: Arc<Store>,
     pub(crate) broker: RwLock<Broker>,
+    /// Where apply runs. A task of another runtime that reads `broker` may block its thread for a whole entry.
+    pub(crate) runtime: tokio::runtime::Handle,
     position: Mutex<Position>,
     observer: Arc<dyn Observer>,
     /// Held while contents or the snapshot pointer are being changed, on a
@@ -167,6 +169,7 @@ impl StateMachine {
             node_id,
             store,
             broker: RwLock::new(Broker::new()),
+            runtime: tokio::runtime::Handle::current(),
             position: Mutex::default(),
             observer,
             maintenance: Mutex::new(()),

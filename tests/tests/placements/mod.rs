@@ -4,6 +4,7 @@ mod disasters;
 mod load;
 mod moves;
 mod partitions;
+mod poison;
 
 use anyhow::{Context, Result};
 use quorate_client::placement::Shard;
@@ -49,6 +50,10 @@ async fn spread(client: &Client, queue: &str, count: usize) -> Result<Vec<String
         ids.push(client.publish(queue, message).await?.message_id().to_owned());
     }
     Ok(ids)
+}
+
+fn shard_of(id: &str) -> &str {
+    id.split(':').next().unwrap_or_default()
 }
 
 fn is_cross_placement<T>(result: quorate_client::Result<T>) -> bool {

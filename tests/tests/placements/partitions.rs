@@ -14,12 +14,8 @@ use quorate_client::{
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
-use super::{is_cross_placement, nodes_of, place, settled, spread};
+use super::{is_cross_placement, nodes_of, place, settled, shard_of, spread};
 use crate::amqp::{self, AmqpCluster, table, text};
-
-fn shard_of(id: &str) -> &str {
-    id.split(':').next().unwrap_or_default()
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_native_api_covers_every_partition() -> Result<()> {

@@ -16,6 +16,11 @@ use super::Broker;
 use crate::batcher::Committed;
 use crate::content::Content;
 use crate::error::BrokerError;
+use crate::forward::Decided;
+use crate::placed::wire::Refusal;
+
+/// Each check reads two entries, and a stream that resumes repeats thousands of requests.
+const CHECKED_MAX: usize = 4;
 
 /// A command with the contents of its messages.
 type Logged<'a> = (&'a Command, &'a [Bytes]);
@@ -30,20 +35,38 @@ impl Broker {
         let (Some(id), Some(earlier)) = (id, committed.repeated.first()) else {
             return Ok(());
         };
-        let (id, consensus) = (self.scoped_request(id), self.consensus());
-        let read = Box::pin(async {
-            consensus
-                .batch(earlier.index)
-                .await
-                .zip(consensus.batch(committed.index).await)
-        });
-        let Some((first, retry)) = read.await else {
-            return Ok(());
-        };
-        match (with_id(&first, id).next(), with_id(&retry, id).last()) {
-            (Some(first), Some(retry)) if !is_same(first, retry) => Err(reused()),
-            _ => Ok(()),
+        match self
+            .is_reused(self.scoped_request(id), earlier.index, committed.index)
+            .await
+        {
+            true => Err(reused()),
+            false => Ok(()),
         }
+    }
+
+    /// Checks the first [`CHECKED_MAX`] retries of a submission to a shard, given the ids of all its requests.
+    pub(crate) async fn check_retries(&self, ids: &[Option<RequestId>], decided: &mut Decided) {
+        let Decided { committed, refused } = decided;
+        for earlier in committed.repeated.iter().take(CHECKED_MAX) {
+            let places = (0..).zip(ids);
+            let mut proposed =
+                places.filter(|(place, _)| refused.iter().all(|(refused, _)| refused != place));
+            if let Some((_, Some(id))) = proposed.nth(earlier.ordinal as usize)
+                && self.is_reused(*id, earlier.index, committed.index).await
+                && let Refusal::Rejected(rejection) = reused().into()
+            {
+                committed.outcomes[earlier.ordinal as usize] = Err(rejection);
+            }
+        }
+    }
+
+    async fn is_reused(&self, id: RequestId, first: u64, retry: u64) -> bool {
+        let consensus = self.consensus();
+        let read = Box::pin(async { consensus.batch(first).await.zip(consensus.batch(retry).await) });
+        read.await.is_some_and(|(first, retry)| {
+            let both = with_id(&first, id).next().zip(with_id(&retry, id).last());
+            both.is_some_and(|(first, retry)| !is_same(first, retry))
+        })
     }
 }
 

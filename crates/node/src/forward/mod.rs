@@ -20,7 +20,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use quorate_core::MachineVersion;
 use quorate_core::command::Request;
-use quorate_core::ids::{NodeId, SessionId, ShardId};
+use quorate_core::ids::{NodeId, RequestId, SessionId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_mutants::mutant;
 use quorate_proto::internal::forward_client::ForwardClient;
@@ -79,6 +79,18 @@ impl Submission {
             proposal: Proposal { requests, contents },
             callers: vec![caller],
         }
+    }
+
+    /// For each request, its id if a client has chosen that.
+    pub(crate) fn ids_of_calls(&self) -> Vec<Option<RequestId>> {
+        let requests = self.proposal.requests.iter().zip(&self.callers);
+        requests
+            .map(|(request, caller)| {
+                request
+                    .id
+                    .filter(|_| caller.as_ref().is_some_and(|it| it.is_call()))
+            })
+            .collect()
     }
 }
 

@@ -64,7 +64,8 @@ impl Broker {
                     () = tokio::time::sleep_until(until) => None,
                     refused = self.until_refused(|rights| rights.read(queue)) => return Err(refused),
                     () = self.until_closing() => return Err(BrokerError::ShuttingDown),
-                    shard = self.wait_for_a_message(queue, placement) => shard,
+                                        shard = self.wait_for_a_message(queue, placement) => shard,
+                    never = self.keep_from_expiring(queue) => never,
                 },
                 false => None,
             };
@@ -131,11 +132,23 @@ impl Broker {
             .await?
     }
 
+    /// Never returns.
+    async fn keep_from_expiring<T>(&self, queue: &QueueName) -> T {
+        while let Some(ttl) = self.idle_ttl(queue) {
+            tokio::time::sleep(Duration::from_millis(ttl.0 / 4).max(LOST_RACE_PAUSE)).await;
+            self.renew_idle_time(queue);
+        }
+        std::future::pending().await
+    }
+
+    fn idle_ttl(&self, queue: &QueueName) -> Option<Millis> {
+        self.look_at_root(|state| Some(state.settings(queue)?.idle_ttl))
+            .filter(|ttl| *ttl != Millis(0))
+    }
+
     /// The root decides when an unused queue expires, and does not see pull leases.
     pub(crate) fn renew_idle_time(&self, queue: &QueueName) {
-        let can_expire =
-            self.look_at_root(|state| state.settings(queue).is_some_and(|it| it.idle_ttl != Millis(0)));
-        if can_expire && self.root().consensus.hears_leader() {
+        if self.idle_ttl(queue).is_some() && self.root().consensus.hears_leader() {
             let update = Command::UpdateQueue {
                 name: queue.clone(),
                 settings: SettingsPatch::default(),

@@ -204,8 +204,14 @@ impl Broker {
         if mutant!("shards-wait-for-root") {
             self.root().catch_up().await?;
         }
-        replica.wait_for_definitions(revision).await?;
-        replica.decide(submission, self.deadline()).await
+        let decide = |replica: Self| async move {
+            replica.wait_for_definitions(revision).await?;
+            let ids = submission.ids_of_calls();
+            let mut decided = replica.decide(submission, replica.deadline()).await?;
+            replica.check_retries(&ids, &mut decided).await;
+            Ok(decided)
+        };
+        replica.on_own_thread(decide).await
     }
 
     /// Waits until this replica has the definitions of a revision, and those that this node's root has.

@@ -17,6 +17,7 @@
 //! | `reports` | both | tells every node the leaders and the health of all shards |
 //! | `backup` | both | collects the shards' snapshots |
 //! | `replicas` | replica | opens, stops and deletes the replicas that the root assigns to this node |
+//! | `thread` | replica | keeps a long apply in one shard from delaying the others |
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
 //! | `status` | any | describes placements, and what a shard needs from an operator |
@@ -36,6 +37,7 @@ mod replicas;
 mod reports;
 mod router;
 mod status;
+mod thread;
 pub(crate) mod wire;
 
 use std::collections::BTreeMap;
@@ -65,12 +67,14 @@ pub(crate) struct Shards {
     links: RwLock<BTreeMap<ShardId, link::Connected>>,
     reports: reports::Reports,
     summaries: Mutex<queues::Summaries>,
+    /// They outlive the task that starts them, so that a stopping node can close its replicas.
+    threads: Mutex<BTreeMap<ShardId, thread::Thread>>,
     /// Set when a replica has failed, which stops the node.
     pub(crate) failure: watch::Sender<Option<Failure>>,
 }
 
 /// Aborts its task when it is dropped.
-pub(crate) struct Task(JoinHandle<()>);
+pub(crate) struct Task<T = ()>(JoinHandle<T>);
 
 impl Default for Shards {
     fn default() -> Self {
@@ -79,6 +83,7 @@ impl Default for Shards {
             links: RwLock::default(),
             reports: reports::Reports::default(),
             summaries: Mutex::default(),
+            threads: Mutex::default(),
             failure: watch::Sender::new(None),
         }
     }
@@ -90,7 +95,7 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -162,5 +167,6 @@ impl Broker {
         self.shards().links.write().clear();
         let replicas = std::mem::take(&mut *self.shards().replicas.write());
         futures_util::future::join_all(replicas.values().map(|replica| replica.consensus.shutdown())).await;
+        self.shards().threads.lock().clear();
     }
 }

@@ -192,8 +192,11 @@ impl Broker {
             let replica = replica
                 .filter(|replica| replica.shard().is_leading())
                 .ok_or(BrokerError::NoLeader)?;
-            replica.wait_for_definitions(revision).await?;
-            answer(&replica, query).await
+            let answered = replica.on_own_thread(|replica| async move {
+                replica.wait_for_definitions(revision).await?;
+                answer(&replica, query).await
+            });
+            answered.await
         };
         Box::pin(async move {
             let mut answer = serve().await;

@@ -16,7 +16,8 @@ use quorate_mutants::mutant;
 use quorate_raft::{Failure, OpenError, Recovery, ShardDirs, StartError};
 use tracing::Instrument as _;
 
-use super::{Task, leader};
+use super::thread::Thread;
+use super::{Task, leader, reports};
 use crate::audit::Audit;
 use crate::broker::Broker;
 use crate::config::Config;
@@ -273,17 +274,34 @@ impl Replicas {
         }
         self.dirs.insert(dir);
         let observers = Arc::new(Observers::new(Dispatch::new().0, Audit::default()));
-        let consensus = root
+        let failed =
+            |error: &dyn std::error::Error| StartError::Raft(format!("the replica's thread: {error}"));
+        let thread = match self.has_resources {
+            true => Thread::start(shard).map_err(|error| failed(&error))?,
+            false => Thread::current(),
+        };
+        let started = root
             .start_replica(config, observers.clone())
-            .instrument(span.clone())
-            .await?;
-        let _entered = span.enter();
+            .instrument(span.clone());
+        let consensus = thread
+            .runtime
+            .spawn(started)
+            .await
+            .map_err(|error| failed(&error))??;
+        let runtime = thread.runtime.clone();
+        self.broker.shards().threads.lock().insert(shard, thread);
+        let _entered = (span.enter(), runtime.enter());
         observers.start(consensus.node_id());
         let mut limits = self.broker.limits().clone();
         limits.proposal_bytes /= BUFFER_DIVISOR;
         let replica = Shard::start(consensus, observers, Pipeline::new().0, &limits);
         let (bound, down_after) = (self.broker.bound_to(replica.clone()), self.node_down_after);
-        let mut _tasks = vec![
+        self.broker
+            .shards()
+            .replicas
+            .write()
+            .insert(shard, replica.clone());
+        let mut tasks = vec![
             Task::spawn(ticker::run(replica.clone())),
             Task::spawn(upgrade::run(replica.clone())),
             Task::spawn(liveness::watch(replica.clone(), down_after)),
@@ -291,17 +309,17 @@ impl Replicas {
             Task::spawn(leader::define(bound.clone())),
             Task::spawn(leader::supervise(bound.clone())),
             Task::spawn(watch(bound.clone())),
+            Task::spawn(reports::describe(bound.clone())),
         ];
         if self.has_resources {
-            _tasks.push(Task::spawn(monitoring::sample(bound, 0)));
+            tasks.push(Task::spawn(monitoring::sample(bound, 0)));
         }
-        self.broker.shards().replicas.write().insert(shard, replica);
         self.open.insert(
             shard,
             Open {
                 dir,
                 recovered_at: None,
-                _tasks,
+                _tasks: tasks,
             },
         );
         Ok(())
@@ -310,7 +328,6 @@ impl Replicas {
     async fn stop(&mut self, shard: ShardId) {
         self.open.remove(&shard);
         let replica = self.broker.shards().replicas.write().remove(&shard);
-        self.broker.shards().reports.changed.notify_one();
         if let Some(replica) = replica {
             replica
                 .consensus
@@ -318,6 +335,8 @@ impl Replicas {
                 .instrument(tracing::info_span!("replica", shard = shard.0))
                 .await;
         }
+        self.broker.shards().threads.lock().remove(&shard);
+        self.broker.shards().reports.forget(shard);
     }
 
     fn names(&self) -> Result<Vec<String>, StartError> {
@@ -347,20 +366,10 @@ impl Replicas {
     }
 }
 
-/// Reports each change of leadership. A failure of the replica stops the node, unless the shard has removed it.
+/// A failure of the replica stops the node, unless the shard has removed it.
 async fn watch(replica: Broker) {
-    let (shards, mut leadership) = (replica.shards(), replica.leadership());
-    let report = async {
-        shards.reports.changed.notify_one();
-        while leadership.changed().await.is_ok() {
-            shards.reports.changed.notify_one();
-        }
-        std::future::pending().await
-    };
-    let failure = tokio::select! {
-        failure = replica.consensus().failed() => failure,
-        never = report => never,
-    };
+    let (shards, failure) = (replica.shards(), replica.consensus().failed().await);
+
     if failure != Failure::Removed {
         let (shard, cause) = (replica.consensus().shard(), failure.to_string());
         shards

@@ -33,8 +33,10 @@ pub(super) struct Reports {
     by_node: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
     /// The byte quotas that the root and the shards together have reached, with their limits.
     full_quotas: RwLock<Vec<(QuotaOwner, u64)>>,
+    /// Of this node's replicas.
+    own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// This node's report has changed.
-    pub(super) changed: Notify,
+    changed: Notify,
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -56,10 +58,10 @@ pub(super) struct ReplicaReport {
     pub(super) applied_index: u64,
     pub(super) disk_bytes: u64,
     pub(super) diverged: Option<String>,
-    /// The rest is set only by a leader.
-    pub(super) alarm: Option<String>,
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    /// The rest is set only by a leader.
+    pub(super) alarm: Option<String>,
     /// The bytes of the owners that have a byte quota.
     quota_bytes: Vec<(QuotaOwner, u64)>,
 }
@@ -93,48 +95,85 @@ pub(super) async fn run(broker: Broker) {
     }
 }
 
+/// Keeps the report of a replica current. It runs on the replica's thread.
+pub(super) async fn describe(replica: Broker) {
+    let (reports, mut leadership) = (&replica.shards().reports, replica.leadership());
+    loop {
+        leadership.mark_unchanged();
+        let report = replica.replica_report();
+        let role = |report: &ReplicaReport| (report.term, report.is_leading, report.is_voter);
+        let before = reports
+            .own
+            .lock()
+            .insert(replica.consensus().shard(), report.clone());
+        if before.as_ref().map(role) != Some(role(&report)) {
+            reports.changed.notify_one();
+        }
+        if let Ok(Err(_)) = tokio::time::timeout(REPORT_EVERY / 2, leadership.changed()).await {
+            return;
+        }
+    }
+}
+
+impl Reports {
+    /// This node has stopped its replica of a shard.
+    pub(super) fn forget(&self, shard: ShardId) {
+        self.own.lock().remove(&shard);
+        self.changed.notify_one();
+    }
+}
+
 impl Broker {
-    fn own_report(&self, count: u64) -> NodeReport {
-        let owners = Vec::from_iter(self.byte_quotas().into_iter().map(|(owner, _)| owner));
-        let replicas = self.in_replicas().into_iter().map(|replica| {
-            let (status, is_leading) = (replica.status(), replica.shard().is_leading());
-            let mut report = ReplicaReport {
-                id: status.node_id,
-                term: status.term,
-                is_leading,
-                is_voter: status
-                    .members
-                    .iter()
-                    .any(|member| member.node_id == status.node_id && member.voter),
-                applied_index: status.applied_index,
-                disk_bytes: status.disk_bytes,
-                diverged: status.diverged.map(|found| found.to_string()),
-                alarm: None,
-                messages: 0,
-                bytes: 0,
-                quota_bytes: Vec::new(),
+    fn replica_report(&self) -> ReplicaReport {
+        let (status, is_leading) = (self.status(), self.shard().is_leading());
+        let mut report = ReplicaReport {
+            id: status.node_id,
+            term: status.term,
+            is_leading,
+            is_voter: status
+                .members
+                .iter()
+                .any(|member| member.node_id == status.node_id && member.voter),
+            applied_index: status.applied_index,
+            disk_bytes: status.disk_bytes,
+            diverged: status.diverged.map(|found| found.to_string()),
+            messages: 0,
+            bytes: 0,
+            alarm: None,
+            quota_bytes: Vec::new(),
+        };
+        let mut owners = Vec::new();
+        if is_leading {
+            report.alarm = self.consensus().alarm();
+            owners = self.byte_quotas();
+        }
+        self.consensus().with_state(|state| {
+            let counts = state.totals().counts;
+            report.messages = counts.ready + counts.delayed + counts.leased + counts.dead;
+            report.bytes = counts.bytes;
+            let held = |(owner, _)| {
+                let bytes = state.bytes_held_by(&owner);
+                (owner, bytes)
             };
-            if is_leading {
-                report.alarm = replica.consensus().alarm();
-                replica.consensus().with_state(|state| {
-                    let counts = state.totals().counts;
-                    (report.messages, report.bytes) = (
-                        counts.ready + counts.delayed + counts.leased + counts.dead,
-                        counts.bytes,
-                    );
-                    report.quota_bytes = owners
-                        .iter()
-                        .map(|owner| (owner.clone(), state.bytes_held_by(owner)))
-                        .collect();
-                });
-            }
-            (replica.consensus().shard(), report)
+            report.quota_bytes = owners.into_iter().map(held).collect();
         });
+        report
+    }
+
+    /// The messages in this node's replicas.
+    pub(crate) fn messages_in_replicas(&self) -> u64 {
+        let own = self.shards().reports.own.lock();
+        own.values().map(|report| report.messages).sum()
+    }
+
+    fn own_report(&self, count: u64) -> NodeReport {
+        let mut replicas = self.shards().reports.own.lock().clone();
+        replicas.retain(|shard, _| self.in_replica(*shard).is_some());
         let levels = *self.reports().levels.lock();
         NodeReport {
             number: (self.root().consensus.incarnation().0, count),
             is_unfit: self.is_draining() || levels.has_disk_alarm || levels.has_memory_alarm,
-            replicas: replicas.collect(),
+            replicas,
         }
     }
 

@@ -4,6 +4,9 @@
 //! occupy more than the prefetch. So credit is lowered first, and raised elsewhere only when the host has reported that
 //! it is free. Credit moves to the partitions that have a backlog. If it does not suffice for all of them, they take
 //! turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
+//!
+//! While a partition has suspects of poison, only one partition at a time is occupied, so that a break is blamed on the
+//! messages of that one alone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,16 +115,25 @@ pub(super) async fn run(
             {
                 let _ = done.send(Ok(()));
             }
-            let is_ample = *total as usize >= 2 * shares.len();
+            // A partition without a leader reports nothing, and must not stop the others.
+            let is_led = |place: &usize| shared.broker.link(consumer.shards[*place]).leader().is_some();
+            let isolates = (0..shares.len()).any(|place| shares[place].usage.isolates && is_led(&place));
+            let occupied_places = Vec::from_iter(
+                (0..shares.len()).filter(|place| isolates && shares[*place].occupied() > 0 && is_led(place)),
+            );
+            let is_ample = !isolates && *total as usize >= 2 * shares.len();
             let next_division = divided
                 .filter(|(_, of)| is_ample && *of == *total)
                 .map(|(at, _)| at + DIVIDE_EVERY);
             if done.is_none() && next_division.is_none_or(|at| now >= at) {
-                targets = divide(*total, &shares, now);
+                targets = match isolates {
+                    true => Vec::from_iter(divide(1, &shares, now).into_iter().map(|all| all * *total)),
+                    false => divide(*total, &shares, now),
+                };
                 shares
                     .iter_mut()
                     .for_each(|share| share.had_backlog = share.usage.has_backlog);
-                divided = Some((now, *total));
+                divided = is_ample.then_some((now, *total));
             }
             let mut free = total.saturating_sub(shares.iter().map(Share::occupied).sum());
             for (place, (share, target)) in shares.iter_mut().zip(&targets).enumerate() {
@@ -132,6 +144,8 @@ pub(super) async fn run(
                 } = share.usage;
                 let credit = if is_single || mutant!("credit-raised-first") {
                     *target
+                } else if occupied_places.iter().any(|other| *other != place) {
+                    0
                 } else {
                     (*target).min(occupied + free)
                 };
@@ -249,6 +263,7 @@ mod tests {
                 credit,
                 occupied: credit,
                 has_backlog,
+                isolates: false,
             },
             had_backlog: has_backlog,
             turn_began: Some(now - Duration::from_millis(age)),

@@ -46,6 +46,8 @@ pub(crate) struct Usage {
     pub(super) occupied: u32,
     /// It would get a message if it had more credit.
     pub(super) has_backlog: bool,
+    /// Its queue has suspects, so it may hold the messages of only one partition.
+    pub(super) isolates: bool,
 }
 
 impl Broker {
@@ -64,7 +66,7 @@ impl Broker {
             .in_replica(shard)
             .zip(caller.session)
         {
-            tokio::spawn(async move {
+            replica.consensus().runtime().clone().spawn(async move {
                 tokio::select! {
                     biased;
                     () = frames.closed() => {}
@@ -180,6 +182,7 @@ fn usages(state: &State, session: SessionId) -> Vec<(ConsumerId, Usage)> {
             credit: view.credit,
             occupied: view.credit.max(view.in_flight),
             has_backlog: state.can_deliver(&view.queue),
+            isolates: state.isolates(session, view.id),
         };
         (view.id, usage)
     };

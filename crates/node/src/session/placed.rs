@@ -249,7 +249,13 @@ async fn stay_attached(shared: Arc<Shared>, shard: ShardId) {
         RETRY_PAUSE,
     );
     while leadership.wait_for(|now| now.leader.is_some()).await.is_ok() {
-        let is_local = broker.in_replica(shard).is_some_and(|replica| replica.can_host());
+        let is_local = match broker.in_replica(shard) {
+            Some(replica) => replica
+                .on_own_thread(|replica| async move { Ok(replica.can_host()) })
+                .await
+                .unwrap_or(false),
+            None => false,
+        };
         let host = if is_local {
             Some(broker.node_id())
         } else {

@@ -197,6 +197,12 @@ impl Consensus {
         &self.inner.divergence
     }
 
+    /// The runtime that runs this group's tasks.
+    #[must_use]
+    pub fn runtime(&self) -> &tokio::runtime::Handle {
+        &self.inner.shared.runtime
+    }
+
     /// Reads the state under its lock, which blocks apply. Keep `look` short, and do not nest calls.
     pub fn with_state<T>(&self, look: impl FnOnce(&Broker) -> T) -> T {
         look(&self.inner.shared.broker.read())

@@ -59,7 +59,16 @@ impl Groups {
 #[tonic::async_trait]
 impl Peer for Groups {
     async fn hello(&self, request: Request<wire::HelloRequest>) -> Answer<wire::HelloResponse> {
-        self.of(request.get_ref().envelope.as_ref())?.hello(request).await
+        let group = self.of(request.get_ref().envelope.as_ref())?;
+        // It reads the state.
+        let answer = group
+            .state
+            .runtime
+            .clone()
+            .spawn(async move { group.hello(request).await });
+        answer
+            .await
+            .map_err(|_| Status::unavailable("this node has stopped"))?
     }
 
     async fn join_info(&self, request: Request<wire::JoinInfoRequest>) -> Answer<wire::JoinInfoResponse> {

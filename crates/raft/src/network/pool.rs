@@ -38,6 +38,8 @@ struct Shared {
     urgent_until: Mutex<BTreeMap<u64, Instant>>,
     connect: Duration,
     transport: Arc<dyn Transport>,
+    /// Runs the connections. A caller may be on the runtime of a replica, which ends sooner.
+    runtime: tokio::runtime::Handle,
     /// Several node ids may share an address, when one replaces another: what
     /// they share is a connection, and the envelope tells them apart.
     channels: Mutex<HashMap<(String, ChannelKind), Channel>>,
@@ -53,6 +55,7 @@ impl Pool {
                 urgent_until: Mutex::default(),
                 connect: config.connect,
                 transport: Arc::clone(&config.transport),
+                runtime: tokio::runtime::Handle::current(),
                 channels: Mutex::default(),
             }),
         }
@@ -108,6 +111,7 @@ impl Pool {
         if let Some(channel) = channels.get(&(dialed.clone(), usage)) {
             return Some(channel.clone());
         }
+        let _entered = self.shared.runtime.enter();
         let channel = self.endpoint(&dialed)?.connect_with_connector_lazy(Connector {
             transport: Arc::clone(&self.shared.transport),
             address: dialed.clone(),
