@@ -130,6 +130,7 @@ mod redrive;
 mod request_id;
 mod resources;
 mod retry_policy;
+mod route;
 pub mod schedule;
 mod session;
 mod setting;

@@ -89,10 +89,9 @@ impl Pool {
         link.map_err(|cause| format!("{address}: {cause}"))
     }
 
-    /// Like `leader`, for a long-lived stream. Streams share the connection, so that data sent on several at
-    /// once wakes each end only once.
-    pub(crate) async fn leader_for_stream(&self) -> Result<Link, String> {
-        let link = self.leader().await?;
+    /// A long-lived stream is opened on a connection. Streams share it, so that data sent on several at once wakes each
+    /// end only once.
+    pub(crate) fn count_stream(&self, link: &Link) {
         let mut state = self.lock();
         if let Some(connection) = state.connections.get_mut(&link.address) {
             connection.streams += 1;
@@ -100,8 +99,6 @@ impl Pool {
                 state.connections.remove(&link.address);
             }
         }
-        drop(state);
-        Ok(link)
     }
 
     /// The shared connection to a node.

@@ -29,6 +29,7 @@ use crate::pipeline::{Pipeline, RetryDecision};
 use crate::reason::Reason;
 use crate::request_id::UNANSWERED_MAX;
 use crate::retry_policy::{RetryPolicy, Stall};
+use crate::route::Route;
 use crate::target::Target;
 
 /// A frame is closed when it holds this many bytes of messages.
@@ -147,7 +148,9 @@ impl PublisherBuilder {
         let (requests, receiver) = mpsc::channel(self.window);
         let timeout = self.client.timeout();
         let random = self.client.random().clone();
+        let v1::PublishRequest { queue, exchange, .. } = self.target.request(Vec::new());
         let task = Task {
+            route: Route::new(queue, exchange),
             retry_policy: RetryPolicy::new(&self.client.caller.config),
             client: self.client,
             target: self.target,
@@ -286,6 +289,7 @@ struct Permits {
 
 struct Task {
     client: Client,
+    route: Route,
     target: Target,
     requests: mpsc::Receiver<Outgoing>,
     pipeline: Pipeline<Outgoing>,
@@ -338,20 +342,23 @@ impl Task {
         }
     }
 
-    /// Opens a stream to the leader and sends the first frame.
+    /// Opens a stream and sends the first frame.
     async fn open(&mut self) -> Result<Stream, (String, Failure)> {
         let pool = &self.client.caller.pool;
-        let link = pool
-            .leader_for_stream()
+        let link = self
+            .route
+            .link(pool)
             .await
             .map_err(|cause| (String::new(), Failure::lost(cause, false)))?;
         self.pipeline.rewind();
         let (frames, receiver) = mpsc::channel(FRAMES_WAITING);
         // The broker may wait for the first frame before it responds.
         let _ = frames.try_send(self.frame());
+        let request = self
+            .route
+            .request(&link, self.pipeline.id(0).client, ReceiverStream::new(receiver));
         let call = async {
             link.check_vhost().await?;
-            let request = link.request(ReceiverStream::new(receiver));
             broker(&link).publish_stream(request).await
         };
         let patience = self.client.caller.config.attempt_timeout * 3;
@@ -361,6 +368,10 @@ impl Task {
                 frames,
                 confirms: answer.into_inner(),
             }),
+            Ok(Err(status)) if self.route.follow(&status) => {
+                self.pipeline.unsend();
+                Box::pin(self.open()).await
+            }
             Ok(Err(status)) => {
                 let failure = Failure::from_status(&status);
                 // A node that refuses the call has read none of its frames.
@@ -433,7 +444,7 @@ impl Task {
                 }
                 _ = ticks.tick(), if !self.pipeline.is_empty() => {
                     self.expire("no confirm came in time");
-                    if stall.is_elsewhere(&self.client.caller.pool, &stream.address).await {
+                    if stall.is_elsewhere(&self.client.caller.pool, &self.route, &stream.address).await {
                         let failure = Failure::lost("another node leads", true);
                         return End::Failed(stream.address, failure);
                     }

@@ -8,6 +8,7 @@ use crate::backoff::Backoff;
 use crate::config::Config;
 use crate::failure::RetryHint;
 use crate::pool::Pool;
+use crate::route::Route;
 
 /// Maximum consecutive redirects followed without delay. More suggest a redirect loop, so the next attempt
 /// backs off and probes all nodes.
@@ -78,13 +79,19 @@ impl Stall {
         self.heard = Instant::now();
     }
 
-    /// Returns whether the stream to `address` has stalled and another node is the leader. If the same node
-    /// is still the leader, it is only slow, and the stall timeout doubles.
-    pub(crate) async fn is_elsewhere(&mut self, pool: &Pool, address: &str) -> bool {
+    /// Returns whether the stream to `address` has stalled and another node should serve it. Otherwise that node is only
+    /// slow, and the stall timeout doubles.
+    pub(crate) async fn is_elsewhere(&mut self, pool: &Pool, route: &Route, address: &str) -> bool {
         if self.heard.elapsed() < self.patience {
             return false;
         }
-        let elsewhere = pool.rediscover().await.is_ok_and(|leader| leader != address);
+        let elsewhere = match route.is_directed() {
+            true => !pool
+                .status(address)
+                .await
+                .is_ok_and(|status| status.not_ready.is_none()),
+            false => pool.rediscover().await.is_ok_and(|leader| leader != address),
+        };
         self.patience *= 2;
         self.heard();
         elsewhere

@@ -23,6 +23,7 @@ use crate::method::broker;
 use crate::pipeline::{Pipeline, RetryDecision};
 use crate::prefetch::Writer;
 use crate::retry_policy::{RetryPolicy, Stall};
+use crate::route::Route;
 use crate::settle::{QueuedSettlement, Verdict, results, wire};
 
 /// Maximum settlements per frame.
@@ -52,6 +53,7 @@ pub(crate) struct Session {
     /// The request that opens the stream, with the session id and the application's credit.
     open: v1::ConsumeOpen,
     opened_before: bool,
+    route: Route,
     origin: Arc<ConsumerOrigin>,
     leases: Leases,
     /// How long after arrival a delivery's lease keeps being extended. `None` disables extension.
@@ -105,6 +107,7 @@ impl Session {
             // Settle requests use the session id as their client id.
             settles: Pipeline::new("settle", open.session, client.random().clone()),
             retry_policy: RetryPolicy::new(&client.caller.config),
+            route: Route::new(open.queue.clone(), String::new()),
             client,
             open,
             opened_before: false,
@@ -116,11 +119,11 @@ impl Session {
         }
     }
 
-    /// Opens or resumes the session on the leader.
+    /// Opens or resumes the session.
     pub(crate) async fn connect(&mut self, deadline: Instant) -> Result<Link> {
         let mut last_cause = "no leader was found in time".to_owned();
         loop {
-            let link = timeout_at(deadline, self.client.caller.pool.leader_for_stream()).await;
+            let link = timeout_at(deadline, self.route.link(&self.client.caller.pool)).await;
             let (pause, cause) = match link {
                 Ok(Ok(link)) => {
                     let address = link.address.clone();
@@ -205,9 +208,11 @@ impl Session {
         };
         let _ = frames.try_send(request(Request::Open(open)));
         let mut broker = broker(&link);
+        let request = self
+            .route
+            .request(&link, self.open.session, ReceiverStream::new(receiver));
         let opening = async {
             link.check_vhost().await?;
-            let request = link.request(ReceiverStream::new(receiver));
             let mut answers = broker.consume(request).await?.into_inner();
             let first = answers.message().await?;
             Ok::<_, tonic::Status>((answers, first))
@@ -215,6 +220,10 @@ impl Session {
         let patience = self.client.caller.config.attempt_timeout * 3;
         let (answers, first) = match timeout(patience, opening).await {
             Ok(Ok(opened)) => opened,
+            Ok(Err(status)) if self.route.follow(&status) => {
+                let link = self.route.link(&self.client.caller.pool).await;
+                return Box::pin(self.open_on(link.map_err(|cause| Failure::lost(cause, false))?)).await;
+            }
             Ok(Err(status)) => return Err(Failure::from_status(&status)),
             Err(_) => {
                 return Err(Failure::lost(
@@ -311,7 +320,7 @@ impl Session {
                     }
                     let overdue = self.settles.expire(Instant::now(), "no answer came in time");
                     self.tell_all(overdue);
-                    if stall.is_elsewhere(&self.client.caller.pool, &link.address).await {
+                    if stall.is_elsewhere(&self.client.caller.pool, &self.route, &link.address).await {
                         return End::Failed(Failure::lost("another node leads", true));
                     }
                 }

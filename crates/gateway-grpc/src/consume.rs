@@ -23,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::addresses::Addresses;
+use crate::route::ServedBy;
 use crate::{convert, error};
 
 /// Maximum deliveries in one response.
@@ -52,11 +53,12 @@ pub(crate) fn run(
     broker: Broker,
     vhost: VhostName,
     addresses: Addresses,
+    served_by: ServedBy,
     requests: Requests,
 ) -> impl Stream<Item = Result<v1::ConsumeResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        match serve(&broker, &vhost, &addresses, requests, &answers).await {
+        match serve(&broker, &vhost, &addresses, served_by, requests, &answers).await {
             Ok(()) => {}
             Err(End::Told(error)) => {
                 let ended = v1::ConsumeResponse {
@@ -93,6 +95,7 @@ async fn serve(
     broker: &Broker,
     vhost: &VhostName,
     addresses: &Addresses,
+    served_by: ServedBy,
     mut requests: Requests,
     answers: &Answers,
 ) -> Result<(), End> {
@@ -105,12 +108,16 @@ async fn serve(
     };
     let queue = convert::queue_name(vhost, &open.queue).ok();
     let with_properties = open.with_properties;
-    let (mut session, credit) = open_session(broker, vhost, open, answers).await?;
+    let holder = match served_by {
+        ServedBy::Leader => broker.clone(),
+        ServedBy::AnyNode => broker.on_any_node(),
+    };
+    let (mut session, credit) = open_session(&holder, vhost, open, answers).await?;
     let (prefetch, mut has_moved) = (session.prefetch(CONSUMER), false);
     let result = tokio::select! {
         biased;
         () = answers.closed() => Err(End::Gone),
-        moved = broker.gone() => {
+        moved = served_by.gone(broker) => {
             has_moved = true;
             Err(End::Told(moved))
         }

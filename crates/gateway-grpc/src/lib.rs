@@ -44,6 +44,7 @@ mod placements;
 mod publish_stream;
 mod queues;
 mod receive;
+mod route;
 mod schedules;
 mod service;
 mod trace;

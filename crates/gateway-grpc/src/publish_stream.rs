@@ -1,7 +1,7 @@
 //! The `PublishStream` RPC: a long-lived publisher with many requests in flight, confirmed as they commit.
 //!
 //! Frames are submitted in arrival order and confirmed when their entry is applied. If another node leads,
-//! the stream ends with that node's address. A failure of a whole frame also ends the stream, and all frames
+//! the stream ends with that node's address, unless [any node](ServedBy) serves it. A failure of a whole frame also ends the stream, and all frames
 //! of a stream share one [`Sequence`], so no later frame overtakes the failed one. The client then retries its
 //! unconfirmed publishes on a new stream, with the same request ids.
 //!
@@ -25,6 +25,7 @@ use tonic::Status;
 
 use crate::addresses::Addresses;
 use crate::receive::{Failed, Messages, Reservation};
+use crate::route::ServedBy;
 use crate::{STREAM_WINDOW, answer_size, convert, error};
 
 /// Maximum publishes in one frame.
@@ -42,11 +43,12 @@ pub(crate) fn run(
     broker: Broker,
     vhost: VhostName,
     addresses: Addresses,
+    served_by: ServedBy,
     frames: Messages,
 ) -> impl Stream<Item = Result<v1::PublishStreamResponse, Status>> + Send {
     let (answers, receiver) = mpsc::channel(ANSWERS_WAITING);
     tokio::spawn(async move {
-        if let Err(status) = serve(&broker, &vhost, &addresses, frames, &answers).await {
+        if let Err(status) = serve(&broker, &vhost, &addresses, served_by, frames, &answers).await {
             let _ = tokio::time::timeout(STALL, answers.send(Err(status))).await;
         }
     });
@@ -57,6 +59,7 @@ async fn serve(
     broker: &Broker,
     vhost: &VhostName,
     addresses: &Addresses,
+    served_by: ServedBy,
     frames: Messages,
     answers: &Answers,
 ) -> Result<(), Status> {
@@ -72,7 +75,7 @@ async fn serve(
     let mut gone = std::pin::pin!(async {
         tokio::select! {
             biased;
-            moved = broker.gone() => moved,
+            moved = served_by.gone(broker) => moved,
             refused = broker.revoked(vhost, None) => refused,
         }
     });

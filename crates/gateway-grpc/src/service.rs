@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::addresses::Addresses;
 use crate::caller::Caller;
 use crate::receive::Messages;
+use crate::route::ServedBy;
 use crate::{consume, error, exchanges, messages, operate, publish_stream, queues, trace};
 
 /// Holds no broker, because each call carries its caller's handle.
@@ -155,7 +156,8 @@ impl v1::broker_server::Broker for Service {
         let frames = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
         let addresses = Addresses::of(&request);
         let (broker, vhost) = Caller::in_vhost(&request).await?;
-        let stream = publish_stream::run(broker, vhost, addresses, frames);
+        let served_by = ServedBy::of(&request, &broker, &vhost)?;
+        let stream = publish_stream::run(broker, vhost, addresses, served_by, frames);
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -165,7 +167,8 @@ impl v1::broker_server::Broker for Service {
         let addresses = Addresses::of(&request);
         let (broker, vhost) = Caller::in_vhost(&request).await?;
         let requests = Messages::of(&request).ok_or_else(|| Status::internal("the request has no body"))?;
-        let stream = consume::run(broker, vhost, addresses, requests.decoded());
+        let served_by = ServedBy::of(&request, &broker, &vhost)?;
+        let stream = consume::run(broker, vhost, addresses, served_by, requests.decoded());
         Ok(Response::new(Box::pin(stream)))
     }
 

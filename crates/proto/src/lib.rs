@@ -18,6 +18,12 @@ pub mod v1 {
     /// The request metadata that names the vhost of a call, percent-encoded.
     pub const VHOST_METADATA_KEY: &str = "quorate-vhost";
 
+    /// The request metadata that holds a [`StreamRoute`].
+    pub const ROUTE_METADATA_KEY: &str = "quorate-route-bin";
+
+    /// The metadata of a status that sends a stream with a [`StreamRoute`] to another node.
+    pub const SERVE_AT_METADATA_KEY: &str = "quorate-serve-at";
+
     /// Leaves out the token.
     impl std::fmt::Debug for CreateTokenResponse {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

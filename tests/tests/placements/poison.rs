@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use lapin::options::BasicQosOptions;
-use quorate_client::Message;
+use quorate_client::{Message, MessageFilter, MessageState};
 use quorate_test_cluster::free_port;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -82,7 +82,12 @@ async fn only_the_poison_becomes_a_dead_letter() -> Result<()> {
         failed = work => return failed,
         drained = cluster.nodes.wait_until("an empty queue", is_drained) => drained?,
     }
-    let dead: Vec<_> = client.browse("orders").dead().messages().try_collect().await?;
+    let dead: Vec<_> = client
+        .browse("orders")
+        .filter(MessageFilter::new().state(MessageState::Dead))
+        .messages()
+        .try_collect()
+        .await?;
     ensure!(
         dead.len() == 1 && dead[0].message_id.starts_with(&shards[0]),
         "{dead:?}"

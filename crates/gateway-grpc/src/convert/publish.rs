@@ -21,7 +21,7 @@ pub(crate) fn publish(vhost: &VhostName, request: v1::PublishRequest) -> Result<
     })
 }
 
-pub(super) fn target(
+pub(crate) fn target(
     vhost: &VhostName,
     queue: &str,
     exchange: &str,

@@ -33,8 +33,6 @@ impl Broker {
     pub async fn gone(&self) -> BrokerError {
         let here = self.consensus().node_id();
         let mut leadership = self.consensus().leadership();
-        let mut closing = self.node.closing.subscribe();
-        let mut divergence = self.consensus().divergence().clone();
         let elsewhere =
             |now: &quorate_raft::Leadership| now.leader.clone().filter(|leader| leader.node_id != here);
         tokio::select! {
@@ -42,7 +40,17 @@ impl Broker {
             Ok(now) = leadership.wait_for(|now| elsewhere(now).is_some()) => {
                 elsewhere(&now).map_or(BrokerError::NoLeader, BrokerError::NotLeader)
             }
-            _ = closing.wait_for(|closing| *closing) => BrokerError::ShuttingDown,
+                        stopped = self.stopped() => stopped,
+        }
+    }
+
+    /// Like [`gone`](Self::gone), for a stream that any node can serve.
+    pub async fn stopped(&self) -> BrokerError {
+        let mut divergence = self.consensus().divergence().clone();
+        tokio::select! {
+            biased;
+            () = self.until_closing() => BrokerError::ShuttingDown,
+
             Ok(found) = divergence.wait_for(Option::is_some) => found.map_or(BrokerError::NoLeader, BrokerError::Diverged),
         }
     }

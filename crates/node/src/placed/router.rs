@@ -50,6 +50,29 @@ impl Broker {
         })
     }
 
+    /// For a stream of a client: None if its target is not placed. Otherwise the client address of another node, if that
+    /// leads the partition of the client's keyless messages. This also spreads consumers over the leaders.
+    #[must_use]
+    pub fn better_node(&self, target: &Target, client: u64) -> Option<Option<String>> {
+        let shard = self.routes_to_shards().then(|| {
+            self.look_at_root(|state| {
+                let mut route = Route::default();
+                route.add_target(state, target, std::iter::empty()).ok()?;
+                Some(route.placement??.shard_of_number(client))
+            })
+        })??;
+        let leader = self
+            .link(shard)
+            .leader()
+            .filter(|leader| *leader != self.node_id());
+        let member = self
+            .status()
+            .members
+            .into_iter()
+            .find(|member| Some(member.node_id) == leader);
+        Some(member.map(|member| member.client_address))
+    }
+
     /// Groups settlements by shard, each with its place in the request.
     pub(crate) fn settlements_by_shard(
         &self,
