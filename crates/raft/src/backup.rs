@@ -99,6 +99,7 @@ fn encode(frame: &wire::SnapshotFrame) -> Bytes {
 pub(crate) struct Reader {
     file: BufReader<File>,
     offset: usize,
+    has_ended: bool,
 }
 
 impl Reader {
@@ -128,7 +129,11 @@ impl Reader {
 
     fn new(path: &Path) -> Result<Self, String> {
         let file = BufReader::new(File::open(path).map_err(|error| error.to_string())?);
-        let mut reader = Self { file, offset: 0 };
+        let mut reader = Self {
+            file,
+            offset: 0,
+            has_ended: false,
+        };
         if !matches!(reader.take(MAGIC.len()).as_deref(), Ok(MAGIC | MAGIC_WITH_SHARDS)) {
             return Err("it is not a file of `quorate cluster backup`, or is of a newer release".to_owned());
         }
@@ -148,7 +153,14 @@ impl Reader {
         Ok(())
     }
 
-    pub(crate) fn frame(&mut self) -> Result<Frame, String> {
+    /// None after the section's last frame, and after an error.
+    pub(crate) fn next_in_section(&mut self) -> Option<Frame> {
+        let frame = (!self.has_ended).then(|| self.frame().ok())?;
+        self.has_ended = matches!(frame, None | Some(Frame::End(_)));
+        frame
+    }
+
+    fn frame(&mut self) -> Result<Frame, String> {
         let mut header = self.take(FRAME_HEADER_BYTES)?;
         let (length, checksum) = (header.get_u32_le() as usize, header.get_u64_le());
         if length > MESSAGE_BYTES_MAX {

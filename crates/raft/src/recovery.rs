@@ -158,10 +158,7 @@ impl Stopped {
         // First: with a vote, a directory that was restored in part cannot form or join a cluster.
         self.begin_cluster(last.leader_id.term + 1).await?;
         let store = Arc::clone(&self.store);
-        let import = move || {
-            let mut frames = std::iter::from_fn(|| reader.frame().ok());
-            snapshot::import(&store, &meta, || frames.next())
-        };
+        let import = move || snapshot::import(&store, &meta, || reader.next_in_section());
         let imported = blocking::run(&self.store.log, import)
             .await
             .map_err(io::Error::from)?;

@@ -55,6 +55,7 @@ async fn a_rebalance_and_a_removal_move_replicas_without_a_client_error() -> Res
     settled(nodes).await?;
     let leaving = nodes.status(2).await?.node_id.to_string();
     program::run(nodes, &["cluster", "remove", &leaving])?.exits(0)?;
+    nodes.wait_exit(2).await?;
     for shard in settled(nodes).await? {
         ensure!(
             shard.replicas.len() == 3 && !nodes_of(&shard)?.contains(&2),

@@ -143,7 +143,7 @@ impl Broker {
         command: &Command,
     ) -> Answered<Reply> {
         for shard in &placement.shards {
-            self.link(*shard).wait_for_leader().await?;
+            self.require_leader(*shard).await?;
         }
         let purges = placement
             .shards

@@ -152,10 +152,21 @@ impl Broker {
         if !self.caller().is_call() {
             return enqueued.await?.with_position().await;
         }
-        self.link(shard).wait_for_leader().await?;
+        self.require_leader(shard).await?;
         let enqueued = tokio::time::timeout(PATIENCE, enqueued).await;
         self.answer_in_time(shard, enqueued.map_err(|_| BrokerError::Overloaded)??)
             .await
+    }
+
+    /// A client that retries by itself is refused at once, so that it knows that nothing was applied.
+    pub(super) async fn require_leader(&self, shard: ShardId) -> Result<NodeId, BrokerError> {
+        match self.uses_callers_ids() {
+            true => self
+                .link(shard)
+                .leader()
+                .ok_or(BrokerError::ShardUnavailable(shard)),
+            false => self.link(shard).wait_for_leader().await,
+        }
     }
 
     pub(crate) async fn answer_in_time(&self, shard: ShardId, pending: Pending) -> Answered<Reply> {

@@ -216,8 +216,10 @@ impl PeerService {
         // commit: it only says that this node has not voted for a later leader.
         let without_flush = async {
             tokio::time::sleep(HEARTBEAT_FLUSH_WAIT).await;
-            let follows = self.raft.with_raft_state(move |state| *state.vote_ref() == vote);
-            follows.await.is_ok_and(|follows| follows)
+            // In a task, because openraft logs an error if this call is cancelled.
+            let raft = self.raft.clone();
+            let follows = async move { raft.with_raft_state(move |state| *state.vote_ref() == vote).await };
+            matches!(tokio::spawn(follows).await, Ok(Ok(true)))
         };
         let result = tokio::select! {
             biased;
