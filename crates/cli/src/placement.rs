@@ -2,6 +2,7 @@
 
 pub(crate) mod progress;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
@@ -118,28 +119,35 @@ pub(crate) async fn run(args: PlacementArgs, context: &Context) -> Result<(), Fa
     }
 }
 
-/// A line for a shard that needs attention, with its repair.
-pub(crate) fn problem_text(shard: &Shard) -> Option<String> {
-    let Shard {
-        id, placement, state, ..
-    } = shard;
-    let mut text = format!(
-        "Shard {id} of placement {placement} is {state}: it {}.",
-        shard.problem.as_ref()?
-    );
-    if let Some(repair) = &shard.repair {
-        text += &format!(" Repair: {repair}.");
-    }
-    Some(escaped_line(&text))
-}
-
-/// A paragraph for each shard that needs attention.
+/// A paragraph for each problem, with its shards and its repair. Unavailable shards come first.
 pub(crate) fn problems_text<'a>(shards: impl IntoIterator<Item = &'a Shard>) -> String {
-    shards
+    let mut groups = BTreeMap::<_, Vec<String>>::new();
+    for shard in shards {
+        let Shard {
+            placement,
+            state,
+            repair,
+            ..
+        } = shard;
+        if let Some(problem) = &shard.problem {
+            let key = (state != "unavailable", placement, state, problem, repair);
+            groups.entry(key).or_default().push(shard.id.to_string());
+        }
+    }
+    let paragraphs = groups
         .into_iter()
-        .filter_map(problem_text)
-        .map(|line| format!("\n{line}\n"))
-        .collect()
+        .map(|((_, placement, state, problem, repair), ids)| {
+            let text = match &ids[..] {
+                [id] => format!("Shard {id} of placement {placement} is {state}: it {problem}."),
+                ids => format!(
+                    "Shards {} of placement {placement} are {state}: each {problem}.",
+                    ids.join(", ")
+                ),
+            };
+            let repair = repair.as_ref().map(|repair| format!(" Repair: {repair}."));
+            format!("\n{}\n", escaped_line(&(text + &repair.unwrap_or_default())))
+        });
+    paragraphs.collect()
 }
 
 /// Whether a queue is known to have several partitions. Only a monitor may ask.
@@ -176,21 +184,11 @@ async fn create(name: &str, partitions: u32, context: &Context) -> Result<(), Fa
         .await?;
     while !created.placement.ready {
         let Some(all) = progress.poll().await? else {
-            let blocking = created
-                .placement
-                .shards
-                .iter()
-                .filter(|shard| shard.state != "ok");
-            let blocking = blocking.map(|shard| {
-                problem_text(shard).unwrap_or_else(|| {
-                    format!("Shard {} is {}: {}.", shard.id, shard.state, replicas_text(shard))
-                })
-            });
             return Err(Failure::Partly {
                 class: Class::Unknown,
                 message: format!(
                     "placement {name} exists, but is not ready yet; repeat the command to wait again\n{}",
-                    blocking.collect::<Vec<_>>().join("\n")
+                    shards_text(&created.placement).trim_end()
                 ),
             });
         };
@@ -279,6 +277,10 @@ fn show_text(placement: &Placement) -> String {
             .iter()
             .map(|vhost| ("default of", format!("vhost {vhost}"))),
     );
+    pairs(&about) + "\n" + &shards_text(placement)
+}
+
+fn shards_text(placement: &Placement) -> String {
     let columns = [
         ("PARTITION", Align::Right),
         ("SHARD", Align::Right),
@@ -297,10 +299,7 @@ fn show_text(placement: &Placement) -> String {
             replicas_text(shard),
         ]
     });
-    pairs(&about)
-        + "\n"
-        + &table(columns, &rows.collect::<Vec<_>>())
-        + &wrapped(&problems_text(&placement.shards))
+    table(columns, &rows.collect::<Vec<_>>()) + &wrapped(&problems_text(&placement.shards))
 }
 
 /// The nodes of a shard, with the role of each that is not a follower.
@@ -403,7 +402,19 @@ PARTITION  SHARD  STATE     MESSAGES  SIZE  REPLICAS
 Shard 3 of placement orders is degraded: it lacks a replica. Repair: start it.
 ";
         assert_eq!(show_text(&placement), expected);
-        placement.shards.extend(["unavailable", "ok"].map(sick_shard));
+        placement
+            .shards
+            .extend(["unavailable", "degraded"].map(sick_shard));
+        placement.shards[2].id = 4;
+        let problems = problems_text(&placement.shards);
+        assert!(
+            problems.starts_with("\nShard 3 of placement orders is unavailable"),
+            "{problems}"
+        );
+        assert!(
+            problems.contains("\nShards 3, 4 of placement orders are degraded: each lacks"),
+            "{problems}"
+        );
         assert_eq!(worst_state(&placement), "unavailable");
     }
 }
