@@ -1,8 +1,10 @@
 """Findings with their repairs, consumers, charts and events in the dashboard."""
 
 import json
+import signal
 
 import pika
+from selenium.webdriver import Keys
 
 from harness.cluster import Cluster
 from harness.dashboard import HTML, Dashboard
@@ -42,3 +44,29 @@ def test_a_consumer_is_closed_from_its_queue_and_history_remains(cluster: Cluste
     page.click("Events")
     page.wait_for(f"connection '{HTML}' of user guest")
     page.wait_for("was elected leader")
+
+
+def test_a_placed_queue_is_declared_and_a_degraded_shard_is_named(cluster: Cluster, page: Dashboard) -> None:
+    cluster.cli("placement", "create", "shop")
+    page.open("/queues")
+    page.click("New queue")
+    page.type("name", "parcels")
+    page.type("placement", "shop", Keys.ENTER)
+    page.wait_for("was created", "#notice")
+    message_id = json.loads(cluster.cli("publish", "parcels", "--body=fragile", "--json"))["message_ids"][0]
+    page.open(f"/queues/parcels/messages/{message_id}")
+    for text in ("placement shop", "fragile"):
+        page.wait_for(text)
+    cluster.cli("queue", "purge", "parcels")
+    page.open("/queues/parcels")
+    page.wait_for("Ready\n0", ".tiles")
+    page.click("Delete queue")
+    page.confirm("This deletes 0 messages", "Delete queue", "Deleted the queue")
+    page.click("Dismiss")
+
+    page.open("/")
+    page.wait_for("leader", "#placements")
+    page.click("Rebalance")
+    page.confirm("Rebalance the shards?", "Start", "balance")
+    cluster.nodes[2].stop(signal.SIGKILL)
+    page.wait_for("Shard 1 of placement shop is degraded", "#problems")

@@ -67,11 +67,11 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
     for name in (
         *("pause_queue", "resume_queue", "purge_queue", "delete_queue", "delete_exchange", "clear_policy"),
         *("revoke_token", "clear_topic_permissions", "clear_permissions", "delete_user", "delete_vhost"),
-        *("close_connection", "snapshot", "transfer_leader"),
+        *("close_connection", "delete_placement", "rebalance", "snapshot", "transfer_leader"),
     ):
         api(name)
     api("remove_node", node=api("cluster_status")["nodes"][-1]["node_id"])
-    assert set(api.uncalled) == {"add_node", "backup", "events", "websocket"}
+    assert set(api.uncalled) == {"add_node", "backup", "events", "recover_shard", "websocket"}
 
 
 def declare_everything(api: Api) -> None:
@@ -79,6 +79,8 @@ def declare_everything(api: Api) -> None:
         api(name)
     api("change_user", {"role": "monitor"})
     api("set_auth", {"enabled": False})
+    api("create_placement", {"partitions": 1})
+    api("set_default_placement", {"placement": "root"})
     api("set_user_quota", {"queues": 5})
     api("set_vhost_quota", {"queues": 5})
     api("set_policy", {"pattern": "x", "definition": {"max-length": 100}})
