@@ -39,6 +39,10 @@ mutants *ARGS:
 simulate SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --seeds {{SEEDS}} --load 8s
 
+# Generated fault schedules for placed queues in the simulator
+simulate-placements SEEDS="0..200":
+    cargo run --release -p jepsen-lite -- sim --placements --seeds {{SEEDS}}
+
 # Fault tests in the simulator and on real processes, until a violation or for TIME
 soak TIME="20m":
     cargo run --release -p jepsen-lite -- soak --for {{TIME}}

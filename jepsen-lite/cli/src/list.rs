@@ -15,7 +15,10 @@ pub(crate) fn run() -> Verdict {
         println!("  {name:<32} {}", about.unwrap_or_default());
     }
     println!("\nWorkloads:");
-    for name in jepsen_lite_workload::NAMES {
+    for name in jepsen_lite_workload::NAMES
+        .into_iter()
+        .chain([jepsen_lite_workload::placed::NAME])
+    {
         println!("  {name}");
     }
     println!("\nFaults, and the layers that know them:");

@@ -41,6 +41,9 @@ pub(crate) struct Options {
     /// A scenario name or a schedule file. Default: a schedule generated from each seed.
     #[arg(long, value_name = "NAME|FILE")]
     scenario: Option<String>,
+    /// Generates schedules for placed queues on five to seven nodes.
+    #[arg(long, conflicts_with_all = ["scenario", "load"])]
+    placements: bool,
     /// The duration of the load, in simulated time. Default: the scenario's, or 20s for generated schedules.
     #[arg(long, value_parser = duration)]
     load: Option<Duration>,
@@ -142,6 +145,7 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> 
                 seed,
                 ..schedule.clone()
             },
+            None if options.placements => generate::with_placements(seed),
             None => generate::schedule(seed, Layer::Simulation, load_ms),
         };
         let parent = keeps.as_deref();

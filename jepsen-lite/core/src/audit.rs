@@ -28,6 +28,8 @@ pub struct Audit {
     restored: BTreeMap<u64, Vec<(String, String)>>,
     differences: Vec<String>,
     compared: u64,
+    /// In the root's: those of the shards.
+    shards: BTreeMap<u16, Audit>,
 }
 
 /// An applied entry.
@@ -358,12 +360,25 @@ struct Restored {
 
 impl Audit {
     /// Adds the log of one replica. Lines that do not parse, of which a killed process leaves one, are taken
-    /// for absent.
+    /// for absent. A name like `n1-s3` stands for a replica of shard 3.
     ///
     /// # Errors
     ///
     /// When it cannot be read.
     pub fn add(&mut self, node: &str, from: impl BufRead) -> Result<()> {
+        match node.rsplit_once("-s").and_then(|(_, shard)| shard.parse().ok()) {
+            Some(shard) => self.shards.entry(shard).or_default().add_lines(node, from),
+            None => self.add_lines(node, from),
+        }
+    }
+
+    /// The log of a shard.
+    #[must_use]
+    pub fn shard(&self, shard: u16) -> Option<&Self> {
+        self.shards.get(&shard)
+    }
+
+    fn add_lines(&mut self, node: &str, from: impl BufRead) -> Result<()> {
         for line in from.split(b'\n') {
             let line = line.with_context(|| format!("read the audit log of {node}"))?;
             let Ok(line) = serde_json::from_slice::<ParsedLine>(&line) else {

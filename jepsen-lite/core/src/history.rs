@@ -160,6 +160,9 @@ pub struct Delivery {
     /// The connection it arrived on, as a number unique in the run; 0 if unknown.
     #[serde(skip_serializing_if = "is_zero")]
     pub stream: u32,
+    /// Its consumer, as a number unique in the run, and that consumer's prefetch. Set if these are to be checked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consumer: Option<(u64, u32)>,
     /// For a dead letter: the reported reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub died_of: Option<String>,
@@ -544,6 +547,8 @@ impl Mark {
     pub const WHOLE: &'static str = "whole";
     /// The queues were drained: a message not delivered by this point is not in the broker.
     pub const DRAINED: &'static str = "drained";
+    /// A shard was first seen on these nodes. The detail is like `2 on nodes 0 3 4`.
+    pub const SHARD: &'static str = "shard";
 }
 
 impl Record {

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Error, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 /// A message as the log orders it: index of its entry, and its number there. Its text form is `index-number`.
+/// That of a message in a shard is like `s3:17-0`, and has the shard in the upper bits of `index`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct MessageId {
@@ -46,15 +47,28 @@ impl MessageId {
         number: 0,
     };
 
-    /// Reads the text form `index-number`.
+    /// The bits of `index` below the shard.
+    const INDEX_BITS: u32 = 48;
+
+    /// Its shard, 0 for the root, and its id in that shard's log.
+    #[must_use]
+    pub fn split(self) -> (u16, Self) {
+        let index = self.index % (1 << Self::INDEX_BITS);
+        ((self.index >> Self::INDEX_BITS) as u16, Self { index, ..self })
+    }
+
+    /// Reads the text form.
     ///
     /// # Errors
     ///
     /// When the text is of another form.
     pub fn parse(text: &str) -> Result<Self> {
-        let parts = text.split_once('-').and_then(|(index, number)| {
+        let qualified = text.strip_prefix('s').and_then(|rest| rest.split_once(':'));
+        let (shard, id) = qualified.unwrap_or(("0", text));
+        let parts = id.split_once('-').and_then(|(index, number)| {
+            let shard = u64::from(shard.parse::<u16>().ok()?);
             Some(Self {
-                index: index.parse().ok()?,
+                index: shard << Self::INDEX_BITS | index.parse::<u64>().ok()?,
                 number: number.parse().ok()?,
             })
         });
@@ -74,7 +88,10 @@ impl MessageId {
 
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.index, self.number)
+        match self.split() {
+            (0 | u16::MAX, _) => write!(f, "{}-{}", self.index, self.number),
+            (shard, id) => write!(f, "s{shard}:{id}"),
+        }
     }
 }
 

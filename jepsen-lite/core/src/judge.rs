@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::check::{self, Ends, Violation};
+use crate::check::{self, Ends, Violation, placed};
 use crate::cluster::Done;
 use crate::history::{Act, History, MessageId, Outcome, STALE_LEASE};
 use crate::resolve::resolve;
@@ -27,7 +27,13 @@ const FAILOVER_MS: u64 = 1_000;
 pub fn judge(run: &Run) -> Results {
     let mut findings = of_the_layer(run);
     let mut seen = seen(run);
-    if has_untold_ids(&run.history) {
+    if !placed::shards(&run.history).is_empty() {
+        findings.extend(of_the_shards(run));
+        seen.insert(
+            "replica_changes".to_owned(),
+            placed::replica_changes(&run.history),
+        );
+    } else if has_untold_ids(&run.history) {
         // The log is judged by itself, and the clients by themselves.
         findings.extend(of_the_log(run, &History::default(), &History::default()));
         findings.extend(by_key(run));
@@ -175,6 +181,89 @@ fn of_the_log(run: &Run, history: &History, resolved: &History) -> Vec<Finding> 
             check::traces_are_lives(&events),
         ));
     }
+    findings
+}
+
+/// The checks of one group, for the root's log and for each shard, and those that look across shards.
+fn of_the_shards(run: &Run) -> Vec<Finding> {
+    let history = &run.history;
+    let mut findings = of_the_log(run, &History::default(), &History::default());
+    for shard in placed::shards(history) {
+        let part = placed::run_of_shard(run, shard);
+        let resolved = resolve(&part.history, &part.audit, None).history;
+        for mut new in [
+            of_the_log(&part, &part.history, &resolved),
+            of_the_clients(&part, &resolved),
+        ]
+        .concat()
+        {
+            for witness in &mut new.witnesses {
+                witness.evidence.insert_str(0, &format!("in shard {shard}: "));
+                witness.message = witness
+                    .message
+                    .take()
+                    .map(|message| format!("s{shard}:{message}"));
+            }
+            match findings.iter_mut().find(|known| known.name == new.name) {
+                Some(known) => known.merge(new),
+                None => findings.push(new),
+            }
+        }
+    }
+    let ends = Ends {
+        counts: run.facts.counts.clone(),
+        deliveries_max: 0,
+    };
+    let counted = if drained(history) {
+        (ends.counts.len() as u64, check::counts_add_up(history, &ends))
+    } else {
+        (0, Vec::new())
+    };
+    let once = (
+        history.publishes.len() as u64,
+        check::nothing_is_published_twice(history),
+    );
+    let across = [
+        ("I13", "counts of all partitions", counted),
+        ("I29", "published to one shard", once),
+        (
+            "I29",
+            "keys name their shards",
+            placed::keys_name_their_shards(history),
+        ),
+        (
+            "I30",
+            "bindings are followed",
+            placed::bindings_are_followed(history),
+        ),
+        (
+            "I30",
+            "predecessors stay deleted",
+            placed::predecessors_stay_deleted(history),
+        ),
+        (
+            "I32",
+            "prefetch over all partitions",
+            placed::prefetch_is_kept(history),
+        ),
+        (
+            "I32",
+            "prefetch 1 drains all partitions",
+            placed::one_credit_drains_all(history),
+        ),
+        (
+            "I33",
+            "fences of all partitions",
+            placed::fences_are_unique(history, &run.audit),
+        ),
+        (
+            "I34",
+            "other shards confirm",
+            placed::other_shards_confirm(history, &run.effects, run.schedule.nodes),
+        ),
+    ];
+    findings
+        .extend(across.map(|(invariant, name, (checked, found))| finding(invariant, name, checked, found)));
     findings
 }
 

@@ -103,6 +103,9 @@ pub enum Fault {
     /// The machine loses power: the process is killed, and the seed selects unsynced writes to discard. Several
     /// targets lose power at the same moment. Undo: started again.
     PowerLoss,
+    /// After this percentage of the steps of creating a placement, moving a replica or changing a shard's definitions,
+    /// a target loses power and restarts shortly after. Mostly it is the one that took the step. Undo: no more of that.
+    CrashAtSteps { percent: u8 },
     /// A rolling restart: each target is stopped and started once the previous one is ready.
     Restart,
     /// The process is suspended without notice. Undo: resumed.
@@ -183,6 +186,7 @@ impl Fault {
             Self::Kill,
             Self::Stop,
             Self::PowerLoss,
+            Self::CrashAtSteps { percent: 10 },
             Self::Restart,
             Self::Pause,
             Self::SlowCpu { percent: 10 },

@@ -60,7 +60,7 @@ pub struct Witness {
 /// What a checker found about one invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// `I1` to `I28`.
+    /// `I1` to `I35`.
     pub invariant: String,
     /// Its name, as in `INVARIANTS.md`.
     pub name: String,
@@ -95,6 +95,39 @@ impl Finding {
             witnesses,
             note: String::new(),
         }
+    }
+
+    /// Of a single check, with a description of each violation.
+    #[must_use]
+    pub fn of_one(invariant: &str, name: &str, violations: Vec<String>) -> Self {
+        let count = violations.len() as u64;
+        let witness = |evidence| Witness {
+            evidence,
+            message: None,
+            at_ms: None,
+        };
+        Self::new(
+            invariant,
+            name,
+            1,
+            count,
+            violations.into_iter().take(WITNESSES_MAX).map(witness).collect(),
+        )
+    }
+
+    /// Adds the result of the same check on other data.
+    pub(crate) fn merge(&mut self, other: Self) {
+        let witnesses = self
+            .witnesses
+            .drain(..)
+            .chain(other.witnesses)
+            .take(WITNESSES_MAX)
+            .collect();
+        let (checked, violations) = (self.checked + other.checked, self.violations + other.violations);
+        *self = Self {
+            note: other.note.max(std::mem::take(&mut self.note)),
+            ..Self::new(&self.invariant, &self.name, checked, violations, witnesses)
+        };
     }
 }
 

@@ -203,6 +203,9 @@ pub struct Settings {
     /// One consumer at a time gets messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub single_active_consumer: Option<bool>,
+    /// The placement that holds its messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<String>,
     /// Whatever else was set, as text.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub others: BTreeMap<String, String>,

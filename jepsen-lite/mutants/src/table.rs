@@ -61,6 +61,7 @@ pub const POWER_CUTS: &str = "power-cuts";
 
 const PROPERTIES: Hunt = tests(LOGS);
 const STORE: Hunt = tests(POWER_CUTS);
+const PLACEMENTS: Hunt = simulation("placements", 20, 240);
 
 const fn tests(scenario: &'static str) -> Hunt {
     Hunt {
@@ -337,6 +338,61 @@ pub const MUTANTS: &[Mutant] = &[
         does: "fills the token buckets when a leadership begins",
         breaks: &["I28"],
         hunts: &[simulation("rate-limits-failover", 30, 120)],
+    },
+    // -------------------------------------------------------------- placements
+    Mutant {
+        name: "key-ignored",
+        does: "chooses a message's partition without its group or dedup id",
+        breaks: &["I29"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "define-keeps-predecessor",
+        does: "keeps a deleted queue in a shard if its name is declared again",
+        breaks: &["I30"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "bind-not-awaited",
+        does: "confirms a bind before the shards have it",
+        breaks: &["I30"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "replica-deleted-early",
+        does: "deletes a leaving replica while it is still a voter",
+        breaks: &["I31"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "credit-raised-first",
+        does: "raises a consumer's credit in one partition before it is lowered in another",
+        breaks: &["I32"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "credit-not-moved",
+        does: "leaves a consumer's idle credit in an empty partition",
+        breaks: &["I32"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "fence-shared",
+        does: "numbers the grants of all partitions alike",
+        breaks: &["I33"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "shards-wait-for-root",
+        does: "refuses requests for shards while the root has no leader",
+        breaks: &["I34"],
+        hunts: &[PLACEMENTS],
+    },
+    Mutant {
+        name: "leader-not-returned",
+        does: "leaves a shard's leadership where an election put it",
+        breaks: &["I35"],
+        hunts: &[PLACEMENTS],
     },
 ];
 

@@ -37,6 +37,13 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I28" => {
             "Deliveries never exceed a queue's or a group's rate limit, or the limit of leased messages."
         }
+        "I29" => "A message of a placed queue is in one shard, the one that its key names.",
+        "I30" => "A binding works once it has returned, and a redeclared queue starts empty.",
+        "I31" => "What a shard has committed stays on a majority of its replicas while they move.",
+        "I32" => "A consumer holds no more than its prefetch, and is served by every partition.",
+        "I33" => "No two partitions grant the same fence, or accept each other's tokens.",
+        "I34" => "A shard keeps confirming while another, or the root, has no majority.",
+        "I35" => "After the faults, definitions, replicas and leaders are where they belong.",
         _ => return None,
     })
 }
@@ -103,6 +110,9 @@ pub(crate) fn fault(fault: &Fault, nodes: &[usize]) -> String {
                 duration(ms.unsigned_abs() as f64)
             )
         }
+        Fault::CrashAtSteps { percent } => {
+            format!("one of {who} lost power after {percent} % of the steps that change shards")
+        }
         Fault::DiskFull => format!("the disk of {who} was full"),
         Fault::WriteError => format!("writes to the disk of {who} failed"),
         Fault::SyncError { count: 1 } => format!("the next sync of the disk of {who} failed"),
@@ -137,6 +147,7 @@ pub(crate) fn kind(fault: &Fault) -> String {
         Fault::Kill => "kill of a process",
         Fault::Stop => "orderly stop",
         Fault::PowerLoss => "power loss",
+        Fault::CrashAtSteps { .. } => "series of power losses",
         Fault::Restart => "rolling restart",
         Fault::Pause => "frozen process",
         Fault::SlowCpu { .. } => "starved processor",

@@ -14,14 +14,14 @@ use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::cluster::{Cluster, Done};
 use jepsen_lite_core::schedule::Fault;
 use quorate_client::Client;
-use quorate_raft::simulation::{DiskStats, Region, Unflushed};
+use quorate_raft::simulation::{Region, Unflushed};
 use quorate_raft::{Role, Status};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::net::rule::{Counters, Rule, What};
 use crate::net::{Host, Network, Plane};
 use crate::rng::Rng;
-use crate::world::{Orders, PEOPLE, World};
+use crate::world::{Orders, PEOPLE, Place, World};
 
 /// How long a started node may take to know a leader when everything is healed.
 const READY_LIMIT: Duration = Duration::from_secs(30);
@@ -60,7 +60,8 @@ struct Open {
     fault: Fault,
     nodes: Vec<usize>,
     rules: Vec<u64>,
-    before: BTreeMap<usize, DiskStats>,
+    /// The disk faults of each node until then.
+    before: BTreeMap<usize, u64>,
     missed: BTreeMap<usize, u64>,
     slow_syncs: BTreeMap<usize, u64>,
 }
@@ -98,6 +99,40 @@ impl SimCluster {
             }
         }
         Ok(())
+    }
+
+    /// The nodes whose directories of shards are not the ones that the root assigns to them, in words.
+    pub async fn stray_replicas(&self) -> Vec<String> {
+        let (give_up, running) = (Instant::now() + READY_LIMIT, self.running());
+        loop {
+            let (listed, mut stray) = (
+                self.client.cluster().placements().await.unwrap_or_default(),
+                Vec::new(),
+            );
+            for &node in &running {
+                let (id, disks) = (
+                    self.node_id(node).await,
+                    self.orders
+                        .order(move |world| world.place(node).replicas.disks())
+                        .await,
+                );
+                let assigned = listed
+                    .shards()
+                    .filter(|shard| shard.replicas.iter().any(|it| Some(it.node_id) == id));
+                let mut assigned = Vec::from_iter(assigned.map(|shard| shard.id));
+                let mut held = Vec::from_iter(disks.iter().map(|(shard, _)| u32::from(*shard)));
+                assigned.sort_unstable();
+                held.sort_unstable();
+                stray.extend(
+                    (held != assigned)
+                        .then(|| format!("n{} has the shards {held:?}, not {assigned:?}", node + 1)),
+                );
+            }
+            if stray.is_empty() || Instant::now() >= give_up {
+                return stray;
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 
     async fn is_ready(&self, node: usize) -> Result<(), String> {
@@ -160,10 +195,17 @@ impl SimCluster {
                 let mut rng = Rng::stream(seed, "crash");
                 let mut counted = Counted::new();
                 for node in nodes {
-                    let before = world.place(node).disk.stats();
+                    let lost = |world: &mut World| {
+                        world
+                            .place(node)
+                            .disks()
+                            .map(|disk| disk.stats().writes_lost)
+                            .sum::<u64>()
+                    };
+                    let before = lost(world);
                     let unflushed = unflushed(&mut rng, power);
                     let ran = world.crash(node, unflushed, power);
-                    let lost = world.place(node).disk.stats().writes_lost - before.writes_lost;
+                    let lost = lost(world) - before;
                     count(&mut counted, "ended", u64::from(ran));
                     count(&mut counted, "writes_lost", lost);
                 }
@@ -297,6 +339,7 @@ impl SimCluster {
                 world.crash(node, Unflushed::Lost, false);
                 let place = world.place(node);
                 place.disk.wipe();
+                place.replicas.delete_all();
                 place.disk.heal();
                 place.damaged = false;
                 place.first = false;
@@ -426,7 +469,7 @@ impl SimCluster {
                 };
                 for node in nodes {
                     let place = world.place(node);
-                    open.before.insert(node, place.disk.stats());
+                    open.before.insert(node, disk_faults(place));
                     open.missed.insert(node, place.missed);
                     let slow = place.slow_syncs.load(Ordering::Relaxed);
                     open.slow_syncs.insert(node, slow);
@@ -455,6 +498,15 @@ impl SimCluster {
             Fault::Kill | Fault::Stop | Fault::PowerLoss => {
                 counted.extend(self.start_again(&nodes).await);
             }
+            Fault::CrashAtSteps { .. } => {
+                for node in nodes.clone() {
+                    let crashes = self.orders.order(move |world| {
+                        world.place(node).step_crash_percent = 0;
+                        std::mem::take(&mut world.place(node).step_crashes)
+                    });
+                    count(&mut counted, "ended", crashes.await);
+                }
+            }
             Fault::Pause | Fault::SlowCpu { .. } => {
                 self.each(&nodes, |world, node| {
                     world.place(node).paused = false;
@@ -477,8 +529,10 @@ impl SimCluster {
                     .await;
             }
             Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } => {
-                self.each(&nodes, |world, node| world.place(node).disk.heal())
-                    .await;
+                self.each(&nodes, |world, node| {
+                    world.place(node).disks().for_each(|disk| disk.heal())
+                })
+                .await;
                 self.start(&nodes).await;
             }
             Fault::SlowSync { .. } => {
@@ -540,8 +594,11 @@ impl SimCluster {
                 let mut counted = Counted::new();
                 for node in nodes {
                     let place = world.place(node);
-                    let stats = place.disk.stats();
-                    count(&mut counted, "disk_faults", stats.faults - before[&node].faults);
+                    count(
+                        &mut counted,
+                        "disk_faults",
+                        disk_faults(place).saturating_sub(before[&node]),
+                    );
                     count(&mut counted, "ticks_missed", place.missed - missed[&node]);
                     let slow = place.slow_syncs.load(Ordering::Relaxed);
                     count(&mut counted, "slow_syncs", slow - slow_syncs[&node]);
@@ -652,6 +709,12 @@ impl Cluster for SimCluster {
         match fault {
             Fault::Kill => counted = self.crash(nodes, false, seed).await,
             Fault::PowerLoss => counted = self.crash(nodes, true, seed).await,
+            &Fault::CrashAtSteps { percent } => {
+                self.each(nodes, move |world, node| {
+                    world.place(node).step_crash_percent = percent
+                })
+                .await;
+            }
             Fault::Stop => {
                 for &node in nodes {
                     self.stop(node).await;
@@ -693,19 +756,24 @@ impl Cluster for SimCluster {
             }
             Fault::DiskFull => {
                 self.each(nodes, |world, node| {
-                    let disk = &world.place(node).disk;
-                    disk.set_capacity(Some(disk.bytes()));
+                    for disk in world.place(node).disks() {
+                        disk.set_capacity(Some(disk.bytes()));
+                    }
                 })
                 .await;
             }
             Fault::WriteError => {
-                self.each(nodes, |world, node| world.place(node).disk.fail_write(0))
-                    .await;
+                self.each(nodes, |world, node| {
+                    world.place(node).disks().for_each(|disk| disk.fail_write(0))
+                })
+                .await;
             }
             // One is enough: the node must stop at the first.
             Fault::SyncError { .. } => {
-                self.each(nodes, |world, node| world.place(node).disk.fail_sync(0))
-                    .await;
+                self.each(nodes, |world, node| {
+                    world.place(node).disks().for_each(|disk| disk.fail_sync(0))
+                })
+                .await;
             }
             Fault::SlowSync { ms } => {
                 let ms = *ms;
@@ -883,7 +951,7 @@ impl SimCluster {
 
 /// What is left of writes that were not flushed. The engine buffers some of them in the process, so a kill may
 /// lose a part, too; but not of what it had noted in files beside.
-fn unflushed(rng: &mut Rng, power: bool) -> Unflushed {
+pub(crate) fn unflushed(rng: &mut Rng, power: bool) -> Unflushed {
     let seed = rng.draw();
     match (power, rng.below(4)) {
         (true, 0 | 1) => Unflushed::Lost,
@@ -891,6 +959,10 @@ fn unflushed(rng: &mut Rng, power: bool) -> Unflushed {
         (false, 0) => Unflushed::Killed { seed },
         (false, _) => Unflushed::Kept,
     }
+}
+
+fn disk_faults(place: &Place) -> u64 {
+    place.disks().map(|disk| disk.stats().faults).sum()
 }
 
 fn count(counted: &mut Counted, name: &str, more: u64) {

@@ -18,7 +18,8 @@ use quorate_node::content::Content;
 use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::{
-    self, ConsumerId, Leased, Millis, QueueName, SPAN_MAX, Settlement, Target, Verdict, VhostName,
+    self, ConsumerId, ExchangeName, Leased, Millis, QueueName, SPAN_MAX, Settlement, Target, Verdict,
+    VhostName,
 };
 use quorate_node::{Broker, BrokerError};
 use tokio::task::JoinSet;
@@ -234,7 +235,7 @@ fn placed(published: Published) -> Vec<Placed> {
     (0..).zip(ids).map(placed).collect()
 }
 
-/// All messages go to the queue of the first.
+/// All messages go to the queue or exchange of the first.
 fn publish(messages: &[history::Publish]) -> Publish {
     let publication = |message: &history::Publish| Publication {
         content: Content {
@@ -250,7 +251,13 @@ fn publish(messages: &[history::Publish]) -> Publish {
     };
     Publish {
         id: None,
-        target: Target::Queue(queue_name(&messages[0].queue)),
+        target: match &messages[0] {
+            first if first.exchange => Target::Exchange {
+                name: ExchangeName::new(&first.queue).expect("workloads use valid names"),
+                mandatory: true,
+            },
+            first => Target::Queue(queue_name(&first.queue)),
+        },
         messages: messages.iter().map(publication).collect(),
     }
 }

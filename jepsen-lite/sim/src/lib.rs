@@ -26,6 +26,7 @@ pub mod program;
 pub mod rng;
 pub mod run;
 mod settings;
+mod shards;
 pub mod trace;
 pub mod watch;
 pub mod world;

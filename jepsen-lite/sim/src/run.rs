@@ -14,7 +14,7 @@ use jepsen_lite_core::schedule::Schedule;
 use jepsen_lite_core::verdict::{Finding, Results};
 use jepsen_lite_workload::access::Access;
 use jepsen_lite_workload::generate::Layer;
-use jepsen_lite_workload::{gateway, repeat, trial};
+use jepsen_lite_workload::{gateway, placed, repeat, trial};
 use parking_lot::Mutex;
 use quorate_disk_shim::simulation;
 use serde::{Deserialize, Serialize};
@@ -118,7 +118,14 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
     let first: Vec<usize> = (0..schedule.nodes).collect();
     let run = async {
         cluster.ready(&first).await.context("form a cluster")?;
-        Box::pin(trial::conduct(schedule, &mut cluster, &access)).await
+        let mut run = Box::pin(trial::conduct(schedule, &mut cluster, &access)).await?;
+        if schedule.workload.name == placed::NAME {
+            let stray = cluster.stray_replicas().await;
+            run.facts
+                .observed
+                .push(Finding::of_one("I35", "directories of replicas", stray));
+        }
+        anyhow::Ok(run)
     };
     let limit = REST + Duration::from_millis(schedule.load_ms + 4 * schedule.heal_ms);
     let run = world.run(limit, run);
@@ -171,18 +178,21 @@ fn hung(schedule: &Schedule) -> Run {
 /// Adds what only the world can tell: what the replicas wrote down, and what was seen of them as they ran.
 fn complete(run: &mut Run, world: &mut World, order: &RunSpec) -> Result<()> {
     let watch = world.watch();
-    for (place, lines) in watch.audit_lines() {
-        run.audit
-            .add(&format!("n{}", place + 1), lines.join("\n").as_bytes())?;
+    for (name, lines) in watch.audit_logs() {
+        run.audit.add(&name, lines.as_bytes())?;
     }
-    let [entries, installs, leader_changes, disks, removals] = watch.seen();
+    let [entries, installs, leader_changes, disks, removals, shards] = watch.seen();
     let violations = watch.violations();
+    let of_shards = (shards > 0).then_some(("I31", "majorities of shards", shards));
     for (invariant, name, checked) in [
         ("I10", "convergence, as it ran", entries),
         ("I14", "cluster time, as it ran", entries),
         ("I19", "raft", disks),
         ("I20", "removed and emptied nodes are gone", removals),
-    ] {
+    ]
+    .into_iter()
+    .chain(of_shards)
+    {
         let found = violations.iter().find(|(id, ..)| *id == invariant);
         let (violated, witnesses) =
             found.map_or((0, Vec::new()), |(_, count, first)| (*count, first.clone()));
@@ -231,9 +241,9 @@ fn keep(folder: &Path, run: &Run, world: &mut World, results: &Results) -> Resul
     results.write(folder)?;
     let audit = folder.join(run::AUDIT);
     fs::create_dir_all(&audit).with_context(|| format!("create {}", audit.display()))?;
-    for (place, lines) in world.watch().audit_lines() {
-        let path = audit.join(format!("n{}.jsonl", place + 1));
-        fs::write(&path, lines.join("\n") + "\n").with_context(|| format!("write {}", path.display()))?;
+    for (name, lines) in world.watch().audit_logs() {
+        let path = audit.join(format!("{name}.jsonl"));
+        fs::write(&path, lines).with_context(|| format!("write {}", path.display()))?;
     }
     fs::write(folder.join("ends.txt"), world.watch().ends().join("\n")).context("write ends.txt")
 }

@@ -6,6 +6,9 @@
 //! | I14 cluster time | an entry's time is never earlier than the previous entry's |
 //! | I20 membership | a removed node exits if it can learn of its removal; no leader's matched index for a wiped node exceeds the log that the node had |
 //! | I19 raft | a node's term, commit index and applied index never decrease within an incarnation; a term and a node identify one leadership; committed entries are on a majority's disks, byte for byte |
+//! | I31 moves | a shard's committed entries are on a majority's disks; a voter's disk is not deleted; a removed replica never votes again |
+//!
+//! I10 and I14 are checked for the root and for each shard.
 //!
 //! Violations are recorded with their time, and the first ones are kept. The checkers of `jepsen-lite-core` check
 //! the client history after the run.
@@ -15,9 +18,11 @@ use std::sync::Arc;
 
 use jepsen_lite_core::verdict::Witness;
 use parking_lot::Mutex;
+use quorate_node::audit::record::Command;
 use quorate_node::audit::{Audit, AuditSink, Record};
 use quorate_raft::{Role, Status};
 
+use crate::shards::ShardLog;
 use crate::trace::Trace;
 use crate::world::Place;
 
@@ -49,10 +54,16 @@ pub struct Watch {
 struct Shared {
     trace: Trace,
     tick: u64,
-    /// For each index: the term, the hash, and who applied it first.
-    applied: BTreeMap<u64, (u64, String, usize)>,
-    /// The audit log of each place, in lines of JSON.
-    audit: BTreeMap<usize, Vec<String>>,
+    /// For each shard and index: the term, the hash, and who applied it first. The root is shard 0.
+    applied: BTreeMap<(u16, u64), (u64, String, usize)>,
+    /// The audit log of each place and shard, in lines of JSON.
+    audit: BTreeMap<(usize, u16), Vec<String>>,
+    shards: BTreeMap<u16, ShardLog>,
+    /// The replicas that a fault has erased.
+    lost: BTreeSet<u64>,
+    /// The places that took a step of a create, a move or a change of definitions in this tick.
+    steps: Vec<usize>,
+    shards_checked: u64,
     entries: u64,
     installs: u64,
     disks_checked: u64,
@@ -75,6 +86,7 @@ struct Emptied {
 /// Takes the audit records of one place.
 struct Sink {
     place: usize,
+    shard: u16,
     shared: Arc<Mutex<Shared>>,
     last: Mutex<Option<(u64, u64)>>,
 }
@@ -89,6 +101,10 @@ impl Watch {
                 tick: 0,
                 applied: BTreeMap::new(),
                 audit: BTreeMap::new(),
+                shards: BTreeMap::new(),
+                lost: BTreeSet::new(),
+                steps: Vec::new(),
+                shards_checked: 0,
                 entries: 0,
                 installs: 0,
                 disks_checked: 0,
@@ -111,15 +127,25 @@ impl Watch {
     pub fn audit(&self, place: usize) -> Audit {
         Audit::to(Arc::new(Sink {
             place,
+            shard: 0,
             shared: Arc::clone(&self.shared),
             last: Mutex::default(),
         }))
     }
 
-    /// The audit logs, by place, in lines of JSON.
+    /// The audit logs, each with its name and as lines of JSON.
     #[must_use]
-    pub fn audit_lines(&self) -> BTreeMap<usize, Vec<String>> {
-        self.shared.lock().audit.clone()
+    pub fn audit_logs(&self) -> Vec<(String, String)> {
+        let name = |&(place, shard): &(usize, u16)| match shard {
+            0 => format!("n{}", place + 1),
+            _ => format!("n{}-s{shard}", place + 1),
+        };
+        let shared = self.shared.lock();
+        shared
+            .audit
+            .iter()
+            .map(|(of, lines)| (name(of), lines.join("\n") + "\n"))
+            .collect()
     }
 
     /// Programs that ended by themselves: when, which, and why.
@@ -135,9 +161,9 @@ impl Watch {
     }
 
     /// Entries applied, snapshots installed, changes of the leader, disks compared, nodes that were removed or emptied
-    /// looked at.
+    /// looked at, checks of a shard's disks.
     #[must_use]
-    pub fn seen(&self) -> [u64; 5] {
+    pub fn seen(&self) -> [u64; 6] {
         let shared = self.shared.lock();
         [
             shared.entries,
@@ -145,6 +171,7 @@ impl Watch {
             self.leader_changes,
             shared.disks_checked,
             shared.removals + self.emptied.values().filter(|one| one.seen).count() as u64,
+            shared.shards_checked,
         ]
     }
 
@@ -185,6 +212,15 @@ impl Watch {
         self.emptied.insert(id, emptied);
     }
 
+    /// A fault has erased these replicas.
+    pub(crate) fn lost(&mut self, ids: impl Iterator<Item = u64>) {
+        self.shared.lock().lost.extend(ids);
+    }
+
+    pub(crate) fn take_steps(&mut self) -> Vec<usize> {
+        std::mem::take(&mut self.shared.lock().steps)
+    }
+
     pub(crate) fn ended(&mut self, place: usize, tick: u64, why: &str, explained: bool) {
         let end = format!("{tick} ms: n{} ended: {why}", place + 1);
         if !explained {
@@ -196,6 +232,7 @@ impl Watch {
     /// Looks at the nodes, every now and then.
     pub(crate) fn look(&mut self, tick: u64, places: &[Place]) {
         self.shared.lock().tick = tick;
+        self.shared.lock().look_at_shards(places);
         if !tick.is_multiple_of(LOOK_TICKS) {
             return;
         }
@@ -339,6 +376,44 @@ impl Watch {
 }
 
 impl Shared {
+    /// Checks the disks of the shards after each step, and now and then.
+    fn look_at_shards(&mut self, places: &[Place]) {
+        for (number, place) in places.iter().enumerate() {
+            for (shard, deleted) in place.replicas.take_changes() {
+                self.steps.push(number);
+                if let Some((id, log)) = deleted.zip(self.shards.get(&shard))
+                    && log.counts_on(id)
+                    && !self.lost.contains(&id)
+                {
+                    self.violated(
+                        "I31",
+                        format!(
+                            "n{} lost its replica of shard {shard} while that was a voter",
+                            number + 1
+                        ),
+                    );
+                }
+            }
+        }
+        if self.steps.is_empty() && !self.tick.is_multiple_of(DISKS_TICKS) {
+            return;
+        }
+        let disks = Vec::from_iter(places.iter().flat_map(|place| place.replicas.disks()));
+        let check = |(shard, log): (&u16, &ShardLog)| {
+            let disks = disks.iter().filter(|(of, _)| of == shard).map(|(_, disk)| disk);
+            Some(
+                log.check_majority(disks, &self.lost)?
+                    .map_err(|why| format!("shard {shard}: {why}")),
+            )
+        };
+        for result in Vec::from_iter(self.shards.iter().filter_map(check)) {
+            self.shards_checked += 1;
+            if let Err(evidence) = result {
+                self.violated("I31", evidence);
+            }
+        }
+    }
+
     fn violated(&mut self, invariant: &'static str, evidence: String) {
         let (count, witnesses) = self.violations.entry(invariant).or_default();
         *count += 1;
@@ -352,17 +427,17 @@ impl Shared {
     }
 
     /// A state at an index, by whoever has it.
-    fn state(&mut self, place: usize, index: u64, term: u64, hash: &str) {
+    fn state(&mut self, &Sink { place, shard, .. }: &Sink, index: u64, term: u64, hash: &str) {
         let (first_term, first_hash, who) = self
             .applied
-            .entry(index)
+            .entry((shard, index))
             .or_insert_with(|| (term, hash.to_owned(), place))
             .clone();
         if (first_term, first_hash.as_str()) != (term, hash) {
             self.violated(
                 "I10",
                 format!(
-                    "at index {index}, n{} has term {first_term} and state {first_hash}, n{} has term {term} and state {hash}",
+                    "at index {index} of shard {shard}, n{} has term {first_term} and state {first_hash}, n{} has term {term} and state {hash}",
                     who + 1,
                     place + 1
                 ),
@@ -379,7 +454,7 @@ impl AuditSink for Sink {
             Record::Opened(_) => *last = None,
             Record::Restored(restored) => {
                 shared.installs += u64::from(last.is_some());
-                shared.state(self.place, restored.index, restored.term, &restored.hash);
+                shared.state(self, restored.index, restored.term, &restored.hash);
                 *last = Some((restored.index, restored.at_ms));
             }
             Record::Entry(entry) => {
@@ -400,13 +475,40 @@ impl AuditSink for Sink {
                 }
                 *last = Some((entry.index, entry.at_ms));
                 shared.entries += 1;
-                shared.state(self.place, entry.index, entry.term, &entry.hash);
+                if !shared.applied.contains_key(&(self.shard, entry.index)) {
+                    // The audit log records changes of placements and definitions as changes of access.
+                    let mut commands = entry.requests.iter().map(|request| &request.command);
+                    if commands.any(|command| matches!(command, Command::ChangeAccess { .. }))
+                        || entry.members.is_some()
+                    {
+                        shared.steps.push(self.place);
+                    }
+                    if self.shard != 0
+                        && let Some(why) = shared.shards.entry(self.shard).or_default().apply(entry)
+                    {
+                        shared.violated("I31", format!("shard {}: {why}", self.shard));
+                    }
+                }
+                shared.state(self, entry.index, entry.term, &entry.hash);
                 let at_us = shared.tick * crate::machine::TICK_US;
                 let numbers = [self.place as u64, entry.index, entry.term, entry.at_ms];
                 shared.trace.note(at_us, "apply", &numbers, entry.hash.as_bytes());
             }
         }
         let line = serde_json::to_string(record).expect("a record is plain data");
-        shared.audit.entry(self.place).or_default().push(line);
+        shared
+            .audit
+            .entry((self.place, self.shard))
+            .or_default()
+            .push(line);
+    }
+
+    fn of_shard(&self, shard: u16) -> Audit {
+        Audit::to(Arc::new(Self {
+            place: self.place,
+            shard,
+            shared: Arc::clone(&self.shared),
+            last: Mutex::default(),
+        }))
     }
 }

@@ -22,6 +22,7 @@ use crate::machine::{Clock, Machine, TICK_US};
 use crate::net::{Host, Network, Plane};
 use crate::program::{Program, Wire};
 use crate::rng::Rng;
+use crate::shards::{Latency, Replicas};
 use crate::trace::Trace;
 use crate::watch::Watch;
 
@@ -30,6 +31,9 @@ pub const PEOPLE: Host = Host(1_000);
 
 /// A strobing clock changes sides after so many ticks.
 const STROBE_TICKS: u64 = 150;
+
+/// Crashes at steps leave at most this many nodes down at once.
+const STEP_CRASHES_MAX: usize = 2;
 
 /// What is the same for all nodes of a run.
 #[derive(Clone, Debug)]
@@ -70,6 +74,8 @@ pub struct Place {
     pub host: Host,
     /// What outlives the program.
     pub disk: Disk,
+    /// So do the disks of its replicas of shards.
+    pub(crate) replicas: Replicas,
     /// So does its clock.
     pub clock: Clock,
     /// A clock that jumps to and fro by so many milliseconds.
@@ -94,6 +100,12 @@ pub struct Place {
     pub first: bool,
     /// How often its program was started.
     pub lives: u64,
+    /// The probability, in per cent, of a power loss after a step that changes shards.
+    pub step_crash_percent: u8,
+    /// The power losses that followed from that.
+    pub step_crashes: u64,
+    /// The tick in which it restarts after the last of them.
+    restart_at: Option<u64>,
     life: Option<(Machine, Program)>,
 }
 
@@ -194,6 +206,7 @@ impl World {
         self.places.push(Place {
             host: Host(u32::try_from(number + 1).expect("few nodes")),
             disk: Disk::new(),
+            replicas: Replicas::default(),
             clock,
             strobe_ms: None,
             strobed: false,
@@ -206,6 +219,9 @@ impl World {
             copy: None,
             first,
             lives: 0,
+            step_crash_percent: 0,
+            step_crashes: 0,
+            restart_at: None,
             life: None,
         });
         number
@@ -237,7 +253,15 @@ impl World {
         self.network.power_on(place.host);
         place.lives += 1;
         place.paused = false;
+        place.restart_at = None;
         let program = Program::default();
+        let (seed, lives) = (self.settings.seed, place.lives);
+        let (delay_ms, slow_syncs) = (Arc::clone(&place.sync_delay_ms), Arc::clone(&place.slow_syncs));
+        let latency_of = move |name: &str| -> Latency {
+            let rng = Rng::stream(seed, &format!("disk {number} {lives}{name}"));
+            Box::new(latency(rng, Arc::clone(&delay_ms), Arc::clone(&slow_syncs)))
+        };
+        let latency = latency_of("");
         let config = quorate_node::Config {
             name: format!("n{}", number + 1),
             peer_listen: place.host.address(Plane::Peers),
@@ -249,16 +273,12 @@ impl World {
                 host: place.host,
             }),
             disk: Some(place.disk.clone()),
+            shard_disks: Some(Arc::new(place.replicas.open(latency_of))),
             restore_leader: self.settings.restore_leader,
             ..self.settings.node.clone()
         };
         let machine = Machine::start(place.clock);
         let runtime = machine.runtime();
-        let latency = latency(
-            Rng::stream(self.settings.seed, &format!("disk {number} {}", place.lives)),
-            Arc::clone(&place.sync_delay_ms),
-            Arc::clone(&place.slow_syncs),
-        );
         runtime.spawn(run_disk(place.disk.clone(), latency));
         let has_gateway = self.settings.has_gateway;
         runtime.spawn(
@@ -277,10 +297,11 @@ impl World {
         if power {
             self.network.power_off(place.host);
         }
+        place.restart_at = None;
         let Some((machine, _)) = place.life.take() else {
             return false;
         };
-        place.disk.crash(unflushed);
+        place.disks().for_each(|disk| disk.crash(unflushed));
         drop(machine);
         self.note("crash", number, u64::from(power));
         true
@@ -300,6 +321,8 @@ impl World {
             self.watch.emptied(number, id, had);
         }
         place.disk.wipe();
+        self.watch.lost(place.disks().filter_map(|disk| disk.node_id()));
+        place.replicas.delete_all();
         // What it is now has lost nothing.
         place.damaged = false;
         self.start(number);
@@ -359,6 +382,7 @@ impl World {
             }
             self.bury();
             self.watch.look(self.tick, &self.places);
+            self.crash_at_steps();
             self.tick += 1;
             if done.is_some() {
                 return done;
@@ -376,6 +400,33 @@ impl World {
         *self.orders.running.lock() = self.places.iter().map(|place| place.life.is_some()).collect();
     }
 
+    /// Cuts the power after some of the steps that changed shards in this tick, and restarts the nodes that are due.
+    fn crash_at_steps(&mut self) {
+        for stepped in self.watch.take_steps() {
+            let percent = self.places[stepped].step_crash_percent;
+            let down = self.places.iter().filter(|place| place.restart_at.is_some());
+            if percent == 0 || down.count() >= STEP_CRASHES_MAX || self.rng.below(100) >= percent.into() {
+                continue;
+            }
+            let other = self.rng.below(self.places.len() as u64) as usize;
+            let number = if self.rng.below(3) == 0 { other } else { stepped };
+            if self.alive().contains(&number) && self.places[number].step_crash_percent > 0 {
+                let unflushed = crate::cluster::unflushed(&mut self.rng, true);
+                self.crash(number, unflushed, true);
+                self.places[number].restart_at = Some(self.tick + self.rng.between(20, 1_500));
+                self.places[number].step_crashes += 1;
+            }
+        }
+        for number in 0..self.places.len() {
+            if self.places[number]
+                .restart_at
+                .is_some_and(|at| at <= self.tick || self.places[number].step_crash_percent == 0)
+            {
+                self.start(number);
+            }
+        }
+    }
+
     /// Programs that have ended by themselves are gone.
     fn bury(&mut self) {
         for number in 0..self.places.len() {
@@ -384,10 +435,11 @@ impl World {
                 self.trace
                     .note(self.now_us(), "ended", &[number as u64], end.why.as_bytes());
                 let place = &mut self.places[number];
-                let explained = end.in_order || place.damaged || place.disk.stats().faults > 0;
+                let explained =
+                    end.in_order || place.damaged || place.disks().any(|disk| disk.stats().faults > 0);
                 self.watch.ended(number, self.tick, &end.why, explained);
                 // Its store is closed or has failed: what was handed to the disk by a process that ended is there.
-                place.disk.crash(Unflushed::Kept);
+                place.disks().for_each(|disk| disk.crash(Unflushed::Kept));
                 place.life = None;
             }
         }
@@ -399,6 +451,12 @@ impl Place {
     #[must_use]
     pub fn program(&self) -> Option<&Program> {
         self.life.as_ref().map(|(_, program)| program)
+    }
+
+    /// The root's disk, and those of its replicas of shards.
+    pub fn disks(&self) -> impl Iterator<Item = Disk> + use<> {
+        let replicas = self.replicas.disks().into_iter().map(|(_, disk)| disk);
+        [self.disk.clone()].into_iter().chain(replicas)
     }
 
     /// The clock jumps no more, and is where it would be.
@@ -434,7 +492,7 @@ impl Place {
 }
 
 /// How far the log on a disk reaches; a disk that cannot be read reaches anywhere.
-fn reach(disk: &Disk) -> u64 {
+pub(crate) fn reach(disk: &Disk) -> u64 {
     disk.durable_log().map_or(u64::MAX, |log| {
         let last = log.entries.last().map(|record| record.index);
         let purged = log.purged.map(|(index, _)| index);

@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::gateway;
+use crate::{gateway, placed};
 
 /// Nothing is wrong before, so that there is something to lose.
 const QUIET_MS: u64 = 1_000;
@@ -76,7 +76,7 @@ impl Layer {
     pub fn knows(self, fault: &Fault) -> bool {
         match self {
             Self::Simulation => *fault != Fault::Upgrade,
-            Self::Processes => true,
+            Self::Processes => !matches!(fault, Fault::CrashAtSteps { .. }),
             Self::Containers => matches!(
                 fault,
                 Fault::Kill
@@ -135,6 +135,85 @@ pub fn schedule(seed: u64, layer: Layer, load_ms: u64) -> Schedule {
             ..Evidence::default()
         },
         workload,
+    }
+}
+
+/// The simulator's schedule of this seed for the workload [`placed`].
+///
+/// First the root or some shards lose their majority, and nothing else is wrong. Then a node joins and another leaves,
+/// under crashes at the steps of the moves and faults of other families. At most one node loses its data, because a shard
+/// has three replicas.
+#[must_use]
+pub fn with_placements(seed: u64) -> Schedule {
+    use Family::{Clock, Crash, Disk, Link, Log, Partition, Pause, Power, Workers};
+    let mut rng = StdRng::seed_from_u64(seed);
+    let (nodes, begin, load_ms) = (rng.random_range(5..=7), 10_600, 22_000);
+    let lasting = |at_ms, fault, target, until_ms| Step {
+        at_ms,
+        fault,
+        target,
+        undo_at_ms: Some(until_ms),
+    };
+    let outage = [Fault::Kill, Fault::PowerLoss, Fault::Pause]
+        .choose(&mut rng)
+        .expect("there are three");
+    let lost = [Target::Majority, Target::Minority, Target::MinorityWithLeader]
+        .choose(&mut rng)
+        .expect("there are three");
+    let percent = rng.random_range(3..25);
+    let mut steps = vec![
+        lasting(4_000, outage.clone(), lost.clone(), 9_000),
+        lasting(
+            begin,
+            Fault::CrashAtSteps { percent },
+            Target::All,
+            rng.random_range(16_000..load_ms),
+        ),
+    ];
+    for (fault, probability) in [(Fault::Grow, 0.8), (Fault::Shrink, 0.6), (Fault::Wipe, 0.2)] {
+        let at_ms = rng.random_range(begin..17_000);
+        let target = [Target::Follower, Target::Leader]
+            .choose(&mut rng)
+            .expect("there are two");
+        let step = lasting(
+            at_ms,
+            fault,
+            target.clone(),
+            at_ms + rng.random_range(3_000..9_000),
+        );
+        steps.extend(rng.random_bool(probability).then_some(step));
+    }
+    for _ in 0..rng.random_range(1..=4) {
+        let families = [
+            Crash, Power, Pause, Partition, Partition, Link, Clock, Disk, Log, Workers,
+        ];
+        let family = *families.choose(&mut rng).expect("there are some");
+        steps.push(step(&mut rng, family, begin, load_ms));
+    }
+    steps.sort_by_key(|step| step.at_ms);
+    let parameters = [
+        ("partitions", rng.random_range(1..=4)),
+        ("lease_ms", rng.random_range(500..5_000)),
+        (gateway::PERCENT, 50),
+    ];
+    Schedule {
+        name: format!("placements-{seed}"),
+        about: String::new(),
+        seed,
+        nodes,
+        load_ms,
+        heal_ms: 2 * HEAL_MS,
+        workload: Workload {
+            name: placed::NAME.to_owned(),
+            parameters: parameters.map(|(name, value)| (name.to_owned(), value)).into(),
+        },
+        settings: settings(&mut rng),
+        steps,
+        evidence: Evidence {
+            confirmed: CONFIRMED_MIN,
+            unknown_percent_max: UNKNOWN_PERCENT_MAX,
+            ..Evidence::default()
+        },
     }
 }
 

@@ -56,6 +56,7 @@ pub mod nemesis;
 pub mod operator;
 mod parameters;
 pub mod participant;
+pub mod placed;
 pub mod protocol;
 pub mod queue;
 pub mod rate_limits;
@@ -72,7 +73,7 @@ pub mod workload;
 /// The workload `queue` through AMQP. It runs against real processes only.
 pub const QUEUE_THROUGH_AMQP: &str = "queue-amqp";
 
-/// The names of the workloads that run on every layer.
+/// The names of the workloads that run on every layer, without a placement.
 pub const NAMES: [&str; 13] = [
     "queue",
     "fifo",
@@ -110,6 +111,7 @@ pub fn by_name(name: &str, parameters: &BTreeMap<String, u64>) -> Result<Arc<dyn
         "fan-out" => Arc::new(fan_out::FanOut::with_parameters(parameters)?),
         "schedules" => Arc::new(schedules::Schedules::with_parameters(parameters)?),
         "rate-limits" => Arc::new(rate_limits::RateLimits::with_parameters(parameters)?),
+        placed::NAME => Arc::new(placed::Placed::with_parameters(parameters)?),
         _ => bail!("there is no workload {name}; there are {}", NAMES.join(", ")),
     })
 }

@@ -54,6 +54,7 @@ impl Load {
     ) -> Result<Self> {
         let caretaker = Participant::alone(CARETAKER, access, recorder);
         let operator = caretaker.operator();
+        workload.before_queues(&caretaker).await?;
         for (queue, settings) in workload.queues() {
             let declared = operator.declare(&queue, settings).await;
             declared.with_context(|| format!("declare {queue}"))?;

@@ -465,7 +465,7 @@ fn undo_rank(fault: &Fault) -> u8 {
         | Fault::Lossy { .. } => 1,
         Fault::ClockJump { .. } | Fault::ClockDrift { .. } | Fault::ClockStrobe { .. } => 2,
         Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } | Fault::SlowSync { .. } => 3,
-        Fault::Kill | Fault::Stop | Fault::PowerLoss | Fault::Upgrade => 4,
+        Fault::Kill | Fault::Stop | Fault::PowerLoss | Fault::CrashAtSteps { .. } | Fault::Upgrade => 4,
         Fault::BitFlip { .. } | Fault::Truncate { .. } | Fault::Rollback | Fault::Wipe => 5,
         Fault::Grow | Fault::Shrink => 6,
         Fault::Restart | Fault::Reset | Fault::Transfer | Fault::Snapshot | Fault::KillWorkers => 7,

@@ -46,12 +46,13 @@ impl Operator {
         &self.client
     }
 
-    /// Ensures that a queue exists with these settings, and that those that are not given are the defaults.
+    /// Ensures that a queue exists with these settings, and that those that are not given are the defaults. Returns
+    /// whether it was created.
     ///
     /// # Errors
     ///
     /// Those of the client.
-    pub async fn declare(&self, queue: &str, settings: Settings) -> Result<()> {
+    pub async fn declare(&self, queue: &str, settings: Settings) -> Result<bool> {
         let mut declare = self.client.declare_queue(queue);
         if let Some(count) = settings.deliveries_max {
             declare = declare.max_deliveries(count);
@@ -71,9 +72,24 @@ impl Operator {
         if let Some(concurrency) = settings.group_concurrency {
             declare = declare.group_concurrency(concurrency);
         }
+        if let Some(placement) = &settings.placement {
+            declare = declare.placement(placement);
+        }
+        let mut created = false;
         self.operate(queue, Act::Declare(settings), async {
             let declared = declare.send().await?;
-            Ok((u64::from(declared.created), Some(native::place(declared.commit))))
+            created = declared.created;
+            Ok((u64::from(created), Some(native::place(declared.commit))))
+        })
+        .await?;
+        Ok(created)
+    }
+
+    /// Deletes a queue with its messages and bindings.
+    pub(crate) async fn delete_queue(&self, queue: &str) -> Result<()> {
+        self.operate(queue, Act::Delete, async {
+            self.client.delete_queue(queue).send().await?;
+            Ok((1, None))
         })
         .await
     }

@@ -24,6 +24,9 @@ pub fn command(schedule: &Schedule, layer: Layer, folder: Option<&Path>) -> Stri
     if named.is_ok_and(|named| named == *schedule) {
         return format!("{PROGRAM} {how} --scenario {} --seed {seed}", schedule.name);
     }
+    if generate::with_placements(seed) == *schedule {
+        return format!("{PROGRAM} {how} --placements --seed {seed}");
+    }
     if generate::schedule(seed, layer, schedule.load_ms) == *schedule {
         let length = match layer {
             Layer::Simulation => "--load",

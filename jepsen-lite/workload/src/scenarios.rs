@@ -60,6 +60,8 @@ scenarios! {
     "fan-out-failover",
     "schedules-failover",
     "rate-limits-failover",
+    "placements",
+    "placements-move",
     "bulk-power-loss",
     "upgrade-mixed",
     "chaos",

@@ -67,7 +67,7 @@ pub async fn conduct_before<C: Cluster>(
     access: &Access,
 ) -> Result<Run> {
     let workload = crate::by_name(&schedule.workload.name, &schedule.workload.parameters)?;
-    let load = Load::start(workload, access, schedule.seed, recorder).await;
+    let load = Load::start(workload.clone(), access, schedule.seed, recorder).await;
     let load = load.context("start the load")?;
     let watch = Watch::start(access, recorder.start());
     let mut nemesis = Nemesis::new(cluster, load.crew().clone(), schedule.seed, recorder.start());
@@ -95,6 +95,7 @@ pub async fn conduct_before<C: Cluster>(
         limit: Duration::from_millis(schedule.heal_ms),
     };
     end.carry_out(&load, &mut facts).await;
+    facts.observed.extend(workload.check_end(access, end.limit).await);
     let sights = watch.stop().await;
     let seen = Seen::of(&sights);
     facts.leader_changes = seen.leader_changes;

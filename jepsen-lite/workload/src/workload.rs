@@ -1,11 +1,14 @@
 //! The interface that every workload implements.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
+use jepsen_lite_core::verdict::Finding;
 use jepsen_lite_core::view::Settings;
 
+use crate::access::Access;
 use crate::crew::Post;
 use crate::participant::Participant;
 
@@ -21,6 +24,12 @@ pub trait Workload: fmt::Debug + Send + Sync + 'static {
     /// What one of them does, until it is told to end.
     fn work(&self, participant: Participant) -> BoxFuture<'static, ()>;
 
+    /// Creates what its queues depend on.
+    fn before_queues<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
+        let _ = caretaker;
+        Box::pin(async { Ok(()) })
+    }
+
     /// What has to be there besides the queues.
     fn prepare<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
         let _ = caretaker;
@@ -31,6 +40,12 @@ pub trait Workload: fmt::Debug + Send + Sync + 'static {
     fn finish<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
         let _ = caretaker;
         Box::pin(async { Ok(()) })
+    }
+
+    /// A last check of the healed and drained cluster, which has `limit` to pass it.
+    fn check_end<'a>(&'a self, access: &'a Access, limit: Duration) -> BoxFuture<'a, Option<Finding>> {
+        let _ = (access, limit);
+        Box::pin(async { None })
     }
 
     /// Where that goes in the end what is left in a queue; `None` = it is acked and gone.

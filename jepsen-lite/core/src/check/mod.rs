@@ -27,6 +27,7 @@ mod limit;
 mod log;
 mod occurrences;
 mod once;
+pub mod placed;
 mod register;
 pub mod replay;
 mod served;

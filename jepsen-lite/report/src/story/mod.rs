@@ -36,7 +36,13 @@ pub fn of(run: &Recorded, results: &Results) -> Run {
     Run {
         calls: calls::calls(&known),
         lives: lives.collect(),
-        phases: run.history.marks.iter().map(phase).collect(),
+        phases: run
+            .history
+            .marks
+            .iter()
+            .filter(|mark| mark.name != Mark::SHARD)
+            .map(phase)
+            .collect(),
         statuses: run.sights.iter().map(status).collect(),
         schedule: run.schedule.clone(),
         effects: run.effects.clone(),

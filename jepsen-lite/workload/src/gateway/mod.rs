@@ -17,8 +17,8 @@ mod link;
 pub mod wire;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jepsen_lite_core::history::{self, Delivery, Outcome, SettleKind};
@@ -57,6 +57,8 @@ struct Shared {
     timeout: Duration,
     link: Mutex<Option<Arc<Link>>>,
     next_node: AtomicU32,
+    /// The only node that it connects to.
+    pinned: OnceLock<u32>,
     rng: std::sync::Mutex<StdRng>,
 }
 
@@ -108,13 +110,41 @@ pub(crate) async fn flush(access: &Access, address: &str, limit: Duration) -> bo
 }
 
 impl Gateway {
+    /// Keeps it on one node. None if there is no such node.
+    pub(crate) fn pinned(self, node: u32) -> Option<Self> {
+        self.0.access.gateway_endpoints().get(node as usize)?;
+        self.0.pinned.set(node).ok()?;
+        Some(self)
+    }
+
+    /// A publish without a route is refused.
+    pub(crate) async fn publish_to_exchange(
+        &self,
+        exchange: &str,
+        letters: &[Letter],
+    ) -> Answer<Vec<Placed>> {
+        let mut messages = records(exchange, letters);
+        messages.iter_mut().for_each(|message| message.exchange = true);
+        self.publish_records(messages).await
+    }
+
+    async fn publish_records(&self, messages: Vec<history::Publish>) -> Answer<Vec<Placed>> {
+        let call = match self.choose(3) {
+            0 => Call::Publish(messages),
+            1 => Call::Transact(messages),
+            _ => Call::OnAnyNode(NodeCall::Publish(messages)),
+        };
+        self.call(call).await.map(|reply| reply.placed)
+    }
+
     /// The current connection, or a new one to the next node.
     async fn link(&self) -> Option<Arc<Link>> {
         let mut link = self.0.link.lock().await;
         link.take_if(|link| link.is_retired());
         if link.is_none() {
             let endpoints = self.0.access.gateway_endpoints();
-            let node = self.0.next_node.fetch_add(1, Ordering::Relaxed) as usize % endpoints.len();
+            let next = self.0.next_node.fetch_add(1, Ordering::Relaxed);
+            let node = *self.0.pinned.get().unwrap_or(&next) as usize % endpoints.len();
             *link = Link::open(&self.0.access, &endpoints[node], CONNECT_LIMIT)
                 .await
                 .ok();
@@ -171,18 +201,13 @@ impl Protocol for Gateway {
             timeout,
             link: Mutex::default(),
             next_node: number.into(),
+            pinned: OnceLock::new(),
             rng: StdRng::seed_from_u64(number.into()).into(),
         }))
     }
 
     async fn publish(&self, queue: &str, letters: &[Letter]) -> Answer<Vec<Placed>> {
-        let messages = records(queue, letters);
-        let call = match self.choose(3) {
-            0 => Call::Publish(messages),
-            1 => Call::Transact(messages),
-            _ => Call::OnAnyNode(NodeCall::Publish(messages)),
-        };
-        self.call(call).await.map(|reply| reply.placed)
+        self.publish_records(records(queue, letters)).await
     }
 
     fn publisher(&self, queue: &str, window: usize) -> GatewayPublisher {
