@@ -71,6 +71,9 @@ pub struct Config {
     /// Sessions end after this long if their node is silent, or if their connection is gone and their client
     /// has not resumed them.
     pub node_down_after: Duration,
+    /// A shard's preferred replica takes the leadership back when it has kept up for this long, so that a node that keeps
+    /// failing causes no elections.
+    pub leader_return_after: Duration,
     /// The newest machine version that this node agrees to.
     pub machine_version_max: MachineVersion,
     /// Turns the data directory into that of a new cluster before the node starts.
@@ -178,6 +181,7 @@ impl Default for Config {
             disk_free_min: None,
             memory_max: None,
             node_down_after: Duration::from_secs(10),
+            leader_return_after: Duration::from_secs(30),
             transport: raft.transport,
             clock: raft.clock,
             #[cfg(feature = "simulation")]

@@ -79,7 +79,7 @@ impl Node {
         if has_resources {
             raft.fit_to_machine(watermarks.memory_max() as u64)?;
         }
-        let observers = Arc::new(Observers::new(dispatch, config.audit));
+        let observers = Arc::new(Observers::new(dispatch, config.audit.clone()));
         let consensus = Consensus::start(raft, observers.clone(), extra).await?;
         observers.start(consensus.node_id());
         let (pipeline, commands) = Pipeline::new();

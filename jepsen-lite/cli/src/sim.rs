@@ -53,7 +53,7 @@ pub(crate) struct Options {
     /// Keeps all runs in this directory. By default only runs that are not valid are kept, in target/jepsen-lite.
     #[arg(long, value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Writes every event to `trace.txt` in the run directory, and keeps all runs.
+    /// Writes every event to `trace.txt` and the nodes' log lines to `log.txt` in the run directory, and keeps all runs.
     #[arg(long)]
     trace: bool,
     /// Lets a restarted leader resume leadership. This can lose acknowledged messages, which the suite must detect.

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::SimCluster;
 use crate::net::{Host, Network, Plane};
 use crate::settings;
-use crate::trace::Trace;
+use crate::trace::{Trace, write_log};
 use crate::world::{PEOPLE, Settings, World};
 
 /// Virtual time that a run may take beyond its load and its healing.
@@ -43,7 +43,7 @@ pub struct RunSpec {
     /// Where the files of the run go; `None` = nothing is kept.
     #[serde(default)]
     pub folder: Option<PathBuf>,
-    /// Writes every event to `trace.txt` in the folder.
+    /// Writes every event to `trace.txt` in the folder, and the nodes' log lines to `log.txt`.
     #[serde(default)]
     pub trace: bool,
     /// Lets a leader that restarts lead on: a known way to lose acknowledged entries.
@@ -97,7 +97,10 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
         fs::create_dir_all(folder).with_context(|| format!("create {}", folder.display()))?;
     }
     let trace = Trace::new(match (&order.folder, order.trace) {
-        (Some(folder), true) => Some(Box::new(create(folder, "trace.txt")?)),
+        (Some(folder), true) => {
+            write_log(create(folder, "log.txt")?.into_inner()?);
+            Some(Box::new(create(folder, "trace.txt")?))
+        }
         _ => None,
     });
     let settings = Settings {

@@ -7,9 +7,32 @@
 use std::fmt;
 use std::io::Write;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use tracing_subscriber::fmt::format::Writer;
 use xxhash_rust::xxh3::Xxh3;
+
+/// The tick, and the host whose machine runs in it.
+static RUNNING: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
+
+/// Writes the log lines of all machines to a file, each with its tick and its host. `RUST_LOG` selects them.
+pub(crate) fn write_log(to: std::fs::File) {
+    let stamp: fn(&mut Writer<'_>) -> fmt::Result = |line| {
+        let [tick, host] = RUNNING.each_ref().map(|number| number.load(Ordering::Relaxed));
+        write!(line, "{tick:>6} n{host}")
+    };
+    let filter = std::env::var("RUST_LOG").unwrap_or_else(|_| "off,quorate=info".to_owned());
+    let log = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_timer(stamp);
+    log.with_ansi(false).with_writer(to).init();
+}
+
+pub(crate) fn note_running(tick: u64, host: crate::net::Host) {
+    RUNNING[0].store(tick, Ordering::Relaxed);
+    RUNNING[1].store(host.0.into(), Ordering::Relaxed);
+}
 
 /// A handle to the trace of one run. Cheap to clone.
 #[derive(Clone)]

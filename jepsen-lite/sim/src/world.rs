@@ -23,7 +23,7 @@ use crate::net::{Host, Network, Plane};
 use crate::program::{Program, Wire};
 use crate::rng::Rng;
 use crate::shards::{Latency, Replicas};
-use crate::trace::Trace;
+use crate::trace::{Trace, note_running};
 use crate::watch::Watch;
 
 /// Where the clients are.
@@ -375,6 +375,7 @@ impl World {
                 match whose {
                     Some(number) => self.places[number].run(self.tick),
                     None => {
+                        note_running(self.tick, PEOPLE);
                         self.people_clock.tick();
                         done = self.people.run_with(self.people_clock, main.as_mut());
                     }
@@ -469,6 +470,7 @@ impl Place {
     }
 
     fn run(&mut self, tick: u64) {
+        note_running(tick, self.host);
         self.clock.tick();
         if let Some(strobe_ms) = self.strobe_ms
             && tick.is_multiple_of(STROBE_TICKS)

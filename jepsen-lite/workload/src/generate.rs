@@ -191,6 +191,9 @@ pub fn with_placements(seed: u64) -> Schedule {
         steps.push(step(&mut rng, family, begin, load_ms));
     }
     steps.sort_by_key(|step| step.at_ms);
+    let mut settings = settings(&mut rng);
+    // Short, so that leaderships also return during the faults.
+    settings.insert("leader-return-after".to_owned(), "3s".to_owned());
     let parameters = [
         ("partitions", rng.random_range(1..=4)),
         ("lease_ms", rng.random_range(500..5_000)),
@@ -207,7 +210,7 @@ pub fn with_placements(seed: u64) -> Schedule {
             name: placed::NAME.to_owned(),
             parameters: parameters.map(|(name, value)| (name.to_owned(), value)).into(),
         },
-        settings: settings(&mut rng),
+        settings,
         steps,
         evidence: Evidence {
             confirmed: CONFIRMED_MIN,

@@ -20,7 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate_core::Broker as State;
-use quorate_core::ids::NodeId;
+use quorate_core::ids::{NodeId, ShardId};
 use quorate_raft::BeforeReply;
 
 pub use file::AuditFile;
@@ -31,6 +31,11 @@ pub trait AuditSink: Send + Sync + 'static {
     /// Stores one record. The apply task calls this synchronously, before the entry's proposer gets its
     /// response.
     fn record(&self, record: &Record);
+
+    /// Where the audit log of this node's replica of a shard goes; nowhere by default.
+    fn of_shard(&self, _shard: u16) -> Audit {
+        Audit::default()
+    }
 }
 
 /// Where a node's audit log goes; nowhere by default.
@@ -42,6 +47,13 @@ impl Audit {
     #[must_use]
     pub fn to(sink: Arc<dyn AuditSink>) -> Self {
         Self(Some(sink))
+    }
+
+    pub(crate) fn of_shard(&self, shard: ShardId) -> Self {
+        self.0
+            .as_ref()
+            .map(|sink| sink.of_shard(shard.0))
+            .unwrap_or_default()
     }
 
     pub(crate) fn opened(&self, node: NodeId) {

@@ -15,8 +15,6 @@ use crate::broker::Broker;
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
-/// The preferred replica must have kept up for this long, so that a node that keeps failing causes no elections.
-const RETURN_AFTER: Duration = Duration::from_secs(30);
 /// A replica that lacks no more entries than this keeps up.
 const CAUGHT_UP_ENTRIES: u64 = 1_000;
 
@@ -54,10 +52,11 @@ pub(super) async fn define(replica: Broker) {
     }
 }
 
-pub(super) async fn supervise(replica: Broker) {
+pub(super) async fn supervise(replica: Broker, return_after: Duration) {
     let (mut changes, mut leadership) = (replica.placement_changes(), replica.leadership());
     let mut members = Members {
         replica: &replica,
+        return_after,
         preferred_since: None,
         transferred_for: None,
     };
@@ -82,6 +81,7 @@ pub(super) async fn supervise(replica: Broker) {
 
 struct Members<'a> {
     replica: &'a Broker,
+    return_after: Duration,
     /// Since when the preferred replica has been fit to lead.
     preferred_since: Option<Instant>,
     /// The [`changed_at`](ShardRecord::changed_at) of the assignment for which the leadership was handed over once.
@@ -159,7 +159,7 @@ impl Members<'_> {
         self.preferred_since = preferred.map(|_| self.preferred_since.unwrap_or_else(Instant::now));
         match self
             .preferred_since
-            .take_if(|since| since.elapsed() >= RETURN_AFTER)
+            .take_if(|since| since.elapsed() >= self.return_after)
         {
             Some(_) => self.replica.consensus().transfer_leader(preferred).await,
             None => Ok(()),

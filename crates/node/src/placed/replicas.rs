@@ -57,6 +57,8 @@ pub(crate) struct Replicas {
     #[cfg(feature = "simulation")]
     simulated: Option<Arc<dyn ShardDisks>>,
     node_down_after: Duration,
+    leader_return_after: Duration,
+    audit: Audit,
     has_resources: bool,
     dirs: BTreeSet<Dir>,
     open: BTreeMap<ShardId, Open>,
@@ -82,6 +84,8 @@ impl Replicas {
             #[cfg(feature = "simulation")]
             simulated: config.shard_disks.clone(),
             node_down_after: config.node_down_after,
+            leader_return_after: config.leader_return_after,
+            audit: config.audit.clone(),
             has_resources,
             dirs: BTreeSet::new(),
             open: BTreeMap::new(),
@@ -273,7 +277,7 @@ impl Replicas {
             config.storage.disk = Some(disks.open(&dir.name()));
         }
         self.dirs.insert(dir);
-        let observers = Arc::new(Observers::new(Dispatch::new().0, Audit::default()));
+        let observers = Arc::new(Observers::new(Dispatch::new().0, self.audit.of_shard(shard)));
         let failed =
             |error: &dyn std::error::Error| StartError::Raft(format!("the replica's thread: {error}"));
         let thread = match self.has_resources {
@@ -307,7 +311,7 @@ impl Replicas {
             Task::spawn(liveness::watch(replica.clone(), down_after)),
             Task::spawn(liveness::end_abandoned(replica.clone(), down_after)),
             Task::spawn(leader::define(bound.clone())),
-            Task::spawn(leader::supervise(bound.clone())),
+            Task::spawn(leader::supervise(bound.clone(), self.leader_return_after)),
             Task::spawn(watch(bound.clone())),
             Task::spawn(reports::describe(bound.clone())),
         ];
