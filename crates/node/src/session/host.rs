@@ -189,7 +189,8 @@ fn usages(state: &State, session: SessionId) -> Vec<(ConsumerId, Usage)> {
     consumers.map(usage).collect()
 }
 
-/// Returns when two checks in a row find that the replica cannot host, or that the leader has detached the session.
+/// Returns when two checks in a row find that the replica cannot host, or that the session is detached or gone, in the
+/// shard or in the root. An origin that has lost power ends no stream, and only the root watches that node.
 async fn until_unfit(replica: &Broker, id: SessionId) {
     let mut failed_checks = 0;
     while failed_checks < 2 {
@@ -197,7 +198,12 @@ async fn until_unfit(replica: &Broker, id: SessionId) {
         let is_detached = replica
             .consensus()
             .with_state(|state| state.detached_epoch(id).is_some());
-        failed_checks = if is_detached || !replica.can_host() {
+        let is_orphan =
+            || replica.look_at_root(|root| root.session(id).is_none() || root.detached_epoch(id).is_some());
+        failed_checks = if is_detached
+            || !replica.can_host()
+            || is_orphan() && replica.catch_up_if_possible().await && is_orphan()
+        {
             failed_checks + 1
         } else {
             0
