@@ -147,7 +147,11 @@ pub fn schedule(seed: u64, layer: Layer, load_ms: u64) -> Schedule {
 pub fn with_placements(seed: u64) -> Schedule {
     use Family::{Clock, Crash, Disk, Link, Log, Partition, Pause, Power, Workers};
     let mut rng = StdRng::seed_from_u64(seed);
-    let (nodes, begin, load_ms) = (rng.random_range(5..=7), 10_600, 22_000);
+    let (nodes, begin, load_ms) = (
+        *[5, 5, 5, 6, 7].choose(&mut rng).expect("there are some"),
+        7_800,
+        18_000,
+    );
     let lasting = |at_ms, fault, target, until_ms| Step {
         at_ms,
         fault,
@@ -160,18 +164,18 @@ pub fn with_placements(seed: u64) -> Schedule {
     let lost = [Target::Majority, Target::Minority, Target::MinorityWithLeader]
         .choose(&mut rng)
         .expect("there are three");
-    let percent = rng.random_range(3..25);
+    let percent = rng.random_range(8..25);
     let mut steps = vec![
-        lasting(4_000, outage.clone(), lost.clone(), 9_000),
+        lasting(2_000, outage.clone(), lost.clone(), 6_200),
         lasting(
             begin,
             Fault::CrashAtSteps { percent },
             Target::All,
-            rng.random_range(16_000..load_ms),
+            rng.random_range(13_000..load_ms),
         ),
     ];
-    for (fault, probability) in [(Fault::Grow, 0.8), (Fault::Shrink, 0.6), (Fault::Wipe, 0.2)] {
-        let at_ms = rng.random_range(begin..17_000);
+    for (fault, probability) in [(Fault::Grow, 0.8), (Fault::Shrink, 0.8), (Fault::Wipe, 0.2)] {
+        let at_ms = rng.random_range(begin..13_000);
         let target = [Target::Follower, Target::Leader]
             .choose(&mut rng)
             .expect("there are two");
@@ -179,7 +183,7 @@ pub fn with_placements(seed: u64) -> Schedule {
             at_ms,
             fault,
             target.clone(),
-            at_ms + rng.random_range(3_000..9_000),
+            at_ms + rng.random_range(3_000..8_000),
         );
         steps.extend(rng.random_bool(probability).then_some(step));
     }
@@ -195,7 +199,10 @@ pub fn with_placements(seed: u64) -> Schedule {
     // Short, so that leaderships also return during the faults.
     settings.insert("leader-return-after".to_owned(), "3s".to_owned());
     let parameters = [
-        ("partitions", rng.random_range(1..=4)),
+        (
+            "partitions",
+            *[1, 2, 3, 4, 4].choose(&mut rng).expect("there are some"),
+        ),
         ("lease_ms", rng.random_range(500..5_000)),
         (gateway::PERCENT, 50),
     ];
