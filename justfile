@@ -51,6 +51,10 @@ soak TIME="20m":
 bench *ARGS:
     cargo run --release -- bench {{ARGS}}
 
+# Measures placements: `rate` (needs root), `space`, `purge` or `idle`
+scaling *ARGS:
+    cargo run --release -p quorate-tests --example scaling -- {{ARGS}}
+
 # Times the core's hot paths, per message; `--save-baseline NAME`, then `--baseline NAME`
 bench-core *ARGS:
     cargo bench -p quorate-core --bench hot_paths -- {{ARGS}}

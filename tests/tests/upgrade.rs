@@ -18,6 +18,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::amqp::{self, AmqpCluster, table, text};
+use crate::placements;
 
 const NEWEST: u32 = 3;
 const HOLD: &str = "machine-version-max";
@@ -346,6 +347,8 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     wait_for_version(&trial.cluster, NEWEST).await?;
     trial.progress().await?;
     let (_, mut cluster) = trial.finish().await?;
+    let client = placements::place(&cluster, "placed", 2).await?;
+    placements::spread(&client, "placed", 8).await?;
 
     if version == NEWEST {
         // The version was not raised, so a rollback stays possible.
@@ -365,14 +368,42 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     assert!(refused.to_string().contains("exit status: 11"), "{refused}");
     cluster.set_binary(0, &new);
     cluster.restart(0).await?;
+    ensure!(client.describe_queue("placed").await?.counts.ready == 8);
     alive::serves(&cluster.client().await?).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs QUORATE_BIN_OLD"]
 async fn the_commands_of_the_released_binary_work_against_a_new_cluster() -> Result<()> {
-    let (old, cluster) = (released()?, Cluster::start(3).await?);
-    let follower = cluster.endpoint((cluster.leader().await? + 1) % 3);
+    run_released_commands(&Cluster::start(3).await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn the_commands_of_the_released_binary_work_against_placed_queues() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let client = placements::place(&cluster, "all", 3).await?;
+    program::run(&cluster, &["placement", "default", "all"])?.exits(0)?;
+    run_released_commands(&cluster).await?;
+
+    // It drops a delivery whose fence it has seen, and its bench checks that every message arrives.
+    placements::spread(&client, "all", 30).await?;
+    let endpoints = cluster.endpoints().join(",");
+    program::of(&released()?, &endpoints, &["consume", "all", "--count", "30"])?.exits(0)?;
+    let bench = [
+        "bench",
+        "--endpoint",
+        &endpoints,
+        "--count",
+        "3000",
+        "--publishers",
+        "8",
+    ];
+    program::of(&released()?, &endpoints, &bench)?.exits(0).map(drop)
+}
+
+async fn run_released_commands(cluster: &Cluster) -> Result<()> {
+    let (old, follower) = (released()?, cluster.endpoint((cluster.leader().await? + 1) % 3));
     let run = |command: &str, code: i32, prints: &str| {
         let arguments: Vec<_> = command.split(' ').collect();
         let told = program::of(&old, &follower, &arguments)?.exits(code)?;

@@ -1,5 +1,6 @@
 """A Quorate cluster as the broker of a suite: the node at port 5672 is the leader or a follower."""
 
+import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -35,6 +36,9 @@ class Quorate:
 @contextmanager
 def running_quorate(role: str, logs: Path, management: bool = False) -> Iterator[Quorate]:
     with running_cluster(logs, management) as cluster:
+        if partitions := os.environ.get("QUORATE_PARTITIONS"):
+            cluster.cli("placement", "create", "all", "--partitions", partitions)
+            cluster.cli("placement", "default", "all")
         broker = Quorate(cluster, role)
         broker.assign_role()
         yield broker

@@ -77,6 +77,28 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn full_disks_stop_only_the_shards_whose_majority_they_hold() -> Result<()> {
+    let mut cluster = Cluster::start(6).await?;
+    let client = place(&cluster, "full", 1).await?;
+    place(&cluster, "well", 1).await?;
+    spread(&client, "full", 1).await?;
+    for node in &nodes_of(&settled(&cluster).await?[0])?[..2] {
+        cluster.set_setting(*node, "disk-free-min", "1000000GiB");
+        cluster.restart(*node).await?;
+    }
+    let is_refused = async || {
+        let error = client.publish("full", "").await.err()?;
+        error.to_string().contains("disk-free-min").then_some(())
+    };
+    cluster.wait_until("the alarm", is_refused).await?;
+    client.publish("well", "confirmed").await?;
+    let leased = client.lease("full").send().await?;
+    client.ack(leased.iter().map(|delivery| delivery.token())).await?;
+    ensure!(leased.len() == 1);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() -> Result<()> {
     let mut cluster = Cluster::start(3).await?;
     let client = place(&cluster, "orders", 3).await?;

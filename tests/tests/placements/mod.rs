@@ -12,7 +12,7 @@ use quorate_client::{Client, Message, Reason};
 use quorate_test_cluster::Cluster;
 
 /// Creates a placement with a queue of the same name.
-async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
+pub(crate) async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
     let client = cluster.client().await?;
     client.cluster().create_placement(name, partitions).await?;
     settled(cluster).await?;
@@ -21,7 +21,7 @@ async fn place(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client>
 }
 
 /// Waits until every shard has all its replicas and no move is left.
-async fn settled(cluster: &Cluster) -> Result<Vec<Shard>> {
+pub(crate) async fn settled(cluster: &Cluster) -> Result<Vec<Shard>> {
     let shards = async || {
         let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
         let is_calm =
@@ -32,7 +32,7 @@ async fn settled(cluster: &Cluster) -> Result<Vec<Shard>> {
 }
 
 /// The numbers of a shard's nodes in the test cluster, its leader first.
-fn nodes_of(shard: &Shard) -> Result<Vec<usize>> {
+pub(crate) fn nodes_of(shard: &Shard) -> Result<Vec<usize>> {
     let mut replicas = shard.replicas.clone();
     replicas.sort_by_key(|replica| replica.role != "leader");
     let number = |name: Option<&str>| Ok(name.context("no name")?.trim_start_matches("node-").parse()?);
@@ -43,7 +43,7 @@ fn nodes_of(shard: &Shard) -> Result<Vec<usize>> {
 }
 
 /// Publishes one message in each of `count` groups, and returns their ids.
-async fn spread(client: &Client, queue: &str, count: usize) -> Result<Vec<String>> {
+pub(crate) async fn spread(client: &Client, queue: &str, count: usize) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for number in 0..count {
         let message = Message::new(number.to_string()).group(format!("group-{number}"));

@@ -215,6 +215,23 @@ async fn a_deleted_user_loses_its_consumer(cluster: &Cluster, client: &Client) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn native_streams_go_to_the_leader_of_their_shard() -> Result<()> {
+    let cluster = Cluster::start(3).await?;
+    let client = place(&cluster, "one", 1).await?;
+    let leader = nodes_of(&settled(&cluster).await?[0])?[0];
+    quorate_tests::harm::lead(&cluster, &client, (leader + 1) % 3).await?;
+    let mut consumer = client.consume("one").open().await?;
+    client.publisher("one").start().send("x").await.await?;
+    consumer.next().await.context("no delivery")??.ack().await?;
+    let consumers = client.list_consumers("one").await?.consumers;
+    ensure!(
+        consumers[0].node_id == cluster.status(leader).await?.node_id,
+        "{consumers:?}"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn amqp_works_on_a_node_without_a_replica() -> Result<()> {
     let cluster = AmqpCluster::start(4).await?;
     let client = place(&cluster.nodes, "one", 1).await?;

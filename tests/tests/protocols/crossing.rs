@@ -13,7 +13,7 @@ use crate::amqp::PATIENCE;
 const PUBLISHERS: [&str; 7] = ["grpc", "amqp", "http", "websocket", "redis", "zeromq", "line"];
 const QUEUES: [&str; 6] = ["grpc", "amqp", "http", "events", "websocket", "line"];
 
-fn body_of(delivery: &Value) -> Result<Vec<u8>> {
+pub(super) fn body_of(delivery: &Value) -> Result<Vec<u8>> {
     Ok(STANDARD.decode(
         delivery["body_base64"]
             .as_str()

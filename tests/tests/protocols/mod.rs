@@ -16,6 +16,7 @@ mod policies;
 mod redis;
 mod rules;
 mod schedules;
+mod without_replica;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{SinkExt as _, StreamExt as _};
