@@ -24,7 +24,7 @@ impl Broker {
         });
         let mut estimated_bytes = self.look_at_root(quorate_core::Broker::content_bytes);
         for shard in &shards {
-            self.link(*shard).wait_for_leader().await?;
+            self.wait_for_leader(*shard).await?;
             estimated_bytes += self.leader_of(*shard).map_or(0, |(_, report)| report.bytes);
         }
         if shards.is_empty() {
@@ -54,7 +54,7 @@ impl Broker {
             self.root().catch_up().await?;
             return Ok(self.back_up_group().await?.parts);
         }
-        let leader = self.link(shard).wait_for_leader().await?;
+        let leader = self.wait_for_leader(shard).await?;
         if leader == self.node_id() {
             return self.back_up_replica(shard).await;
         }

@@ -89,7 +89,7 @@ impl Broker {
             let command = Command::Settle { settlements };
             if shard != ShardId::ROOT {
                 self.check_for_shard(&command).await?;
-                self.link(shard).wait_for_leader().await?;
+                self.wait_for_leader(shard).await?;
             }
             commands.push((shard, places, command));
         }

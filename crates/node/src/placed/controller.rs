@@ -124,7 +124,7 @@ impl Broker {
         let invalid = |field, problem: String| BrokerError::Invalid { field, problem };
         let record = self.look_at_placements(|all| all.shards.get(&shard).cloned());
         let record = record.ok_or_else(|| invalid("shard", format!("there is no shard {shard}")))?;
-        if self.link(shard).wait_for_leader().await.is_ok() {
+        if self.wait_for_leader(shard).await.is_ok() {
             return Err(invalid(
                 "shard",
                 format!("shard {shard} has a leader, and needs no recovery"),

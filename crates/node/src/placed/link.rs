@@ -49,13 +49,6 @@ impl Link {
             .map(|leader| leader.node_id)
     }
 
-    pub(crate) async fn wait_for_leader(&self) -> Result<NodeId, BrokerError> {
-        let mut leadership = self.leadership.subscribe();
-        let known = leadership.wait_for(|now| now.leader.is_some());
-        drop(tokio::time::timeout(PATIENCE, known).await);
-        self.leader().ok_or(BrokerError::ShardUnavailable(self.shard))
-    }
-
     /// Sends requests to the leader once.
     pub(crate) async fn attempt(
         &self,
@@ -165,7 +158,7 @@ impl Broker {
                 .link(shard)
                 .leader()
                 .ok_or(BrokerError::ShardUnavailable(shard)),
-            false => self.link(shard).wait_for_leader().await,
+            false => self.wait_for_leader(shard).await,
         }
     }
 
@@ -178,12 +171,21 @@ impl Broker {
         })
     }
 
+    /// Waits out an election. A shard that has had no leader for longer delays no caller.
+    pub(crate) async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, BrokerError> {
+        let link = self.link(shard);
+        let mut leadership = link.leadership.subscribe();
+        let known = leadership.wait_for(|now| now.leader.is_some());
+        drop(tokio::time::timeout_at(self.leaderless_since(shard) + PATIENCE, known).await);
+        link.leader().ok_or(BrokerError::ShardUnavailable(shard))
+    }
+
     /// Fails if no partition has a leader.
     pub(crate) async fn wait_for_any_leader(&self, placement: &Placement) -> Result<(), BrokerError> {
         let leaders = placement
             .shards
             .iter()
-            .map(|shard| Box::pin(async { self.link(*shard).wait_for_leader().await }));
+            .map(|shard| Box::pin(async { self.wait_for_leader(*shard).await }));
         futures_util::future::select_ok(leaders).await.map(drop)
     }
 

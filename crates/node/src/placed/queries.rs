@@ -146,7 +146,7 @@ impl Broker {
             let (link, until) = (self.link(shard), Instant::now() + PATIENCE);
             let mut leadership = link.leadership.subscribe();
             loop {
-                let leader = link.wait_for_leader().await?;
+                let leader = self.wait_for_leader(shard).await?;
                 leadership.mark_unchanged();
                 let call = async {
                     if leader == self.root().consensus.node_id() {

@@ -33,6 +33,8 @@ pub(super) struct Reports {
     by_node: Mutex<BTreeMap<NodeId, (Instant, NodeReport)>>,
     /// The byte quotas that the root and the shards together have reached, with their limits.
     full_quotas: RwLock<Vec<(QuotaOwner, u64)>>,
+    /// The shards that have no leader.
+    leaderless_since: Mutex<BTreeMap<ShardId, Instant>>,
     /// Of this node's replicas.
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// This node's report has changed.
@@ -194,6 +196,7 @@ impl Broker {
         }
         drop(reports);
 
+        let mut shards = self.look_at_placements(|all| Vec::from_iter(all.shards.keys().copied()));
         let mut links = self.shards().links.write();
         self.look_at_placements(|all| links.retain(|shard, _| all.shards.contains_key(shard)));
         for (shard, connected) in links.iter() {
@@ -204,9 +207,23 @@ impl Broker {
                 .send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
         }
         drop(links);
+        shards.retain(|shard| self.leader_of(*shard).is_none());
+        let leaderless = BTreeMap::from_iter(
+            shards
+                .into_iter()
+                .map(|shard| (shard, self.leaderless_since(shard))),
+        );
+        *self.shards().reports.leaderless_since.lock() = leaderless;
+
         if node == self.node_id() {
             self.sum_quotas();
         }
+    }
+
+    /// Now, if the shard had a leader at the last report.
+    pub(super) fn leaderless_since(&self, shard: ShardId) -> Instant {
+        let since = self.shards().reports.leaderless_since.lock().get(&shard).copied();
+        since.unwrap_or_else(Instant::now)
     }
 
     /// None if the node is down.
