@@ -139,6 +139,14 @@ async fn a_backup_and_a_single_surviving_node_both_bring_back_every_partition() 
     // A node copies a replica again whose directory is gone.
     cluster.kill(1).await?;
     fs::remove_dir_all(cluster.node_dir(1).join("shards"))?;
+    let is_degraded = async || {
+        let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
+        all.shards().all(|shard| shard.state == "degraded").then_some(())
+    };
+    cluster
+        .wait_until("the end of the node's last report", is_degraded)
+        .await?;
+
     cluster.restart(1).await?;
     let has_copied = async || {
         let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
