@@ -73,7 +73,7 @@ async fn rate(quota: u32, load: &str) -> Result<()> {
         let report = program::run(&cluster, &Vec::from_iter(command.split_whitespace()))?
             .exits(0)?
             .json()?;
-        let steady = |field| report["phases"][0][field].as_f64().context("no such figure");
+        let steady = |field: &str| report[0]["phases"][0][field].as_f64().context("no such figure");
         let (confirmed, acked) = (
             steady("confirmed")? / steady("seconds")?,
             steady("acked")? / steady("seconds")?,
