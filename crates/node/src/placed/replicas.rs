@@ -308,6 +308,7 @@ impl Replicas {
         let mut tasks = vec![
             Task::spawn(ticker::run(replica.clone())),
             Task::spawn(upgrade::run(replica.clone())),
+            Task::spawn(liveness::announce(replica.clone())),
             Task::spawn(liveness::watch(replica.clone(), down_after)),
             Task::spawn(liveness::end_abandoned(replica.clone(), down_after)),
             Task::spawn(leader::define(bound.clone())),
