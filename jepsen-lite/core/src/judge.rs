@@ -244,7 +244,7 @@ fn of_the_shards(run: &Run) -> Vec<Finding> {
         (
             "I32",
             "prefetch over all partitions",
-            placed::prefetch_is_kept(history),
+            placed::prefetch_is_kept(history, &run.audit),
         ),
         (
             "I32",

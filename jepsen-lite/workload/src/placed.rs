@@ -12,11 +12,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use futures_util::future::{BoxFuture, join_all, try_join};
+use futures_util::future::{BoxFuture, join_all, try_join4};
 use jepsen_lite_core::history::{Delivery, Mark, SettleKind};
 use jepsen_lite_core::verdict::Finding;
 use jepsen_lite_core::view::Settings;
@@ -115,16 +115,17 @@ impl Placed {
 
     /// A request that failed may still be applied, so the definer goes on under new names.
     async fn define(self, me: Participant) {
+        let operator = me.operator();
         let gateway = (self.mix.gateway_percent > 0).then(|| me.connect());
         while me.is_running() {
             let name = format!("temporary-{}", self.next());
             let mut exists = false;
-            while me.is_running()
-                && self
-                    .redeclare_and_use(&me, gateway.as_ref(), &name, exists)
-                    .await
-                    .is_ok()
-            {
+            while me.is_running() {
+                tokio::select! {
+                    biased;
+                    result = self.redeclare_and_use(&me, gateway.as_ref(), &name, exists) => if result.is_err() { break },
+                    () = churn(operator.client()) => {}
+                }
                 exists = true;
                 me.rest(PAUSE).await;
             }
@@ -140,19 +141,22 @@ impl Placed {
         exists: bool,
     ) -> Result<()> {
         let (operator, native) = (me.operator(), me.connect::<Native>());
-        // The declare does not wait for the delete, so a shard can get both in one step.
-        let declare = async {
-            while !operator.declare(name, settings()).await? && exists {}
+        // The declares do not wait for the delete, so a shard can get both in one step.
+        let is_created = AtomicBool::new(false);
+        let declare = || async {
+            while !is_created.load(Ordering::Relaxed) {
+                let created = operator.declare(name, settings()).await?;
+                is_created.fetch_or(created || !exists, Ordering::Relaxed);
+            }
             Ok(())
         };
         if exists {
-            try_join(me.operator().delete_queue(name), declare).await?;
+            try_join4(me.operator().delete_queue(name), declare(), declare(), declare()).await?;
         } else {
             let exchange = operator.client().declare_exchange(name, ExchangeKind::Fanout);
             exchange.placement(NAME).send().await?;
-            declare.await?;
+            declare().await?;
         }
-        me.pull(&native, name, 1, LIMIT, Duration::ZERO).await;
         operator.bind(name, name, "").await?;
         let native = &native;
         let publishes = (0..4).map(|way| async move {
@@ -170,10 +174,9 @@ impl Placed {
             published(asked, &answer);
             answer.outcome.is_done()
         });
-        ensure!(
-            join_all(publishes).await.contains(&true),
-            "no publish to {name} was confirmed"
-        );
+        let is_confirmed = join_all(publishes).await.contains(&true);
+        me.pull(native, name, 1, LIMIT, Duration::ZERO).await;
+        ensure!(is_confirmed, "no publish to {name} was confirmed");
         Ok(())
     }
 
@@ -370,6 +373,18 @@ fn settings() -> Settings {
         deliveries_max: Some(0),
         placement: Some(NAME.to_owned()),
         ..Settings::default()
+    }
+}
+
+/// Keeps changing other definitions, so that a shard's leader is still applying one change when the next arrives.
+async fn churn(client: &Client) {
+    loop {
+        let declare = client
+            .declare_exchange("churn", ExchangeKind::Fanout)
+            .placement(NAME);
+        if declare.send().await.is_err() || client.delete_exchange("churn").send().await.is_err() {
+            sleep(PAUSE).await;
+        }
     }
 }
 

@@ -200,13 +200,21 @@ pub fn predecessors_stay_deleted(history: &History) -> Checked {
 
 /// I32: a consumer never holds more than its prefetch. A lease is certainly held from its receipt until a settlement is
 /// sent that succeeds.
+///
+/// A node that resumes a session cannot know what it holds in a partition that is unavailable. So the leases from before a
+/// consumer was last added to a shard are not counted.
 #[must_use]
-pub fn prefetch_is_kept(history: &History) -> Checked {
+pub fn prefetch_is_kept(history: &History, audit: &Audit) -> Checked {
     let (mut finding, mut checked) = (Finding::new("a consumer holds no more than its prefetch"), 0);
     let settles = history.settles.iter().filter(|it| it.outcome.is_done());
     let settled: BTreeMap<&String, Duration> = settles.map(|it| (&it.token, it.invoked)).collect();
     let mut held: BTreeMap<u64, BTreeMap<&String, Duration>> = BTreeMap::new();
-    for delivery in &history.deliveries {
+    let inherited = inherited_fences(history, audit);
+    for delivery in history
+        .deliveries
+        .iter()
+        .filter(|it| !inherited.contains(&it.fence))
+    {
         let (Some((consumer, prefetch)), Some(until)) = (delivery.consumer, settled.get(&delivery.token))
         else {
             continue;
@@ -225,6 +233,22 @@ pub fn prefetch_is_kept(history: &History) -> Checked {
         }
     }
     (checked, finding.0)
+}
+
+fn inherited_fences(history: &History, audit: &Audit) -> BTreeSet<u64> {
+    let mut inherited = BTreeSet::new();
+    for log in shards(history).into_iter().filter_map(|shard| audit.shard(shard)) {
+        let mut granted: BTreeMap<Option<u64>, Vec<u64>> = BTreeMap::new();
+        for entry in log.entries() {
+            for event in &entry.events {
+                granted.entry(event.session).or_default().extend(event.fence);
+            }
+            for request in entry.requests.iter().filter(|it| it.kind == "consume") {
+                inherited.extend(granted.remove(&request.session).unwrap_or_default());
+            }
+        }
+    }
+    inherited
 }
 
 /// I32: a consumer with prefetch 1 has left no confirmed message of its queue to the final drain.
@@ -475,7 +499,7 @@ mod tests {
                 ..history()
             };
             [
-                prefetch_is_kept(&history),
+                prefetch_is_kept(&history, &Audit::default()),
                 one_credit_drains_all(&history),
                 fences_are_unique(&history, &Audit::default()),
             ]
