@@ -145,6 +145,7 @@ mod tests {
     #[test]
     fn round_trip_of_every_property() {
         let content = Content {
+            lease_details: None,
             amqp_properties: Bytes::from_static(&[0, 0]),
             is_from_pubsub: true,
             is_scheduled: true,

@@ -175,6 +175,7 @@ mod tests {
         };
         let (reply, answer) = oneshot::channel();
         let item = Item {
+            id: None,
             command: Some(Command::Offer(Publish::to_queue(
                 QueueName::new(queue).unwrap(),
                 vec![message],
