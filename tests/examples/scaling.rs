@@ -70,10 +70,9 @@ async fn rate(quota: u32, load: &str) -> Result<()> {
         let limit = |node| CpuLimit::new(cluster.process_id(node).context("a node has ended")?, quota);
         let _limits = (0..nodes).map(limit).collect::<Result<Vec<_>>>()?;
         let command = format!("bench --json --queue q --size {} {load}", BODY.len());
-        let report = program::run(&cluster, &Vec::from_iter(command.split_whitespace()))?
-            .exits(0)?
-            .json()?;
-        let steady = |field: &str| report[0]["phases"][0][field].as_f64().context("no such figure");
+        let told = program::run(&cluster, &Vec::from_iter(command.split_whitespace()))?.exits(0)?;
+        let report: serde_json::Value = serde_json::from_str(&told.output)?;
+        let steady = |field: &str| report["phases"][0][field].as_f64().context("no such figure");
         let (confirmed, acked) = (
             steady("confirmed")? / steady("seconds")?,
             steady("acked")? / steady("seconds")?,
