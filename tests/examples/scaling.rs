@@ -69,7 +69,8 @@ async fn rate(quota: u32, load: &str) -> Result<()> {
         declare(&cluster, "q", partitions).await?;
         let limit = |node| CpuLimit::new(cluster.process_id(node).context("a node has ended")?, quota);
         let _limits = (0..nodes).map(limit).collect::<Result<Vec<_>>>()?;
-        let command = format!("bench --json --queue q --size {} {load}", BODY.len());
+        let (endpoints, size) = (cluster.endpoints().join(","), BODY.len());
+        let command = format!("bench --json --endpoint {endpoints} --queue q --size {size} {load}");
         let told = program::run(&cluster, &Vec::from_iter(command.split_whitespace()))?.exits(0)?;
         let report: serde_json::Value = serde_json::from_str(&told.output)?;
         let steady = |field: &str| report["phases"][0][field].as_f64().context("no such figure");
