@@ -153,7 +153,8 @@ async fn idle() -> Result<()> {
 /// Declares a queue, in a placement of its own if it has partitions.
 async fn declare(cluster: &Cluster, name: &str, partitions: u32) -> Result<Client> {
     let client = cluster.client().await?.with_timeout(Duration::from_secs(120));
-    let mut queue = client.declare_queue(name);
+    // As `quorate bench` declares it.
+    let mut queue = client.declare_queue(name).max_deliveries(0);
     if partitions > 0 {
         client.cluster().create_placement(name, partitions).await?;
         let is_ready = async || {
