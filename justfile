@@ -39,7 +39,7 @@ mutants *ARGS:
 simulate SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --seeds {{SEEDS}} --load 8s
 
-# Generated fault schedules for placed queues in the simulator
+# Generated fault schedules for placed queues in the simulator; CI runs two
 simulate-placements SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --placements --seeds {{SEEDS}}
 

@@ -530,7 +530,7 @@ impl SimCluster {
             }
             Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } => {
                 self.each(&nodes, |world, node| {
-                    world.place(node).disks().for_each(|disk| disk.heal())
+                    world.place(node).disks().for_each(|disk| disk.heal());
                 })
                 .await;
                 self.start(&nodes).await;
@@ -711,7 +711,7 @@ impl Cluster for SimCluster {
             Fault::PowerLoss => counted = self.crash(nodes, true, seed).await,
             &Fault::CrashAtSteps { percent } => {
                 self.each(nodes, move |world, node| {
-                    world.place(node).step_crash_percent = percent
+                    world.place(node).step_crash_percent = percent;
                 })
                 .await;
             }
@@ -764,14 +764,14 @@ impl Cluster for SimCluster {
             }
             Fault::WriteError => {
                 self.each(nodes, |world, node| {
-                    world.place(node).disks().for_each(|disk| disk.fail_write(0))
+                    world.place(node).disks().for_each(|disk| disk.fail_write(0));
                 })
                 .await;
             }
             // One is enough: the node must stop at the first.
             Fault::SyncError { .. } => {
                 self.each(nodes, |world, node| {
-                    world.place(node).disks().for_each(|disk| disk.fail_sync(0))
+                    world.place(node).disks().for_each(|disk| disk.fail_sync(0));
                 })
                 .await;
             }

@@ -24,7 +24,7 @@ use quorate_proto::internal::forward_server::{Forward, ForwardServer};
 use quorate_proto::internal::{
     BroadcastRequest, BroadcastResponse, CountSubscribersRequest, CountSubscribersResponse, ForwardRequest,
     ForwardResponse, HoldsSessionRequest, HoldsSessionResponse, ReadIndexRequest, ReadIndexResponse,
-    RelayBytes,
+    RelayBytes, ShardMessage,
 };
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status};
@@ -171,6 +171,32 @@ impl Forward for Echo {
         Err(Status::unimplemented("this test only proposes"))
     }
 
+    async fn report(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    async fn query(&self, _: Request<ShardMessage>) -> Result<Response<ShardMessage>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    type HostSessionStream = tonic::Streaming<ShardMessage>;
+
+    async fn host_session(
+        &self,
+        _: Request<Self::HostSessionStream>,
+    ) -> Result<Response<Self::HostSessionStream>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
+    type BackUpShardStream = tonic::Streaming<ShardMessage>;
+
+    async fn back_up_shard(
+        &self,
+        _: Request<ShardMessage>,
+    ) -> Result<Response<Self::BackUpShardStream>, Status> {
+        Err(Status::unimplemented("this test only proposes"))
+    }
+
     type ProposeEachStream = tonic::Streaming<ForwardResponse>;
 
     async fn propose_each(
@@ -232,9 +258,8 @@ async fn ask(network: Network, from: Host, to: Host, trace: Trace, answers: Arc<
             let length = rand::random_range(1..50_000);
             calls.spawn(async move {
                 let request = ForwardRequest {
-                    envelope: None,
                     batch: vec![7; length].into(),
-                    callers: Vec::new(),
+                    ..ForwardRequest::default()
                 };
                 client.propose(request).await
             });

@@ -151,7 +151,14 @@ impl Placed {
             Ok(())
         };
         if exists {
-            try_join4(me.operator().delete_queue(name), declare(), declare(), declare()).await?;
+            let deleter = me.operator();
+            Box::pin(try_join4(
+                deleter.delete_queue(name),
+                declare(),
+                declare(),
+                declare(),
+            ))
+            .await?;
         } else {
             let exchange = operator.client().declare_exchange(name, ExchangeKind::Fanout);
             exchange.placement(NAME).send().await?;
@@ -340,7 +347,7 @@ impl Workload for Placed {
         Box::pin(async move {
             let (client, give_up) = (access.client(LIMIT), Instant::now() + LEADER_RETURN + limit);
             let me = Participant::alone(0, access, &Recorder::default());
-            let mut result = self.redeclare_and_use(&me, None, "last", false).await;
+            let mut result = Box::pin(self.redeclare_and_use(&me, None, "last", false)).await;
             while result.is_ok()
                 && let Err(error) = check_settled(&client).await
             {
