@@ -74,6 +74,7 @@ impl Model {
         let found = self.schedules.iter().position(|schedule| schedule.name == *name);
         let existing = found.ok_or_else(|| Rejection::ScheduleNotFound(name.clone()));
         match change {
+            ScheduleChange::Placed { .. } => unreachable!("random logs have no placements"),
             ScheduleChange::Set {
                 definition,
                 owner,
