@@ -35,13 +35,13 @@ enum Measure {
         #[arg(
             long,
             allow_hyphen_values = true,
-            default_value = "--publishers 24 --consumers 6 --window 512 --prefetch 4000 --warm-up 5s --duration 20s"
+            default_value = "--publishers 24 --consumers 6 --window 128 --prefetch 1000 --warm-up 4s --duration 15s"
         )]
         load: String,
     },
     /// The disk space of the fullest node
     Space {
-        #[arg(long, default_value_t = 600_000)]
+        #[arg(long, default_value_t = 2_400_000)]
         messages: usize,
     },
     /// The confirm latency of one queue while another is purged

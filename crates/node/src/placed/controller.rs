@@ -164,14 +164,16 @@ impl Broker {
 
     /// Removes a node that has replicas, after they have moved. None if it has none.
     pub(crate) async fn drain_node(&self, node: NodeId) -> Option<Result<(), MembershipError>> {
+        // A node that is just becoming the leader must not fall through to the plain removal.
+        if self.has_placements() && self.root().read_barrier(PATIENCE).await.is_err() {
+            let leader = self.leadership().borrow().leader.clone();
+            let leader = leader.filter(|leader| leader.node_id != self.node_id());
+            return Some(Err(MembershipError::NotLeader { leader }));
+        }
         let has_replicas =
             self.look_at_placements(|all| all.shards.values().any(|shard| shard.on(node).is_some()));
         let members = self.status().members;
-        if !has_replicas
-            || !self.root().is_leading()
-            || members.len() == 1
-            || members.iter().all(|it| it.node_id != node)
-        {
+        if !has_replicas || members.len() == 1 || members.iter().all(|it| it.node_id != node) {
             return None;
         }
         let drain = Command::ChangePlacement(Box::new(PlacementChange::Drain(node, true)));
