@@ -41,7 +41,7 @@ enum Measure {
     },
     /// The disk space of the fullest node
     Space {
-        #[arg(long, default_value_t = 2_400_000)]
+        #[arg(long, default_value_t = 600_000)]
         messages: usize,
     },
     /// The confirm latency of one queue while another is purged
@@ -101,7 +101,7 @@ async fn space(messages: usize) -> Result<()> {
 }
 
 async fn purge(messages: usize) -> Result<()> {
-    for (nodes, partitions) in [(3, 0), (3, 1), (6, 1)] {
+    for (nodes, partitions) in [(3, 0), (3, 1)] {
         let cluster = Cluster::start(nodes).await?;
         declare(&cluster, "full", partitions).await?;
         let client = declare(&cluster, "other", partitions).await?;

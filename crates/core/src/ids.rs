@@ -169,7 +169,7 @@ impl MessageId {
     /// The id that clients see of a message in this shard. The shard is in the upper bits of `index`.
     #[must_use]
     pub fn in_shard(self, shard: ShardId) -> Self {
-        let index = self.index % (1 << Self::INDEX_BITS) | u64::from(shard.0) << Self::INDEX_BITS;
+        let index = (self.index % (1 << Self::INDEX_BITS)) | (u64::from(shard.0) << Self::INDEX_BITS);
         Self { index, ..self }
     }
 

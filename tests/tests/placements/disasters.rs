@@ -93,7 +93,9 @@ async fn full_disks_stop_only_the_shards_whose_majority_they_hold() -> Result<()
     cluster.wait_until("the alarm", is_refused).await?;
     client.publish("well", "confirmed").await?;
     let leased = client.lease("full").send().await?;
-    client.ack(leased.iter().map(|delivery| delivery.token())).await?;
+    client
+        .ack(leased.iter().map(quorate_client::Delivery::token))
+        .await?;
     ensure!(leased.len() == 1);
     Ok(())
 }

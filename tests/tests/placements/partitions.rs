@@ -88,7 +88,7 @@ async fn operators_see_and_redrive_all_partitions(client: &Client) -> Result<()>
         tokens.extend(client.lease("orders").max(12).send().await?);
     }
     client
-        .dead_letter(tokens.iter().map(|delivery| delivery.token()), "broken")
+        .dead_letter(tokens.iter().map(quorate_client::Delivery::token), "broken")
         .await?;
     ensure!(client.describe_queue("orders").await?.counts.dead == 12);
     let redriven = client.redrive("orders").send().await?;

@@ -154,7 +154,7 @@ impl Broker {
             ready_bytes_max: settings.ready_bytes_max.map(share),
             leased_max: share(settings.leased_max.into()) as u32,
             rate_limit: settings.rate_limit.map(|rate| rate_share(rate, count)),
-            rate_burst: share(settings.queue_limit().map_or(0, |limit| limit.burst).into()) as u32,
+            rate_burst: share(settings.queue_limit().map_or(0, |limit| limit.burst)) as u32,
             discard_dead_letters: settings.discard_dead_letters && may_discard,
             transient: settings.transient || settings.owner.is_some(),
             auto_delete: false,

@@ -339,7 +339,7 @@ impl Connection {
                 drop(
                     self.broker
                         .submit_to(shard, Some(Command::Settle { settlements })),
-                )
+                );
             };
             match self.broker.routes_to_shards() {
                 true => self

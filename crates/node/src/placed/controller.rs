@@ -240,7 +240,7 @@ impl Broker {
             match self.consensus().remove_node(node).await {
                 Ok(()) => return Some(PlacementChange::Drain(node, false)),
                 Err(error) => {
-                    tracing::warn!(node = node.0, %error, "remove a node whose replicas have moved")
+                    tracing::warn!(node = node.0, %error, "remove a node whose replicas have moved");
                 }
             }
         }

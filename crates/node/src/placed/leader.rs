@@ -26,8 +26,10 @@ pub(super) async fn define(replica: Broker) {
         replica.leadership(),
     );
     loop {
-        let is_behind =
-            replica.consensus().with_state(|state| state.defined_revision()) < replica.revision_of(shard);
+        let is_behind = replica
+            .consensus()
+            .with_state(quorate_core::Broker::defined_revision)
+            < replica.revision_of(shard);
         if is_behind && leadership.borrow_and_update().leading {
             let wanted = replica
                 .look_at_root(|root| root.definitions(shard))

@@ -95,7 +95,7 @@ impl Broker {
                         reached_limits: state
                             .probe(&queue.name)
                             .into_iter()
-                            .flat_map(|it| it.reached_limits())
+                            .flat_map(quorate_core::QueueProbe::reached_limits)
                             .collect(),
                         rates: meter.rates(queue.id),
                     };
@@ -211,7 +211,7 @@ impl Broker {
             counts.add(&QueueCounts {
                 consumers: 0,
                 ..part.counts
-            })
+            });
         });
     }
 

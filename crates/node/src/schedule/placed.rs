@@ -53,7 +53,7 @@ impl Broker {
         if let Some((of, previous)) = schedule
             .last_message
             .filter(|_| schedule.definition.skip_if_pending)
-            .map(|id| id.split())
+            .map(quorate_core::ids::MessageId::split)
             && of == shard
             && self.query_is_pending(shard, previous).await?
         {
