@@ -321,10 +321,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=28 {
+        for number in 1..=35 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I29"), None);
+        assert_eq!(promise("I36"), None);
     }
 
     #[test]
