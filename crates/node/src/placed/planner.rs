@@ -78,7 +78,10 @@ impl Planner {
         for id in (0..=u16::MAX).rev().take(partitions).map(ShardId) {
             let mut others = Vec::from_iter(candidates.iter().copied());
             others.sort_by_key(|node| (self.leaderships(*node), self.load(*node, placement)));
-            others[1..].sort_by_key(|node| self.load(*node, placement));
+            // Leaderships are spread already, so the followers are spread by themselves.
+            others[1..].sort_by_key(|node| {
+                self.load(*node, placement).0 - i64::try_from(self.leaderships(*node)).unwrap_or(0)
+            });
             others.truncate(count);
             placed.push(others.clone());
             self.shards.insert(
