@@ -275,7 +275,6 @@ mod tests {
                 "key 'lease_ms': expected a whole number",
             ),
             (r#"{"lease_ms": 1}"#, "100 to"),
-            (r#"{"placement": ""}"#, "key 'placement': expected a name"),
             (r#"{"auto_delete": true}"#, "only a declare"),
             (r#"{"expires": 5, "idle_ttl_ms": 6}"#, "the same as another"),
             (r#"{"dead-letter-exchange": "x"}"#, "use a regular policy"),

@@ -258,7 +258,7 @@ fn a_queue_is_not_idle_while_a_lease_call_waits() {
         wait: Millis(250),
         node: NodeId(1),
     };
-    assert_eq!(log.request(0, lease), Ok(Reply::Waiting));
+    assert_eq!(log.request(1, lease), Ok(Reply::Waiting));
     for (step, queues) in [(100, 1), (100, 1), (50, 1), (99, 1), (1, 0)] {
         log.now += step;
         log.run(Command::Tick);

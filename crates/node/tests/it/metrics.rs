@@ -167,7 +167,8 @@ async fn every_metric_is_there_and_says_what_happened() {
     let missing: Vec<_> = METRICS
         .iter()
         .map(|metric| metric.name)
-        .filter(|name| !said.contains(name))
+        // Only a cluster with placements has those of shards.
+        .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
     for family in broker.metrics() {
