@@ -86,10 +86,11 @@ impl Stall {
             return false;
         }
         let elsewhere = match route.is_directed() {
-            true => !pool
+            // A busy node may miss the probe's timeout, and resending would add to its load. Keepalives detect a dead one.
+            true => pool
                 .status(address)
                 .await
-                .is_ok_and(|status| status.not_ready.is_none()),
+                .is_ok_and(|status| status.not_ready.is_some()),
             false => pool.rediscover().await.is_ok_and(|leader| leader != address),
         };
         self.patience *= 2;

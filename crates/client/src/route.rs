@@ -30,9 +30,12 @@ impl Route {
     /// The connection for the next attempt. The leader serves a client that cannot reach the better node.
     pub(crate) async fn link(&mut self, pool: &Pool) -> Result<Link, String> {
         self.sent.directed = self.directed_to.is_some();
-        let link = match self.directed_to.take() {
-            Some(address) if let Ok(link) = pool.link(&address).await => link,
-            _ => pool.leader().await?,
+        let link = if let Some(address) = self.directed_to.take()
+            && let Ok(link) = pool.link(&address).await
+        {
+            link
+        } else {
+            pool.leader().await?
         };
         pool.count_stream(&link);
         Ok(link)
