@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use quorate_client::placement::Recovery;
+use quorate_client::schedule::Schedule;
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
@@ -24,6 +25,9 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
     let shards = settled(&cluster.nodes).await?;
     let (sick, well) = (nodes_of(&shards[0])?, nodes_of(&shards[1])?);
     spread(&client, "sick", 10).await?;
+    for (queue, placement) in [("late", "sick"), ("prompt", "well")] {
+        client.declare_queue(queue).placement(placement).send().await?;
+    }
     let mut load = Load::amqp(cluster.channel(well[1]).await?, "well").await?;
     let nodes = &mut cluster.nodes;
 
@@ -46,6 +50,17 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
             .is_err_and(|error| !error.may_have_applied())
     );
     ensure!(client.explain_queue("sick").await?.obstacles[0].kind == "shard-unavailable");
+    for queue in ["late", "prompt"] {
+        let schedule = Schedule::new(queue, queue, "tick").every(Duration::from_millis(100));
+        client.set_schedule(schedule).await?;
+    }
+    let has_published = async |name| {
+        let counts = client.get_schedule(name).await.ok()?.counts;
+        (counts.published >= 3).then_some(counts)
+    };
+    nodes
+        .wait_until("another shard's schedule", async || has_published("prompt").await)
+        .await?;
     ensure!(
         client
             .cluster()
@@ -59,6 +74,10 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
         .await?;
     settled(nodes).await?;
     ensure!(ready_messages(nodes, "sick").await? == 10);
+    let late = nodes
+        .wait_until("the schedule that waited", async || has_published("late").await)
+        .await?;
+    ensure!(late.refused == 0, "{late:?}");
 
     // The replicas that the recovery has dropped do not come back.
     nodes.restart(sick[1]).await?;

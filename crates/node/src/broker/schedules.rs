@@ -122,7 +122,14 @@ impl Broker {
         } else {
             (ScheduleChange::Run { planned, publish }, Some(content))
         };
-        match self.change_schedule(id, name, "run", change, content).await? {
+        let is_published = content.is_none();
+        let recorded = self.change_schedule(id, name, "run", change, content).await;
+        match recorded.map_err(|error| match is_published && !error.may_have_applied() {
+            true => BrokerError::Unknown(format!(
+                "its shard has the occurrence, and the root has not recorded it: {error}"
+            )),
+            false => error,
+        })? {
             (position, Reply::Occurred(occurrence)) => Ok((position, occurrence)),
             (_, other) => Err(unexpected(&other)),
         }

@@ -2,14 +2,21 @@
 //!
 //! It keeps no state. After an unknown outcome or a change of leader it reads the schedules again, and the state machine
 //! rejects an advance that was already applied. While nothing is due it sleeps, however many schedules there are.
+//!
+//! A schedule whose target is in a shard is advanced by a future of its own, so that a shard without a leader delays no
+//! other schedule.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Request};
-use quorate_core::ids::Timestamp;
+use quorate_core::ids::{ScheduleName, Timestamp};
 use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
 
 use super::calendar::{Calendar, never_occurs};
@@ -23,59 +30,75 @@ use crate::{ticker, work};
 const ADVANCES_PER_ENTRY_MAX: usize = 128;
 /// The pause after a proposal that failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The pause after an occurrence that its shard has not decided on.
+const PLACED_RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// The placed schedules that are being advanced. Each future returns its schedule's name.
+#[derive(Default)]
+struct InFlight<'a> {
+    names: BTreeSet<ScheduleName>,
+    advances: FuturesUnordered<BoxFuture<'a, ScheduleName>>,
+}
 
 pub(crate) async fn run(broker: Broker) {
     let shard = broker.shard();
     let mut next_advance = shard.observers.next_advance.subscribe();
     let mut leadership = shard.consensus.leadership();
+    let mut in_flight = InFlight::default();
     loop {
         next_advance.mark_unchanged();
         let next = shard.consensus.with_state(State::next_advance);
-        let left = ticker::time_until(shard, next, shard.clock.now());
-        if !left.is_zero() {
-            tokio::select! {
-                biased;
-                changed = leadership.changed() => if changed.is_err() { return },
-                _ = next_advance.changed() => {}
-                () = tokio::time::sleep(left) => {}
+        let mut left = ticker::time_until(shard, next, shard.clock.now());
+        if left.is_zero() {
+            left = match Box::pin(advance_due(&broker, &mut in_flight)).await {
+                Ok(0) => RETRY_PAUSE,
+                Ok(_) => Duration::ZERO,
+                Err(error) => {
+                    tracing::debug!(%error, "schedules were not advanced");
+                    RETRY_PAUSE
+                }
+            };
+        }
+        tokio::select! {
+            biased;
+            Some(name) = in_flight.advances.next() => {
+                in_flight.names.remove(&name);
+                while let Some(Some(name)) = in_flight.advances.next().now_or_never() {
+                    in_flight.names.remove(&name);
+                }
             }
-        } else if let Err(error) = Box::pin(advance_due(&broker)).await {
-            tracing::debug!(%error, "schedules were not advanced");
-            tokio::time::sleep(RETRY_PAUSE).await;
+            () = std::future::ready(()), if left.is_zero() => {}
+            changed = leadership.changed() => if changed.is_err() { return },
+            _ = next_advance.changed() => {}
+            () = tokio::time::sleep(left) => {}
         }
     }
 }
 
-/// Proposes one entry, for the schedules that are most overdue.
-async fn advance_due(broker: &Broker) -> Result<(), BrokerError> {
+/// Takes the schedules that are most overdue and not in flight, and returns their number. It proposes one entry for
+/// those without a placement.
+async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Result<usize, BrokerError> {
     let shard = broker.shard();
     shard.check_not_diverged()?;
     let alarm = broker.alarm().await?;
     let now = shard.clock.now().ok_or(BrokerError::NoLeader)?;
     let due: Vec<_> = shard.consensus.with_state(|state| {
-        let due = state.due_schedules(now).take(ADVANCES_PER_ENTRY_MAX);
-        due.cloned().collect()
+        let due = state
+            .due_schedules(now)
+            .filter(|schedule| !in_flight.names.contains(&schedule.name));
+        due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect()
     });
-    let (mut proposal, mut weight) = (Proposal::default(), 0);
+    let count = due.len();
     let (placed, due): (Vec<_>, Vec<_>) = due
         .into_iter()
         .partition(|schedule| broker.is_schedule_placed(schedule));
-    let changes = join_all(
-        placed
-            .iter()
-            .map(|schedule| advance_placed(broker, schedule, now)),
-    )
-    .await;
-    let is_incomplete = changes.contains(&None);
-    for (schedule, change) in placed.iter().zip(changes) {
-        let command = change.map(|change| Command::ChangeSchedule {
-            name: schedule.name.clone(),
-            change: Box::new(change),
-        });
-        proposal
-            .requests
-            .extend(command.map(|command| Request { id: None, command }));
+    for schedule in placed {
+        in_flight.names.insert(schedule.name.clone());
+        in_flight
+            .advances
+            .push(Box::pin(advance_placed(broker, schedule, now)));
     }
+    let (mut proposal, mut weight) = (Proposal::default(), 0);
     for schedule in due {
         let advance = advance(&schedule, now, |planned| {
             let (publish, content, work) = admit(broker, &schedule, planned, alarm.as_deref())?;
@@ -92,20 +115,43 @@ async fn advance_due(broker: &Broker) -> Result<(), BrokerError> {
             break;
         }
     }
-    if proposal.requests.is_empty() {
-        return if is_incomplete {
-            Err(BrokerError::NoLeader)
-        } else {
-            Ok(())
-        };
+    if !proposal.requests.is_empty() {
+        propose(broker, proposal).await?;
     }
+    Ok(count)
+}
+
+async fn propose(broker: &Broker, proposal: Proposal) -> Result<(), BrokerError> {
+    let shard = broker.shard();
     let committed = shard.batcher.propose(proposal, shard.deadline()).await?;
     let rejection = committed.outcomes.into_iter().find_map(Result::err);
     rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
 }
 
-/// Publishes the occurrence to its shard, and returns the change that records it. None if its outcome is unknown.
-async fn advance_placed(broker: &Broker, schedule: &Schedule, now: Timestamp) -> Option<ScheduleChange> {
+/// Publishes the occurrence to its shard, and records that in the root. After a failure the schedule is still due.
+async fn advance_placed(broker: &Broker, schedule: Arc<Schedule>, now: Timestamp) -> ScheduleName {
+    let advanced = async {
+        let command = Command::ChangeSchedule {
+            name: schedule.name.clone(),
+            change: Box::new(publish_placed(broker, &schedule, now).await?),
+        };
+        let (requests, contents) = (vec![Request { id: None, command }], Vec::new());
+        propose(broker, Proposal { requests, contents }).await
+    };
+    if let Err(error) = advanced.await {
+        tracing::debug!(%error, schedule = %schedule.name, "a placed schedule was not advanced");
+        tokio::time::sleep(PLACED_RETRY_PAUSE).await;
+    }
+    schedule.name.clone()
+}
+
+/// Returns the change that records the occurrence. Fails if the shard has not decided on it, because an earlier attempt
+/// may have been applied there.
+async fn publish_placed(
+    broker: &Broker,
+    schedule: &Schedule,
+    now: Timestamp,
+) -> Result<ScheduleChange, BrokerError> {
     let mut content = Bytes::new();
     let mut step = advance(schedule, now, |planned| {
         let (publish, encoded, _) = admit(broker, schedule, planned, None)?;
@@ -118,27 +164,30 @@ async fn advance_placed(broker: &Broker, schedule: &Schedule, now: Timestamp) ->
         publish: Ok(publish),
     }) = step.attempt.take_if(|attempt| attempt.publish.is_ok())
     else {
-        return Some(ScheduleChange::Advance(step));
+        return Ok(ScheduleChange::Advance(step));
     };
     let owner = broker.for_peer(schedule.into());
     match owner
         .publish_placed_occurrence(Some(broker.occurrence_id(schedule)), schedule, (publish, content))
         .await
     {
-        Ok(result) => Some(ScheduleChange::Placed {
+        Ok(result) => Ok(ScheduleChange::Placed {
             planned,
             missed,
             result,
             advance: Some(step),
         }),
-        Err(error) if error.may_have_applied() => None,
+        Err(error @ (BrokerError::ShardUnavailable(_) | BrokerError::NoLeader | BrokerError::Overloaded)) => {
+            Err(error)
+        }
+        Err(error) if error.may_have_applied() => Err(error),
         Err(error) => {
             let attempt = Some(Attempt {
                 planned,
                 missed,
                 publish: Err(refusal(&error)),
             });
-            Some(ScheduleChange::Advance(Advance { attempt, ..step }))
+            Ok(ScheduleChange::Advance(Advance { attempt, ..step }))
         }
     }
 }
