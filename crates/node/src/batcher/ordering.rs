@@ -9,7 +9,7 @@ use quorate_raft::{Appended, Epoch};
 /// outcome, all later ones are refused. Clones share the same sequence.
 #[derive(Clone, Debug, Default)]
 pub struct Sequence {
-    // Only the batcher task reads and writes this.
+    // Only the batcher task reads this.
     state: Arc<SequenceState>,
 }
 
@@ -26,7 +26,7 @@ impl Sequence {
         self.state.broken.load(Ordering::Relaxed)
     }
 
-    pub(super) fn fail(&self) {
+    pub(crate) fn fail(&self) {
         self.state.broken.store(true, Ordering::Relaxed);
     }
 

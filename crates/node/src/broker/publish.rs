@@ -91,7 +91,7 @@ impl Broker {
             let is_placed = kinds.next() == Some(true);
             count = count.min(1 + kinds.take_while(|kind| *kind == is_placed).count());
             if is_placed {
-                return Box::pin(self.submit_placed(Vec::from_iter(publishes.take(count)))).await;
+                return Box::pin(self.submit_placed(Vec::from_iter(publishes.take(count)), sequence)).await;
             }
         }
         let alarm = self.alarm().await?;
@@ -151,7 +151,11 @@ impl Broker {
 
     /// The pipelines keep each shard's publishes in order, and retry them for as long as the shard has no leader. So none
     /// fails in a way that a later one could overtake.
-    async fn submit_placed(&self, publishes: Vec<Publish>) -> Result<SubmittedPublishes, BrokerError> {
+    async fn submit_placed(
+        &self,
+        publishes: Vec<Publish>,
+        sequence: &Sequence,
+    ) -> Result<SubmittedPublishes, BrokerError> {
         self.check_serving()?;
         let (routed, mut placed) = (
             self.queues_that_route(&publishes),
@@ -163,17 +167,10 @@ impl Broker {
                 let command = Command::Publish(encoder.publish(publish)?);
                 self.check_before_forwarding(&command).await?;
                 match self.shard_of(&command, self.publisher_of(id)).await? {
-                    // Its target was deleted just now, which the root reports.
+                    // Its target was deleted just now. The client's retry goes to the root, under the same request id.
                     ShardId::ROOT => {
-                        self.pipeline()
-                            .submit_for(
-                                self.consensus(),
-                                self.caller().clone(),
-                                None,
-                                command,
-                                encoder.contents,
-                            )
-                            .await
+                        sequence.fail();
+                        Err(BrokerError::NoLeader)
                     }
                     shard => self.enqueue_in(shard, id, command, encoder.contents).await,
                 }
