@@ -2,16 +2,20 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{AuditSink, Record};
+use super::{Audit, AuditSink, Record};
 
 /// Appends each record as one JSON line with one system call, so that a killed process loses no record of a
 /// request that it has responded to. The file is never synced, so a power loss may truncate it.
 #[derive(Debug)]
-pub struct AuditFile(Mutex<Open>);
+pub struct AuditFile {
+    path: PathBuf,
+    open: Mutex<Open>,
+}
 
 #[derive(Debug)]
 struct Open {
@@ -33,16 +37,20 @@ impl AuditFile {
             file.write_all(b"\n")?;
         }
         let line = Vec::new();
-        Ok(Self(Mutex::new(Open {
+        let open = Mutex::new(Open {
             file: Some(file),
             line,
-        })))
+        });
+        Ok(Self {
+            path: path.to_owned(),
+            open,
+        })
     }
 }
 
 impl AuditSink for AuditFile {
     fn record(&self, record: &Record) {
-        let Open { file, line } = &mut *self.0.lock();
+        let Open { file, line } = &mut *self.open.lock();
         let Some(open) = file else { return };
         line.clear();
         serde_json::to_writer(&mut *line, record).expect("a record always serializes to JSON");
@@ -51,5 +59,19 @@ impl AuditSink for AuditFile {
             tracing::warn!(%error, "the audit log cannot be written and ends here");
             *file = None;
         }
+    }
+
+    /// Beside `node.jsonl`, shard 3 has `node-s3.jsonl`.
+    fn of_shard(&self, shard: u16) -> Audit {
+        let mut name = self.path.file_stem().unwrap_or_default().to_owned();
+        name.push(format!("-s{shard}"));
+        if let Some(extension) = self.path.extension() {
+            name.push(".");
+            name.push(extension);
+        }
+        Self::open(&self.path.with_file_name(name))
+            .inspect_err(|error| tracing::warn!(%error, shard, "the audit log of a shard cannot be opened"))
+            .map(|file| Audit::to(Arc::new(file)))
+            .unwrap_or_default()
     }
 }

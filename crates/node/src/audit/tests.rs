@@ -243,6 +243,18 @@ fn what_is_read_back_is_what_was_told() {
 }
 
 #[test]
+fn each_shard_has_a_file_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let audit = Audit::to(Arc::new(
+        AuditFile::open(&dir.path().join("node.1.jsonl")).unwrap(),
+    ));
+    audit.of_shard(quorate_core::ids::ShardId(3)).opened(NodeId(11));
+    let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
+    assert_eq!(read("node.1.jsonl"), "");
+    assert!(read("node.1-s3.jsonl").contains("opened"));
+}
+
+#[test]
 fn a_line_that_was_torn_stays_alone() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.jsonl");

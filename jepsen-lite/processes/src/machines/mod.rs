@@ -7,7 +7,7 @@
 //! | --- | --- |
 //! | `cluster/node-N`, `cluster/journal-N` | the data of node N, and its disk's undo journal |
 //! | `cluster/node-N.log` | its output, across restarts |
-//! | `audit/node-N.jsonl` | its audit log |
+//! | `audit/node-N.jsonl` | its audit log; `node-N-sM.jsonl` is that of its replica of shard M |
 //! | `nodes/node-N.jsonl` | [samples](crate::samples) of its status and resource usage |
 //!
 //! An active fault is stored with its target nodes, so that it can be undone and its effects reported. Effects are
