@@ -26,6 +26,7 @@ async fn the_native_api_covers_every_partition() -> Result<()> {
     operators_see_and_redrive_all_partitions(&client).await?;
     routing_and_transactions_stay_in_one_partition(&client).await?;
     a_schedule_publishes_to_a_placed_queue(&cluster, &client).await?;
+    the_partitions_share_a_rate_limit(&client).await?;
     a_byte_quota_counts_all_shards(&cluster, &client).await?;
     a_deleted_user_loses_its_consumer(&cluster, &client).await
 }
@@ -157,6 +158,26 @@ async fn a_schedule_publishes_to_a_placed_queue(cluster: &Cluster, client: &Clie
     ensure!((counts.published, counts.refused) == (1, 0), "{counts:?}");
     client.delete_schedule("tick").await?;
     ensure!(client.purge_queue("next").send().await?.count == 1);
+    Ok(())
+}
+
+async fn the_partitions_share_a_rate_limit(client: &Client) -> Result<()> {
+    let queue = client.declare_queue("slow").placement("orders");
+    queue.rate_limit("3/h").rate_burst(6).send().await?;
+    spread(client, "slow", 24).await?;
+    let mut shards = Vec::new();
+    while let Some(delivery) = client.lease("slow").send().await?.into_iter().next() {
+        shards.push(shard_of(delivery.message_id()).to_owned());
+        delivery.ack().await?;
+    }
+    shards.sort();
+    ensure!(shards == ["s1", "s1", "s2", "s2", "s3", "s3"], "{shards:?}");
+    let obstacles = client.explain_queue("slow").await?.obstacles;
+    ensure!(
+        obstacles.iter().any(|it| it.kind == "rate-limit"),
+        "{obstacles:?}"
+    );
+    client.delete_queue("slow").send().await?;
     Ok(())
 }
 
