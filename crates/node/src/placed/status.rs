@@ -51,7 +51,7 @@ pub struct ShardView {
     pub problem: Option<(String, String)>,
     /// The preferred leader first.
     pub replicas: Vec<ReplicaView>,
-    /// In any state.
+    /// In any state. Without a leader, as the most advanced running replica has them.
     pub messages: u64,
     /// Of those messages.
     pub bytes: u64,
@@ -174,8 +174,9 @@ impl Broker {
 
     fn shard_view(&self, shard: ShardId, record: &ShardRecord, members: &[MemberStatus]) -> ShardView {
         let leader = self.leader_of(shard);
-        let mut diverged = None;
-        let replicas = record.replicas.iter().map(|Replica { node, is_leaving, .. }| {
+        let (mut diverged, mut latest) = (None, (0, 0, 0));
+        let replicas = record.replicas.iter().map(|replica| {
+            let Replica { node, is_leaving, .. } = replica;
             let report = self.report_of(*node);
             let own = report.as_ref().and_then(|report| report.replicas.get(&shard));
             let member = members.iter().find(|member| member.node_id == *node);
@@ -183,6 +184,9 @@ impl Broker {
             if let Some(found) = own.and_then(|own| own.diverged.clone()) {
                 diverged = Some((node_name.clone(), found));
             }
+            latest = own.map_or(latest, |own| {
+                latest.max((own.applied_index, own.messages, own.bytes))
+            });
             ReplicaView {
                 node: *node,
                 node_name,
@@ -191,6 +195,8 @@ impl Broker {
                     _ if leader.as_ref().is_some_and(|(leader, _)| leader == node) => ReplicaRole::Leader,
                     _ if *is_leaving => ReplicaRole::Leaving,
                     Some(own) if own.is_voter => ReplicaRole::Follower,
+                    // Its report may be older than its promotion.
+                    Some(own) if record.is_settled && replica.id == Some(own.id) => ReplicaRole::Follower,
                     _ => ReplicaRole::Joining,
                 },
                 applied_index: own.map_or(0, |own| own.applied_index),
@@ -263,7 +269,9 @@ impl Broker {
             }
             Some(_) => (ShardState::Ok, None),
         };
-        let (messages, bytes) = leader.map_or((0, 0), |(_, report)| (report.messages, report.bytes));
+        let (messages, bytes) = leader.map_or((latest.1, latest.2), |(_, report)| {
+            (report.messages, report.bytes)
+        });
         ShardView {
             shard,
             state,
