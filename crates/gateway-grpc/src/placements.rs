@@ -49,7 +49,7 @@ pub(crate) async fn set_default(
     request: v1::SetDefaultPlacementRequest,
 ) -> Answer<v1::SetDefaultPlacementResponse> {
     let vhost = convert::optional(&request.vhost, |name| {
-        VhostName::new(name).map_err(|error| invalid("vhost", error.to_string()))
+        convert::named("vhost", name, VhostName::new)
     })?;
     let placement = convert::optional(&request.placement, |text| name("placement", text))?;
     broker
@@ -91,7 +91,7 @@ pub(crate) async fn recover(
 }
 
 fn name(field: &'static str, text: &str) -> Answer<PlacementName> {
-    PlacementName::new(text).map_err(|error| invalid(field, error.to_string()))
+    convert::named(field, text, PlacementName::new)
 }
 
 fn placement_info(placement: PlacementView) -> v1::PlacementInfo {

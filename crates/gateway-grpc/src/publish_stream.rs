@@ -1,9 +1,9 @@
 //! The `PublishStream` RPC: a long-lived publisher with many requests in flight, confirmed as they commit.
 //!
 //! Frames are submitted in arrival order and confirmed when their entry is applied. If another node leads,
-//! the stream ends with that node's address, unless [any node](ServedBy) serves it. A failure of a whole frame also ends the stream, and all frames
-//! of a stream share one [`Sequence`], so no later frame overtakes the failed one. The client then retries its
-//! unconfirmed publishes on a new stream, with the same request ids.
+//! the stream ends with that node's address, unless [any node](ServedBy) serves it. A failure of a whole frame
+//! also ends the stream, and all frames of a stream share one [`Sequence`], so no later frame overtakes the
+//! failed one. The client then retries its unconfirmed publishes on a new stream, with the same request ids.
 //!
 //! A stream ends as overloaded only after all applied publishes are confirmed, so the client knows that the
 //! rest were refused.

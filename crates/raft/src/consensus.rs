@@ -89,10 +89,11 @@ impl Inner {
         }
         self.failure.send_if_modified(|known| {
             let news = known.is_none();
-            if news && reason == Failure::Removed && self.config.shard != ShardId::ROOT {
-                *known = Some(reason);
-            } else if news {
-                tracing::error!(node = self.identity.node_id, "this node must stop: {reason}");
+            if news {
+                // The removal from a shard stops only that replica.
+                if reason != Failure::Removed || self.config.shard == ShardId::ROOT {
+                    tracing::error!(node = self.identity.node_id, "this node must stop: {reason}");
+                }
                 *known = Some(reason);
             }
             news

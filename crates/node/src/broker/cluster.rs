@@ -50,7 +50,6 @@ impl Broker {
         tokio::select! {
             biased;
             () = self.until_closing() => BrokerError::ShuttingDown,
-
             Ok(found) = divergence.wait_for(Option::is_some) => found.map_or(BrokerError::NoLeader, BrokerError::Diverged),
         }
     }

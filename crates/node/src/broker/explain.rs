@@ -27,9 +27,14 @@ impl Explanation {
         let obstacles = self.obstacles.iter();
         let obstacles = obstacles.map(|obstacle| in_words(obstacle, &self.queue.counts, self.now));
         let unavailable = self.unavailable.iter().map(|shard| Finding {
-kind: "shard-unavailable",
-message: format!("its partition in shard {shard} has no leader, and neither takes nor delivers messages: `quorate cluster status` shows the repair"),
-messages: 0, until: None });
+            kind: "shard-unavailable",
+            message: format!(
+                "its partition in shard {shard} has no leader, and neither takes nor delivers messages: \
+                 `quorate cluster status` shows the repair"
+            ),
+            messages: 0,
+            until: None,
+        });
         self.no_leader
             .then(no_leader)
             .into_iter()

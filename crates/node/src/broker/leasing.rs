@@ -175,7 +175,7 @@ impl Broker {
                 ShardId::ROOT => self.read_leased(leased, Some(charge)).await,
                 shard => {
                     let read = self.query_content(shard, leased.clone()).await;
-                    let content = read.inspect_err(|error| tracing::warn!(message = %leased.message, %error, "cannot read the content of a leased message; not delivered")).ok()??;
+                    let content = read.inspect_err(|error| warn_unreadable(leased, error)).ok()??;
                     Some(Content {
                         body: charge.attached_to(content.body),
                         ..content
@@ -198,7 +198,7 @@ impl Broker {
             }
             Ok(content) => Some(content),
             Err(error) => {
-                tracing::warn!(message = %leased.message, queue = %leased.queue, %error, "cannot read the content of a leased message; not delivered");
+                warn_unreadable(leased, &error);
                 None
             }
         }
@@ -222,6 +222,11 @@ impl SubmittedSettle {
             }
         }
     }
+}
+
+fn warn_unreadable(leased: &Leased, error: &dyn std::fmt::Display) {
+    let Leased { message, queue, .. } = leased;
+    tracing::warn!(%message, %queue, %error, "cannot read the content of a leased message; not delivered");
 }
 
 fn settled(position: Position, reply: Reply) -> Answered<Vec<Result<Settled, Rejection>>> {
