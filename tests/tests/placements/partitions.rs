@@ -22,6 +22,7 @@ async fn the_native_api_covers_every_partition() -> Result<()> {
     let cluster = Cluster::start(3).await?;
     let client = place(&cluster, "orders", 3).await?;
     one_consumer_with_prefetch_1_drains_every_partition(&client).await?;
+    one_partition_fills_the_whole_prefetch(&client).await?;
     a_waiting_lease_gets_a_message_of_any_partition(&client).await?;
     operators_see_and_redrive_all_partitions(&client).await?;
     routing_and_transactions_stay_in_one_partition(&client).await?;
@@ -51,6 +52,18 @@ async fn one_consumer_with_prefetch_1_drains_every_partition(client: &Client) ->
         ensure!((counts.leased, counts.consumers) == (1, 1), "{counts:?}");
         delivery.ack().await?;
     }
+    consumer.close().await;
+    Ok(())
+}
+
+async fn one_partition_fills_the_whole_prefetch(client: &Client) -> Result<()> {
+    let mut consumer = client.consume("orders").prefetch(30).open().await?;
+    client.publish_all("orders", ["x"; 30].map(Message::new)).await?;
+    let all = consumer.by_ref().take(30).try_collect::<Vec<_>>();
+    let deliveries = tokio::time::timeout(amqp::PATIENCE, all).await??;
+    client
+        .ack(deliveries.iter().map(quorate_client::Delivery::token))
+        .await?;
     consumer.close().await;
     Ok(())
 }

@@ -2,8 +2,8 @@
 //!
 //! A partition *occupies* its credit, or its unsettled deliveries if those are more, and the partitions together never
 //! occupy more than the prefetch. So credit is lowered first, and raised elsewhere only when the host has reported that
-//! it is free. Credit moves to the partitions that have a backlog. If it does not suffice for all of them, they take
-//! turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
+//! it is free. Credit moves to the partitions that have a backlog: half of it at first, and all if the backlog lasts. If it
+//! does not suffice for all of them, they take turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
 //!
 //! While a partition has suspects of poison, only one partition at a time is occupied, so that a break is blamed on the
 //! messages of that one alone.
@@ -27,7 +27,7 @@ use crate::error::BrokerError;
 pub(super) const CANCELLED: u32 = u32::MAX;
 /// How long a partition keeps credit that another one with a backlog lacks.
 const TURN: Duration = Duration::from_millis(100);
-/// While every partition has credit, it is divided anew at most this often.
+/// A prefetch that suffices for every partition is divided anew this often, and sooner only if a backlog waits for credit.
 const DIVIDE_EVERY: Duration = Duration::from_millis(500);
 /// How long a new consumer waits for all partitions, before it starts with those that have answered.
 const WAIT_FOR_ALL: Duration = Duration::from_secs(2);
@@ -47,6 +47,10 @@ struct Share {
     usage: Usage,
     /// It has had a backlog since the credit was last divided.
     had_backlog: bool,
+    /// When its current backlog was first reported.
+    backlog_since: Option<Instant>,
+    /// Its shard has a leader. Otherwise it reports nothing, and must neither get credit nor stop the others.
+    is_led: bool,
     /// When its credit last rose from zero.
     turn_began: Option<Instant>,
 }
@@ -74,6 +78,8 @@ pub(super) async fn run(
         step: Step::Absent,
         usage: Usage::default(),
         had_backlog: false,
+        backlog_since: None,
+        is_led: true,
         turn_began: None,
     };
     let (mut shares, mut done) = (vec![absent; consumer.shards.len()], Some(done));
@@ -99,6 +105,7 @@ pub(super) async fn run(
                 in_flight.push(async move { (place, last.with_position().await) });
             };
             for (place, (share, shard)) in shares.iter_mut().zip(&consumer.shards).enumerate() {
+                share.is_led = shared.broker.link(*shard).leader().is_some();
                 let Some(attachment) = attached.get(shard) else {
                     continue;
                 };
@@ -106,7 +113,7 @@ pub(super) async fn run(
                     let credit = if is_single { *total } else { 0 };
                     submit(place, share, credit, (consumer.commands)(credit));
                 } else if let Some(usage) = attachment.consumers.get(&consumer.id) {
-                    share.observe(*usage, attachment.index);
+                    share.observe(*usage, attachment.index, now);
                 }
             }
             let known = shares.iter().filter(|share| share.step == Step::Known).count();
@@ -115,42 +122,47 @@ pub(super) async fn run(
             {
                 let _ = done.send(Ok(()));
             }
-            // A partition without a leader reports nothing, and must not stop the others.
-            let is_led = |place: &usize| shared.broker.link(consumer.shards[*place]).leader().is_some();
-            let isolates = (0..shares.len()).any(|place| shares[place].usage.isolates && is_led(&place));
+            let isolates = shares.iter().any(|share| share.usage.isolates && share.is_led);
             let occupied_places = Vec::from_iter(
-                (0..shares.len()).filter(|place| isolates && shares[*place].occupied() > 0 && is_led(place)),
+                (0..shares.len())
+                    .filter(|place| isolates && shares[*place].occupied() > 0 && shares[*place].is_led),
             );
             let is_ample = !isolates && *total as usize >= 2 * shares.len();
             let next_division = divided
                 .filter(|(_, of)| is_ample && *of == *total)
                 .map(|(at, _)| at + DIVIDE_EVERY);
-            if done.is_none() && next_division.is_none_or(|at| now >= at) {
+            let is_due = next_division.is_none_or(|at| now >= at);
+            if done.is_none() && (is_due || waits_for_credit(&shares, &targets, now)) {
                 targets = match isolates {
                     true => Vec::from_iter(divide(1, &shares, now).into_iter().map(|all| all * *total)),
                     false => divide(*total, &shares, now),
                 };
+            }
+            if done.is_none() && is_due {
                 shares
                     .iter_mut()
                     .for_each(|share| share.had_backlog = share.usage.has_backlog);
                 divided = is_ample.then_some((now, *total));
             }
-            let mut free = total.saturating_sub(shares.iter().map(Share::occupied).sum());
+            // After a resume or a lower prefetch, it can be above the prefetch.
+            let mut all_occupied: u32 = shares.iter().map(Share::occupied).sum();
             for (place, (share, target)) in shares.iter_mut().zip(&targets).enumerate() {
                 let Usage {
                     credit: before,
                     occupied,
                     ..
                 } = share.usage;
-                let credit = if is_single || mutant!("credit-raised-first") {
+                let credit = if is_single {
+                    *total
+                } else if mutant!("credit-raised-first") {
                     *target
                 } else if occupied_places.iter().any(|other| *other != place) {
                     0
                 } else {
-                    (*target).min(occupied + free)
+                    (*target).min(total.saturating_sub(all_occupied - share.occupied()))
                 };
                 if done.is_none() && share.step == Step::Known && credit != before {
-                    free = free.saturating_sub(credit.saturating_sub(occupied));
+                    all_occupied += credit.saturating_sub(occupied);
                     share.turn_began = if before == 0 { Some(now) } else { share.turn_began };
                     submit(
                         place,
@@ -164,8 +176,8 @@ pub(super) async fn run(
                     );
                 }
             }
-            let is_waiting = done.is_some() || shares.iter().any(|share| share.had_backlog);
-            is_waiting.then(|| now + if is_ample { DIVIDE_EVERY / 2 } else { TURN / 2 })
+            let is_waiting = done.is_some() || shares.iter().any(|share| share.had_backlog || !share.is_led);
+            is_waiting.then(|| now + if is_ample { TURN } else { TURN / 2 })
         };
         tokio::select! {
             biased;
@@ -195,7 +207,7 @@ pub(super) async fn run(
 
 impl Share {
     /// Takes a host's report, unless it may be older than the last command.
-    fn observe(&mut self, usage: Usage, index: u64) {
+    fn observe(&mut self, usage: Usage, index: u64, now: Instant) {
         match self.step {
             Step::Set(credit, at) if usage.credit == credit || index >= at => self.step = Step::Known,
             Step::Known => {}
@@ -203,6 +215,11 @@ impl Share {
         }
         self.usage = usage;
         self.had_backlog |= usage.has_backlog;
+        self.backlog_since = self.backlog_since.or(Some(now)).filter(|_| usage.has_backlog);
+    }
+
+    fn has_lasting_backlog(&self, now: Instant) -> bool {
+        self.is_led && self.backlog_since.is_some_and(|since| now >= since + TURN)
     }
 
     fn occupied(&self) -> u32 {
@@ -212,17 +229,32 @@ impl Share {
         }
     }
 
-    /// Whether its shard has the consumer, so that it can use credit.
+    /// Whether its shard has a leader and the consumer, so that it can use credit.
     fn is_present(&self) -> bool {
-        !matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some()
+        self.is_led && (!matches!(self.step, Step::Absent | Step::Setting(0)) || self.turn_began.is_some())
     }
 }
 
+/// Whether a partition has a backlog and no credit, or a lasting backlog while another has credit and no backlog.
+fn waits_for_credit(shares: &[Share], targets: &[u32], now: Instant) -> bool {
+    let mut parts = shares.iter().zip(targets);
+    let has_spare = parts
+        .clone()
+        .any(|(share, target)| !share.had_backlog && *target > 0);
+    parts.any(|(share, target)| {
+        share.usage.has_backlog && *target == 0 || has_spare && share.has_lasting_backlog(now)
+    })
+}
+
 /// The credit that each partition should have. Half of the prefetch is spread evenly, so that a new message is delivered
-/// at once, and the rest follows the backlog.
+/// at once, and the rest follows the backlog. A lasting backlog gets all, because a client may ack only when it has its
+/// whole prefetch.
 fn divide(prefetch: u32, shares: &[Share], now: Instant) -> Vec<u32> {
     let present = Vec::from_iter((0..shares.len()).filter(|place| shares[*place].is_present()));
-    let base = prefetch / (2 * present.len().max(1) as u32);
+    let base = match shares.iter().any(|share| share.has_lasting_backlog(now)) {
+        true => 0,
+        false => prefetch / (2 * present.len().max(1) as u32),
+    };
     let has_backlog = |place: &usize| shares[*place].had_backlog && !mutant!("credit-not-moved");
     let mut takers = Vec::from_iter(present.iter().copied().filter(has_backlog));
     if takers.is_empty() {
@@ -255,7 +287,7 @@ mod tests {
     use super::*;
 
     /// Each partition has a credit, maybe a backlog, and the age of its last turn in milliseconds.
-    fn divided(prefetch: u32, partitions: &[(u32, bool, u64)]) -> Vec<u32> {
+    fn shares(partitions: &[(u32, bool, u64)]) -> (Vec<Share>, Instant) {
         let now = Instant::now() + Duration::from_secs(60);
         let share = |&(credit, has_backlog, age): &(u32, bool, u64)| Share {
             step: Step::Known,
@@ -266,9 +298,26 @@ mod tests {
                 isolates: false,
             },
             had_backlog: has_backlog,
+            backlog_since: has_backlog.then_some(now),
+            is_led: true,
             turn_began: Some(now - Duration::from_millis(age)),
         };
-        divide(prefetch, &Vec::from_iter(partitions.iter().map(share)), now)
+        (partitions.iter().map(share).collect(), now)
+    }
+
+    fn divided(prefetch: u32, partitions: &[(u32, bool, u64)]) -> Vec<u32> {
+        let (shares, now) = shares(partitions);
+        divide(prefetch, &shares, now)
+    }
+
+    #[test]
+    fn a_lasting_backlog_gets_the_whole_prefetch_unless_its_shard_has_no_leader() {
+        let (mut shares, now) = shares(&[(5, false, 0), (20, true, 0), (5, false, 0)]);
+        assert!(!waits_for_credit(&shares, &[5, 20, 5], now));
+        assert!(waits_for_credit(&shares, &[5, 20, 5], now + TURN));
+        assert_eq!(divide(30, &shares, now + TURN), [0, 30, 0]);
+        shares[1].is_led = false;
+        assert_eq!(divide(30, &shares, now + TURN), [15, 0, 15]);
     }
 
     #[test]
