@@ -287,7 +287,7 @@ async fn receive(
     host: Option<NodeId>,
     space: &Arc<Semaphore>,
 ) -> Option<bool> {
-    let (requests, asked) = mpsc::channel(CHUNKS_MAX);
+    let ((requests, asked), stalls) = (mpsc::channel(CHUNKS_MAX), shared.broker.stalls().count_long());
     let attach = async {
         let mut frames = open(shared, shard, host?, ReceiverStream::new(asked).boxed()).await?;
         Some((frames.next().await?, frames))
@@ -318,6 +318,8 @@ async fn receive(
             }
             frame = frames.next() => match frame? {
                 Frame::Deliveries(_, deliveries) if deliveries.is_empty() => drop(permits.pop()),
+                // They may have waited in a buffer while their leases ended. The next host sends those that remain.
+                Frame::Deliveries(..) if shared.broker.stalls().count_long() != stalls => return None,
                 Frame::Deliveries(now, deliveries) => {
                     let bytes = deliveries.iter().map(|(_, leased, ..)| leased.content_bytes as usize).sum();
                     let _held = (permits.pop(), account.charge(Use::Output, bytes));
