@@ -11,7 +11,7 @@
 //! given, and the cleanup of its session, are the node's own commands.
 //!
 //! The root has one pipeline, and so has each [shard](crate::placed). A shard's also carries the calls of native clients,
-//! under their own request ids.
+//! under their own request ids. Their publishes go last, so that a backlog of those does not delay consumers.
 //!
 //! A publisher that sends its next message on each confirm would find an ack or another publish in flight, and pay
 //! two rounds. So a small batch waits briefly for the publishers that were just confirmed.
@@ -22,6 +22,7 @@
 mod batch;
 mod linger;
 
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -53,8 +54,6 @@ use crate::{upgrade, work};
 const BUFFER_BYTES: usize = 4 << 20;
 /// Bytes that a command counts for in addition to its contents.
 const COMMAND_BYTES: usize = 512;
-/// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
-const BATCH_COMMANDS_MAX: usize = 2048;
 
 /// A batch is retried for this long. The state forgets a client after twice this time, and would then apply a
 /// retry again.
@@ -74,6 +73,8 @@ pub(crate) struct Commands {
     queue: mpsc::UnboundedReceiver<Item>,
     /// Taken from the queue, and not yet in a batch.
     next: Option<Item>,
+    /// Publishes of native clients, which only need to keep their order among themselves.
+    deferred: VecDeque<Item>,
 }
 
 /// The position of a command's batch, and the command's reply.
@@ -99,6 +100,7 @@ impl Pipeline {
             Commands {
                 queue: items,
                 next: None,
+                deferred: VecDeque::new(),
             },
         )
     }
@@ -223,7 +225,9 @@ impl Commands {
             let (expected, until) = (waiting + confirmed.0, confirmed.1 + LINGER_FOR_PUBLISHERS);
             if batch.may_wait_for(expected) && Instant::now() < until && backoff.allows_wait() {
                 let linger = async {
-                    while batch.may_wait_for(expected) && self.next.is_none() && self.wait_for_command().await
+                    while batch.may_wait_for(expected)
+                        && !self.has_leftovers()
+                        && self.wait_for_command().await
                     {
                         self.fill(&mut batch, &broker).await;
                     }
@@ -245,6 +249,11 @@ impl Commands {
         }
     }
 
+    /// Whether a command did not fit into the batch.
+    fn has_leftovers(&self) -> bool {
+        self.next.is_some() || !self.deferred.is_empty()
+    }
+
     /// False if no more can come. Cancel safe.
     async fn wait_for_command(&mut self) -> bool {
         self.next = self.queue.recv().await;
@@ -259,16 +268,23 @@ impl Commands {
 
     /// Moves as many commands into the batch as fit.
     fn take_queued(&mut self, batch: &mut Batch, broker: &Broker) {
-        self.next = self.next.take().or_else(|| self.queue.try_recv().ok());
         let weight_max = broker.limits().entry_bytes;
-        while let Some(item) = self.next.take_if(|item| {
-            batch.items.is_empty()
-                || batch.weight + item.weight <= weight_max && batch.items.len() < BATCH_COMMANDS_MAX
-        }) {
-            batch.add(item, |queue| {
-                broker.consensus().with_state(|state| is_unlimited(state, queue))
-            });
-            self.next = self.queue.try_recv().ok();
+        let is_unlimited = |queue: &_| broker.consensus().with_state(|state| is_unlimited(state, queue));
+        while let Some(item) = self.next.take().or_else(|| self.queue.try_recv().ok()) {
+            if item.id.is_some() && item.is_publish() {
+                self.deferred.push_back(item);
+            } else if batch.has_space_for(&item, weight_max) {
+                batch.add(item, is_unlimited);
+            } else {
+                self.next = Some(item);
+                break;
+            }
+        }
+        while let Some(item) = self
+            .deferred
+            .pop_front_if(|item| batch.has_space_for(item, weight_max))
+        {
+            batch.add(item, is_unlimited);
         }
     }
 }

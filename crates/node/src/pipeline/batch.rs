@@ -15,6 +15,8 @@ use crate::access::Caller;
 use crate::budget::Reservation;
 use crate::config::MESSAGES_PER_REQUEST_MAX;
 
+/// Maximum commands in one batch. The state keeps 4,096 outcomes per client.
+const COMMANDS_MAX: usize = 2048;
 /// A batch does not wait for more publishes than this, because their clients need too long.
 const AWAITED_PUBLISHES_MAX: usize = 8;
 /// A longer message is not worth merging.
@@ -48,6 +50,10 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    pub(super) fn has_space_for(&self, item: &Item, weight_max: usize) -> bool {
+        self.items.is_empty() || self.weight + item.weight <= weight_max && self.items.len() < COMMANDS_MAX
+    }
+
     /// Whether it has fewer than a few `expected` publishes, and nothing else that a caller waits for.
     pub(super) fn may_wait_for(&self, expected: usize) -> bool {
         (self.publishes + 1..=AWAITED_PUBLISHES_MAX).contains(&expected)
@@ -89,7 +95,7 @@ impl Batch {
 }
 
 impl Item {
-    fn is_publish(&self) -> bool {
+    pub(super) fn is_publish(&self) -> bool {
         matches!(self.command, Some(Command::Publish(_) | Command::Offer(_)))
     }
 
