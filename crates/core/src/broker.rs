@@ -95,6 +95,9 @@ pub struct Broker {
     pub(crate) policies: PolicyTable,
     pub(crate) schedules: Schedules,
     pub(crate) placements: Placements,
+    /// Index: for each placed queue and exchange, a revision of its placement that includes its last change and that of the
+    /// bindings to it. No rule of apply reads it, so a restore may set a later one.
+    pub(crate) revisions: BTreeMap<crate::exchange::Node, u64>,
     /// Set if this broker is a shard.
     pub(crate) shard_role: Option<ShardRole>,
     /// The latest ones, oldest first.

@@ -70,7 +70,10 @@ impl Broker {
             None => Ok(()),
             Some(limit) => Err(Rejection::QueueFull {
                 queue: queue.head.name.clone(),
-                limit,
+                limit: match self.shard_role.is_some_and(|role| role.is_one_of_several) {
+                    true => limit + " in this partition",
+                    false => limit,
+                },
             }),
         }
     }

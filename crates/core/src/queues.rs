@@ -15,7 +15,7 @@ use crate::session::Ending;
 use crate::version::MachineVersion;
 
 const NO_IF_EMPTY: &str =
-    "cannot be checked for messages and deleted in one step; delete it without if_empty";
+    "cannot be checked for messages and deleted in one step; delete the queue without that check";
 
 impl Broker {
     /// Whether a declare with these settings would succeed and change nothing, so that it needs no entry.
@@ -83,7 +83,7 @@ impl Broker {
 
     /// Adds a queue whose settings include its policies.
     pub(crate) fn insert_queue(&mut self, id: QueueId, name: &QueueName, settings: Settings) {
-        self.placements.revise(settings.placement.as_ref(), self.index);
+        self.revise(settings.placement.as_ref(), Node::Queue(id));
         let head = Head {
             name: name.clone(),
             id,
@@ -142,7 +142,7 @@ impl Broker {
         let single_active_changed = settings.single_active_consumer != before.single_active_consumer;
         let before = Arc::clone(before);
         if settings != *before {
-            self.placements.revise(settings.placement.as_ref(), self.index);
+            self.revise(settings.placement.as_ref(), Node::Queue(id));
         }
         // The update may name another user as the one who declared it.
         self.count_queue(id, -1);
@@ -164,8 +164,8 @@ impl Broker {
     pub(crate) fn pause_queue(&mut self, name: &QueueName, paused: bool) -> Outcome {
         let queue = self.queue_id(name)?;
         self.held_mut(queue).head.paused = paused;
-        self.placements
-            .revise(self.queues[&queue].head.settings.placement.as_ref(), self.index);
+        let placement = self.held(queue).head.settings.placement.clone();
+        self.revise(placement.as_ref(), Node::Queue(queue));
         self.dirty_queues.insert(queue);
         Ok(Reply::Done)
     }
@@ -273,8 +273,9 @@ impl Broker {
         if let Some(owner) = owner.and_then(|owner| self.sessions.by_id.get_mut(&owner)) {
             owner.owned.remove(&id);
         }
-        self.placements
-            .revise(self.queues[&id].head.settings.placement.as_ref(), self.index);
+        let placement = self.held(id).head.settings.placement.clone();
+        self.revise(placement.as_ref(), Node::Queue(id));
+        self.revisions.remove(&Node::Queue(id));
         self.count_queue(id, -1);
         self.queues.remove(&id);
         self.names.remove(&name);

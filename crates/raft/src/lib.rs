@@ -124,7 +124,7 @@ pub use identity::ClusterId;
 pub use leadership::Leadership;
 pub use log_store::Appended;
 pub use quorate_storage::{
-    Coverage, DiskSpace, Journal, JournalStats, LogEngine, OpenError, ShardDirs, panic_is_caught,
+    Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, ShardDirs, panic_is_caught,
 };
 pub use recovery::Recovery;
 pub use state_machine::{BeforeReply, Observed, Observer, Payload};

@@ -225,7 +225,7 @@ impl Broker {
         kind: ExchangeKind,
         settings: ExchangeSettings,
     ) {
-        self.revise_for_exchange(name, settings.placement.as_ref());
+        self.revise_for_exchange(id, name, settings.placement.as_ref());
         self.exchanges.insert(Exchange::new(Head {
             name: name.clone(),
             id,
@@ -262,7 +262,7 @@ impl Broker {
     pub(crate) fn configure_exchange(&mut self, id: ExchangeId, declared: ExchangeSettings) {
         let name = self.exchanges.held(id).head.name.clone();
         let settings = self.policies.effective(name.vhost(), name.as_str(), declared);
-        self.revise_for_exchange(&name, settings.placement.as_ref());
+        self.revise_for_exchange(id, &name, settings.placement.as_ref());
         self.change_exchange_window(id, |exchange| {
             if settings.dedup_window == Millis(0) {
                 exchange.dedup.clear();
@@ -310,7 +310,8 @@ impl Broker {
         self.exchanges
             .count_header_names(&removed.head.settings.hash_header, -1);
         self.exchanges.names.remove(&name);
-        self.revise_for_exchange(&name, removed.head.settings.placement.as_ref());
+        self.revise_for_exchange(id, &name, removed.head.settings.placement.as_ref());
+        self.revisions.remove(&Node::Exchange(id));
     }
 
     pub(crate) fn bind(&mut self, binding: &Binding) -> Outcome {
@@ -342,7 +343,7 @@ impl Broker {
             )));
         }
         let placement = self.placement_of_binding(binding)?;
-        self.placements.revise(placement.as_ref(), self.index);
+        self.revise(placement.as_ref(), node);
         self.exchanges.bind(source, node, Arc::new(binding.clone()));
         Ok(Reply::Created(true))
     }
@@ -355,8 +356,8 @@ impl Broker {
         );
         if let (Ok(source), Ok(node)) = ends {
             self.exchanges.unbind(source, node, &Arc::new(binding.clone()));
-            let placement = self.exchanges.held(source).head.settings.placement.as_ref();
-            self.placements.revise(placement, self.index);
+            let placement = self.exchanges.held(source).head.settings.placement.clone();
+            self.revise(placement.as_ref(), node);
         }
         Ok(Reply::Done)
     }

@@ -25,6 +25,7 @@ pub use self::define::{Define, Definitions};
 pub(crate) use self::rules::{check_unchanged, differing};
 use crate::broker::Broker;
 use crate::command::Destination;
+use crate::exchange::Node;
 use crate::ids::{ExchangeName, NodeId, PlacementName, QueueId, QueueName, ShardId, Token, VhostName};
 use crate::outcome::Rejection;
 
@@ -112,14 +113,6 @@ impl Placements {
     pub fn of_shard(&self, shard: ShardId) -> Option<&Placement> {
         self.by_name.get(&self.shards.get(&shard)?.placement)
     }
-
-    /// Records that the definitions of a placement have changed.
-    pub(crate) fn revise(&mut self, name: Option<&PlacementName>, index: u64) {
-        if let Some(placement) = name.and_then(|name| self.by_name.get_mut(name)) {
-            placement.revision += 1;
-            self.changed_at = index;
-        }
-    }
 }
 
 impl Placement {
@@ -180,6 +173,30 @@ impl Broker {
     pub fn placement_of_exchange(&self, name: &ExchangeName) -> Option<&Placement> {
         let name = self.exchange_settings(name)?.1.placement.as_ref()?;
         self.placements.by_name.get(name)
+    }
+
+    /// The revision that a shard needs to have a placed queue or exchange as it is now, with the bindings to it.
+    #[must_use]
+    pub fn revision_of(&self, placed: &Destination) -> Option<u64> {
+        self.revisions.get(&self.node(placed).ok()?).copied()
+    }
+
+    /// Records that the definitions of a placement have changed, for one queue or exchange or a binding to it.
+    pub(crate) fn revise(&mut self, name: Option<&PlacementName>, changed: Node) {
+        if let Some(placement) = name.and_then(|name| self.placements.by_name.get_mut(name)) {
+            placement.revision += 1;
+            self.revisions.insert(changed, placement.revision);
+            self.placements.changed_at = self.index;
+        }
+    }
+
+    /// Builds the index of revisions after a restore.
+    pub(crate) fn index_revisions(&mut self) {
+        let revisions = self.placements.by_name.values().flat_map(|placement| {
+            let placed = self.placed_in(&placement.name);
+            placed.filter_map(|placed| Some((self.node(&placed).ok()?, placement.revision)))
+        });
+        self.revisions = revisions.collect();
     }
 
     /// The queues and exchanges of a placement. Walks through all of them.

@@ -8,7 +8,7 @@ use crate::broker::Broker;
 use crate::command::{
     Binding, DEFAULT_EXCHANGE, Destination, ExchangeSettings, PUBSUB_EXCHANGE, REPLY_TO, Settings,
 };
-use crate::exchange::Head as ExchangeHead;
+use crate::exchange::{ExchangeId, Head as ExchangeHead, Node};
 use crate::ids::{ExchangeName, PlacementName, QueueId, QueueName};
 use crate::outcome::Rejection;
 use crate::policy::{Policies, Policy};
@@ -114,8 +114,8 @@ impl Broker {
         self.check_partitions(name, settings)
     }
 
-    /// Refuses the settings that cannot be divided among the partitions. A policy can add them later, so a new
-    /// consumer is checked too.
+    /// Refuses the settings that cannot be divided among the partitions. Clearing one policy can put another in force, so a
+    /// new consumer is checked too.
     pub(crate) fn check_partitions(&self, name: &QueueName, settings: &Settings) -> Result<(), Rejection> {
         let placement = settings
             .placement
@@ -131,15 +131,22 @@ impl Broker {
             ("max_length", settings.length_max),
             ("max_ready", settings.ready_max.unwrap_or(0)),
             ("max_leased", settings.leased_max.into()),
-            ("rate_burst", settings.rate_burst.into()),
+            (
+                "rate_burst",
+                settings.queue_limit().map_or(0, |limit| limit.burst),
+            ),
         ];
         let problem = match limits.into_iter().find(|(_, limit)| (1..count).contains(limit)) {
-            _ if settings.single_active_consumer => "cannot have a single active consumer".to_owned(),
-            Some((setting, limit)) => format!("each needs a share of {setting}, which is only {limit}"),
+            _ if settings.single_active_consumer => {
+                "cannot have a single active consumer; turn that off".to_owned()
+            }
+            Some((setting, limit)) => {
+                format!("each needs a share of {setting}, which is only {limit}; set it to {count} or more")
+            }
             None => return Ok(()),
         };
         Err(Rejection::CrossPlacement(format!(
-            "queue {name} has {count} partitions, and {problem}; use a placement with one partition"
+            "queue {name} has {count} partitions, and {problem}, in the queue or its policy, or use a placement with one partition"
         )))
     }
 
@@ -168,6 +175,12 @@ impl Broker {
         let source = ("exchange", &binding.source, &placement);
         match &binding.destination {
             Destination::Queue(name) => {
+                if binding.source.as_str() == PUBSUB_EXCHANGE {
+                    self.check_unplaced(
+                        self.queue_id(name)?,
+                        "cannot be bound to amq.pubsub; use a queue without a placement",
+                    )?;
+                }
                 let other = self.settings(name).and_then(|of| of.placement.clone());
                 check_link(source, ("queue", name, &other))?;
             }
@@ -190,11 +203,16 @@ impl Broker {
     }
 
     /// Every shard has a copy of the default exchanges, so they concern all placements.
-    pub(crate) fn revise_for_exchange(&mut self, name: &ExchangeName, placement: Option<&PlacementName>) {
-        self.placements.revise(placement, self.index);
+    pub(crate) fn revise_for_exchange(
+        &mut self,
+        id: ExchangeId,
+        name: &ExchangeName,
+        placement: Option<&PlacementName>,
+    ) {
+        self.revise(placement, Node::Exchange(id));
         if name.as_str() == DEFAULT_EXCHANGE {
             for name in Vec::from_iter(self.placements.by_name.keys().cloned()) {
-                self.placements.revise(Some(&name), self.index);
+                self.revise(Some(&name), Node::Exchange(id));
             }
         }
     }

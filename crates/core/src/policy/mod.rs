@@ -152,9 +152,32 @@ impl Broker {
                 "policies",
             )?,
         }
+        self.check_partitioned_queues(policy)?;
         let is_new = self.policies.insert(policy.clone())?;
         self.policies.start_sweep(&policy.id);
         Ok(Reply::Created(is_new))
+    }
+
+    /// Refuses a policy whose settings cannot be divided among the partitions of a queue that it matches.
+    fn check_partitioned_queues(&self, policy: &Policy) -> Result<(), Rejection> {
+        if self
+            .placements
+            .by_name
+            .values()
+            .all(|placement| placement.shards.len() == 1)
+        {
+            return Ok(());
+        }
+        let compiled = Compiled::new(policy.clone())?;
+        let policies = [PolicyKind::Regular, PolicyKind::Operator]
+            .map(|kind| (policy.id.kind == kind).then_some(policy));
+        self.queue_names_in(&policy.id.vhost, None).try_for_each(|name| {
+            let settings = &*self.held(self.names[name]).head.settings;
+            match settings.placement.is_some() && compiled.matches(name.as_str(), settings) {
+                true => self.check_partitions(name, &settings.declared().under(policies)),
+                false => Ok(()),
+            }
+        })
     }
 
     pub(crate) fn clear_policy(&mut self, id: &PolicyId) -> Outcome {
@@ -180,12 +203,8 @@ impl PolicyTable {
 
     /// Returns false if it replaces one.
     pub(crate) fn insert(&mut self, policy: Policy) -> Result<bool, Rejection> {
-        let pattern = Pattern::stored(&policy.pattern).map_err(|problem| invalid("pattern", problem))?;
         let PolicyId { vhost, kind, name } = policy.id.clone();
-        let compiled = Compiled {
-            policy: Arc::new(policy),
-            pattern,
-        };
+        let compiled = Compiled::new(policy)?;
         Ok(self
             .by_vhost
             .entry(vhost)
@@ -234,6 +253,13 @@ impl PolicyTable {
 }
 
 impl Compiled {
+    fn new(policy: Policy) -> Result<Self, Rejection> {
+        Ok(Self {
+            pattern: Pattern::stored(&policy.pattern).map_err(|problem| invalid("pattern", problem))?,
+            policy: Arc::new(policy),
+        })
+    }
+
     fn matches(&self, name: &str, settings: &impl Subject) -> bool {
         settings.accepts(name, &self.policy) && self.pattern.is_match(name)
     }

@@ -408,6 +408,7 @@ impl Restoring {
         broker.requests.restore(root.uses, clients);
         check_references(&broker)?;
         build_indexes(&mut broker);
+        broker.index_revisions();
         match invariants::check(&broker).first() {
             None => Ok(broker),
             Some(violation) => Err(RestoreError::Inconsistent(violation.to_string())),

@@ -4,11 +4,11 @@ use quorate_core::command::{
     Binding, Command, DEFAULT_EXCHANGE, Destination, ExchangeSettingsPatch, Operation, Overflow,
     PUBSUB_EXCHANGE, Publish, REPLY_TO, Selector, SettingsPatch, Target, Verdict,
 };
-use quorate_core::ids::{ConsumerId, QueueName, VhostName};
+use quorate_core::ids::{QueueName, VhostName};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::PlacementChange;
 
-use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue, subscribe};
+use crate::log::{Log, binding, declare_exchange, exchange, message, patch, queue};
 use crate::{
     change, create, declare, default_exchange, delete, name, placed, placed_exchange, policy_id, set_default,
     set_policy, update,
@@ -200,21 +200,40 @@ fn what_partitions_cannot_share_is_refused() {
         patch!(ready_max: Some(2)),
         patch!(leased_max: 2),
         patch!(rate_limit: rate_limit, rate_burst: 2),
+        patch!(rate_limit: rate_limit),
     ] {
         let mut root = Log::root();
         root.declare("whole", placed("one", settings.clone()));
         root.assert_crosses(declare("split", placed("three", settings.clone())));
         root.declare("split", placed("three", patch!()));
-        root.assert_crosses(update("split", settings));
+        root.assert_crosses(update("split", settings.clone()));
+        let policy = |pattern| set_policy(pattern, settings.clone(), ExchangeSettingsPatch::default());
+        root.assert_crosses(policy("^split"));
+        root.run(policy("^whole"));
     }
+}
+
+#[test]
+fn a_definition_needs_only_the_revision_of_its_own_last_change() {
     let mut root = Log::root();
-    root.declare("split", placed("three", patch!()));
-    root.run(set_policy(
-        "",
-        patch!(length_max: 2),
-        ExchangeSettingsPatch::default(),
-    ));
-    root.assert_crosses(subscribe(ConsumerId(1), "split", 1, false));
+    root.declare_both("old", Some("three"));
+    // Without the restore that `run` adds, which sets every revision to the current one.
+    let mut needed_after = |command| {
+        crate::log::support::apply(&mut root.broker, root.now, command);
+        root.broker
+            .revision_of(&Destination::Queue(queue("old")))
+            .unwrap()
+    };
+    let declared = needed_after(Command::Tick);
+    let bound = needed_after(Command::Bind(binding("old", "old", "")));
+    assert!(bound > declared);
+    for command in [
+        declare("new", placed("three", patch!())),
+        Command::Bind(binding("old", "new", "")),
+        Command::Bind(binding("old", "old", "")),
+    ] {
+        assert_eq!(needed_after(command), bound);
+    }
 }
 
 #[test]

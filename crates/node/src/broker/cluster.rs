@@ -19,7 +19,16 @@ impl Broker {
     /// This node's view of itself and the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.consensus().status()
+        let mut status = self.consensus().status();
+        if let disk_bytes @ 1.. = self.disk_bytes_of_replicas() {
+            status.disk_bytes += disk_bytes;
+            status.disk.push(quorate_raft::DiskUse {
+                name: "shards",
+                disk_bytes,
+                live_bytes: None,
+            });
+        }
+        status
     }
 
     /// Watches the current leadership.
@@ -40,7 +49,7 @@ impl Broker {
             Ok(now) = leadership.wait_for(|now| elsewhere(now).is_some()) => {
                 elsewhere(&now).map_or(BrokerError::NoLeader, BrokerError::NotLeader)
             }
-                        stopped = self.stopped() => stopped,
+            stopped = self.stopped() => stopped,
         }
     }
 

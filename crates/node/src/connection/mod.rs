@@ -222,7 +222,8 @@ impl Connection {
             if self.look(is_declared) && self.authorize(&declare).is_ok() {
                 // Its first declare may still be on its way to the partitions.
                 if let Some(placement) = self.broker.placement_of(&name) {
-                    let _ = self.broker.wait_until_defined(&placement.shards).await;
+                    let queue = [quorate_core::command::Destination::Queue(name)];
+                    let _ = self.broker.wait_until_defined(&placement.shards, &queue).await;
                 }
                 return Ok(Reply::Declared { created: false });
             }

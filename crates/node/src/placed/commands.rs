@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
 use quorate_core::Broker as State;
-use quorate_core::command::{Command, Operation, Selector, Settlement};
+use quorate_core::command::{Command, Destination, Operation, Selector, Settlement};
 use quorate_core::ids::{MessageId, QueueName, RequestId, ShardId};
 use quorate_core::outcome::{Rejection, Reply};
 use quorate_core::placement::{Placement, ROOT};
@@ -247,29 +247,30 @@ impl Broker {
         command: Command,
         contents: Vec<Bytes>,
     ) -> Proposed {
-        let subject = match &command {
+        let queue = |name: &QueueName| Destination::Queue(name.clone());
+        let (subjects, is_delete) = match &command {
             Command::DeclareQueue { name, .. }
             | Command::UpdateQueue { name, .. }
-            | Command::PauseQueue { name, .. }
-            | Command::DeleteQueue { name, .. }
-            | Command::DeleteQueueIgnoringLeases { name, .. } => Subject::Queue(name.clone()),
-            Command::DeclareExchange { name, .. }
-            | Command::UpdateExchange { name, .. }
-            | Command::DeleteExchange { name, .. }
-            | Command::DeleteExchangeIfNoSource { name } => Subject::Exchange(name.clone()),
-            Command::Bind(binding) | Command::Unbind(binding) => Subject::Exchange(binding.source.clone()),
+            | Command::PauseQueue { name, .. } => (vec![queue(name)], false),
+            Command::DeleteQueue { name, .. } | Command::DeleteQueueIgnoringLeases { name, .. } => {
+                (vec![queue(name)], true)
+            }
+            Command::DeclareExchange { name, .. } | Command::UpdateExchange { name, .. } => {
+                (vec![Destination::Exchange(name.clone())], false)
+            }
+            Command::DeleteExchange { name, .. } | Command::DeleteExchangeIfNoSource { name } => {
+                (vec![Destination::Exchange(name.clone())], true)
+            }
+            Command::Bind(binding) | Command::Unbind(binding) => (
+                vec![
+                    Destination::Exchange(binding.source.clone()),
+                    binding.destination.clone(),
+                ],
+                false,
+            ),
             _ => return self.propose_in_group(id, command, contents).await,
         };
-        let shards_of = || {
-            self.look_at_root(|state| {
-                let placement = match &subject {
-                    Subject::Queue(name) => state.placement_of_queue(name),
-                    Subject::Exchange(name) => state.placement_of_exchange(name),
-                };
-                placement.map(|placement| placement.shards.clone())
-            })
-        };
-        let before = shards_of();
+        let before = self.shards_of(&subjects[0]);
         let deleted = match &command {
             Command::DeleteQueue { name, .. } if before.is_some() => self
                 .counts(name)
@@ -282,8 +283,12 @@ impl Broker {
         };
         let (position, is_repeated, reply) = self.propose_in_group(id, command, contents).await?;
         self.root().dispatch().wait_applied(position.index).await;
-        self.wait_until_defined(&shards_of().or(before).unwrap_or_default())
-            .await?;
+        let shards = self.shards_of(&subjects[0]).or(before).unwrap_or_default();
+        let defined = self.wait_until_defined(&shards, &subjects).await;
+        // The retry of a delete would find nothing to wait for, and could not count the messages.
+        if !is_delete {
+            defined?;
+        }
         Ok((
             position,
             is_repeated,
@@ -291,24 +296,42 @@ impl Broker {
         ))
     }
 
-    /// Waits until shards have the definitions that this node's root has. After that, a request follows them even if its origin
-    /// does not know them yet.
-    pub(crate) async fn wait_until_defined(&self, shards: &[ShardId]) -> Result<(), BrokerError> {
+    fn shards_of(&self, subject: &Destination) -> Option<Vec<ShardId>> {
+        self.look_at_root(|state| {
+            let placement = match subject {
+                Destination::Queue(name) => state.placement_of_queue(name),
+                Destination::Exchange(name) => state.placement_of_exchange(name),
+            };
+            placement.map(|placement| placement.shards.clone())
+        })
+    }
+
+    /// Waits until shards have these queues and exchanges, and the bindings to them, as this node's root has them. After that,
+    /// a request follows them even if its origin does not know them yet. A shard that has them already needs no leader.
+    pub(crate) async fn wait_until_defined(
+        &self,
+        shards: &[ShardId],
+        subjects: &[Destination],
+    ) -> Result<(), BrokerError> {
         if mutant!("bind-not-awaited") {
             return Ok(());
         }
-        let results = join_all(shards.iter().map(|shard| self.query_defined(*shard))).await;
+        let needed = self.look_at_root(|state| {
+            subjects
+                .iter()
+                .map(|it| state.revision_of(it).unwrap_or(u64::MAX))
+                .max()
+        });
+        let behind = shards
+            .iter()
+            .filter(|shard| needed.is_some_and(|needed| !self.has_reported_revision(**shard, needed)));
+        let results = join_all(behind.map(|shard| self.query_defined(*shard))).await;
         results.into_iter().collect::<Result<(), _>>().map_err(|error| {
             BrokerError::Unknown(format!(
                 "the change is committed, and has not reached every partition: {error}"
             ))
         })
     }
-}
-
-enum Subject {
-    Queue(QueueName),
-    Exchange(quorate_core::ids::ExchangeName),
 }
 
 /// The replies of the parts of one request, and the log position of the last. If only some fail, the outcome is unknown.

@@ -133,7 +133,7 @@ impl Broker {
         self.root().consensus.with_state(look)
     }
 
-    fn look_at_placements<T>(&self, look: impl FnOnce(&Placements) -> T) -> T {
+    pub(crate) fn look_at_placements<T>(&self, look: impl FnOnce(&Placements) -> T) -> T {
         self.look_at_root(|state| look(state.placements()))
     }
 

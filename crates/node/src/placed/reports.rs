@@ -58,6 +58,8 @@ pub(super) struct ReplicaReport {
     pub(super) is_leading: bool,
     pub(super) is_voter: bool,
     pub(super) applied_index: u64,
+    /// Of its definitions.
+    revision: u64,
     pub(super) disk_bytes: u64,
     pub(super) diverged: Option<String>,
     pub(super) messages: u64,
@@ -137,6 +139,7 @@ impl Broker {
                 .iter()
                 .any(|member| member.node_id == status.node_id && member.voter),
             applied_index: status.applied_index,
+            revision: 0,
             disk_bytes: status.disk_bytes,
             diverged: status.diverged.map(|found| found.to_string()),
             messages: 0,
@@ -152,7 +155,7 @@ impl Broker {
         self.consensus().with_state(|state| {
             let counts = state.totals().counts;
             report.messages = counts.ready + counts.delayed + counts.leased + counts.dead;
-            report.bytes = counts.bytes;
+            (report.bytes, report.revision) = (counts.bytes, state.defined_revision());
             let held = |(owner, _)| {
                 let bytes = state.bytes_held_by(&owner);
                 (owner, bytes)
@@ -166,6 +169,30 @@ impl Broker {
     pub(crate) fn messages_in_replicas(&self) -> u64 {
         let own = self.shards().reports.own.lock();
         own.values().map(|report| report.messages).sum()
+    }
+
+    /// The disk space of this node's replicas.
+    pub(crate) fn disk_bytes_of_replicas(&self) -> u64 {
+        match self.routes_to_shards() {
+            true => self
+                .shards()
+                .reports
+                .own
+                .lock()
+                .values()
+                .map(|report| report.disk_bytes)
+                .sum(),
+            false => 0,
+        }
+    }
+
+    /// Whether a running replica has this revision of the definitions, which is then committed in its shard.
+    pub(super) fn has_reported_revision(&self, shard: ShardId, revision: u64) -> bool {
+        let reports = self.shards().reports.by_node.lock();
+        let mut replicas = reports
+            .values()
+            .filter_map(|(_, report)| report.replicas.get(&shard));
+        replicas.any(|replica| replica.revision >= revision)
     }
 
     fn own_report(&self, count: u64) -> NodeReport {
