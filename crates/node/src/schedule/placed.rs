@@ -54,8 +54,9 @@ impl Broker {
             .last_message
             .filter(|_| schedule.definition.skip_if_pending)
             .map(quorate_core::ids::MessageId::split)
-            && of == shard
-            && self.query_is_pending(shard, previous).await?
+            // After a restore, the schedule publishes to another partition.
+            && self.look_at_placements(|all| all.of_shard(shard).is_some_and(|it| it.shards.contains(&of)))
+            && self.query_is_pending(of, previous).await?
         {
             return Ok(OccurrenceResult::Pending);
         }
