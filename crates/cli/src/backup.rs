@@ -61,6 +61,7 @@ async fn write(path: &Path, draft: &Path, client: &Client) -> Result<(u64, u64),
         .map_err(failed)?;
 
     note!("waiting for the leader to write a snapshot");
+    crate::placement::note_unavailable(client).await;
     let mut backup = client.cluster().backup().await?;
     let (mut index, mut length) = (0, 0);
     let mut told_at: Option<Instant> = None;

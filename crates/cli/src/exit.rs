@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 use std::process::ExitCode;
 
-use quorate_client::{CallTarget, Error, ReasonClass, Refusal};
+use quorate_client::{CallTarget, Error, Reason, ReasonClass, Refusal};
 use serde_json::{Value, json};
 
 use crate::{hint, json};
@@ -223,6 +223,11 @@ fn advice(error: &Error, subject: Option<&Subject>) -> Option<String> {
         Error::Unreachable { cause, .. } if cause.contains("advertised address") => {
             Some("--endpoint takes the addresses of all nodes, as this machine reaches them: host:port,…".to_owned())
         }
+        Error::Unreachable { cause, .. } if cause.contains("shard ") => Some(
+            "`quorate cluster status` names the shard and its repair. `quorate browse --at` a node with a replica of it still \
+             shows its messages."
+                .to_owned(),
+        ),
         Error::Unreachable {
             who: CallTarget::Node(_), ..
         } => Some("`quorate cluster status` shows the reachable nodes and their client addresses.".to_owned()),
@@ -241,6 +246,14 @@ fn refused_advice(refusal: &Refusal, subject: Option<&Subject>) -> Option<String
     let named = |key: &str| refusal.context.get(key).map(String::as_str);
     let limit = named("limit").unwrap_or_default();
     let advice = match refusal.reason.class() {
+        ReasonClass::Conflict if refusal.message.contains("placement: is ") => {
+            "Only the first declare sets the placement. To change it, drain, delete and declare again."
+        }
+        ReasonClass::Conflict
+            if matches!(subject, Some(Subject::Vhost(_))) && refusal.reason == Reason::CrossPlacement =>
+        {
+            "Delete its placed queues first, or use --force to delete them with their messages."
+        }
         ReasonClass::Conflict if matches!(subject, Some(Subject::Vhost(_))) => {
             "The vhost holds messages. Consume or purge them, or use --force to delete them too."
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use quorate_client::Client;
 use quorate_client::placement::{Placement, Recovery, Replica, Shard};
 
 use self::progress::Progress;
@@ -305,10 +306,7 @@ fn shards_text(placement: &Placement) -> String {
 /// The nodes of a shard, with the role of each that is not a follower.
 fn replicas_text(shard: &Shard) -> String {
     let text = |replica: &Replica| {
-        let node = replica
-            .node_name
-            .clone()
-            .unwrap_or_else(|| replica.node_id.to_string());
+        let node = node_text(replica);
         match replica.role.as_str() {
             "follower" => node,
             role => format!("{node} ({role})"),
@@ -317,13 +315,37 @@ fn replicas_text(shard: &Shard) -> String {
     shard.replicas.iter().map(text).collect::<Vec<_>>().join(", ")
 }
 
+pub(crate) fn node_text(replica: &Replica) -> String {
+    replica
+        .node_name
+        .clone()
+        .unwrap_or_else(|| replica.node_id.to_string())
+}
+
+/// Prints the shards that a command is about to wait for.
+pub(crate) async fn note_unavailable(client: &Client) {
+    let Ok(all) = client.cluster().placements().await else {
+        return;
+    };
+    let text = problems_text(all.shards().filter(|shard| shard.state == "unavailable"));
+    if !text.is_empty() {
+        note!("{}", wrapped(&text).trim());
+    }
+}
+
 fn not_found(name: &str) -> Failure {
     Failure::NotFound {
         message: format!("there is no placement {name}"),
-        advice: format!(
-            "Create it with `quorate placement create {}`, or list the placements with `quorate placement list`.",
-            quoted(name)
-        ),
+        advice: match name {
+            "root" => {
+                "The name root stands for no placement. `quorate cluster status` shows the nodes of the root."
+                    .to_owned()
+            }
+            _ => format!(
+                "Create it with `quorate placement create {}`, or list the placements with `quorate placement list`.",
+                quoted(name)
+            ),
+        },
     }
 }
 

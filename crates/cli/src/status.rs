@@ -9,6 +9,7 @@ use quorate_client::{Error, Member, NodeDetails};
 use serde_json::json;
 
 use self::findings::findings_text;
+use crate::body::escaped_line;
 use crate::exit::{Class, Failure, quoted};
 use crate::json::monitoring::{Extended, Findings};
 use crate::json::{self, Answers, leader, machine_version};
@@ -162,11 +163,12 @@ log: entries since the last snapshot, plus some for lagging followers. sled free
 contents: bodies of messages whose log entries were purged. A file is freed when a snapshot finds it mostly unused.
 snapshots: the state as of the last snapshot; two copies while a new one is written.
 journal: message history for `quorate trace`, limited by journal-bytes and journal-age.
+shards: the replicas of placements, if the node has any.
 ";
 
 /// Health first, then the nodes.
 fn status_text(answers: &Answers, sick: &[Shard], queues: &str, details: bool) -> String {
-    let problems = problems_text(answers) + &placement::problems_text(sick);
+    let problems = problems_text(answers, sick) + &placement::problems_text(sick);
     let health = match (leader(answers), problems.is_empty()) {
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
@@ -289,7 +291,7 @@ fn disk_table(answers: &Answers) -> String {
 }
 
 /// A paragraph for each problem, with its repair.
-fn problems_text(answers: &Answers) -> String {
+fn problems_text(answers: &Answers, sick: &[Shard]) -> String {
     let mut text = String::new();
     for (address, answer) in answers {
         let member = members(answers).find(|member| member.client_address == *address);
@@ -321,12 +323,12 @@ fn problems_text(answers: &Answers) -> String {
         };
         text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }
-    text.extend(lost_majority_text(answers).filter(|_| unreachable_leader(answers).is_none()));
+    text.extend(lost_majority_text(answers, sick).filter(|_| unreachable_leader(answers).is_none()));
     text
 }
 
 /// Recovery advice, if there is no leader and no majority of the voters responds with its data.
-fn lost_majority_text(answers: &Answers) -> Option<String> {
+fn lost_majority_text(answers: &Answers, sick: &[Shard]) -> Option<String> {
     let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
     let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
     let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
@@ -335,10 +337,34 @@ fn lost_majority_text(answers: &Answers) -> Option<String> {
         format!(
             "\nThere is no majority: {present} of {} voters answer with their data. Start the others. If their data is \
              lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
-             flags, and add empty nodes with `quorate cluster add`.\n",
-            voters.len()
+             flags, and add empty nodes with `quorate cluster add`.{}\n",
+            voters.len(),
+            copies_text(sick, best.node_id),
         )
     })
+}
+
+/// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards.
+fn copies_text(sick: &[Shard], survivor: u64) -> String {
+    let lacking = sick
+        .iter()
+        .filter(|shard| shard.replicas.iter().all(|it| it.node_id != survivor));
+    let copies = Vec::from_iter(lacking.filter_map(|shard| {
+        let running = shard.replicas.iter().filter(|replica| replica.role != "down");
+        let source = running.max_by_key(|replica| replica.applied_index)?;
+        Some(format!(
+            "shards/{}-* from {}",
+            shard.id,
+            placement::node_text(source)
+        ))
+    }));
+    match copies.is_empty() {
+        true => String::new(),
+        false => escaped_line(&format!(
+            " That node lacks some shards. Before you start it, copy into its data directory: {}.",
+            copies.join(", ")
+        )),
+    }
 }
 
 /// Describes a node's problem and how to repair it. `member` is the member registered at `address`.
@@ -491,6 +517,15 @@ mod tests {
         (leader.node_id, leader.client_address) = (22, "h:2".to_owned());
         let text = status_text(&answers, &[], "", false);
         assert!(text.contains("advertised") && !text.contains("Start"), "{text}");
+    }
+
+    #[test]
+    fn the_survivor_of_a_lost_majority_is_told_which_shards_to_copy() {
+        let mut shard = placement::tests::sick_shard("degraded");
+        shard.replicas[0].applied_index = 9;
+        let sick = [shard];
+        assert!(copies_text(&sick, 44).ends_with("shards/3-* from a."));
+        assert_eq!(copies_text(&sick, 22), "");
     }
 
     #[test]

@@ -96,6 +96,48 @@ async fn other_shards_confirm_while_one_or_the_root_has_no_majority() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_last_replica_of_a_shard_serves_redeclares_and_survives_a_forced_new_cluster() -> Result<()> {
+    let mut cluster = Cluster::start(5).await?;
+    let client = place(&cluster, "orders", 1).await?;
+    client.declare_queue("doomed").placement("orders").send().await?;
+    spread(&client, "orders", 5).await?;
+    let replicas = nodes_of(&settled(&cluster).await?[0])?;
+    let has_messages = |count, state: &'static str| {
+        let client = client.clone();
+        async move || {
+            let all = client.cluster().placements().await.ok()?;
+            all.shards()
+                .all(|shard| shard.messages == count && shard.state == state)
+                .then_some(())
+        }
+    };
+    cluster
+        .wait_until("the leader's report", has_messages(5, "ok"))
+        .await?;
+    cluster.kill_together(&replicas[1..]).await?;
+    cluster
+        .wait_until("the outage", has_messages(5, "unavailable"))
+        .await?;
+
+    client.delete_queue("doomed").send().await?;
+    client.declare_queue("orders").send().await?;
+    let last = cluster.endpoints()[replicas[0]].clone();
+    let browsed = program::run(&cluster, &["browse", "orders", "--json", "--at", &last])?.exits(0)?;
+    ensure!(browsed.output.contains("group-4"), "{}", browsed.output);
+
+    let others = Vec::from_iter((0..5).filter(|node| !replicas.contains(node)));
+    cluster
+        .kill_together(&[replicas[0], others[0], others[1]])
+        .await?;
+    let [from, to] = [replicas[0], others[0]].map(|node| cluster.node_dir(node).join("shards"));
+    fs::rename(from, to)?;
+    cluster.start_with(others[0], &["--force-new-cluster"]).await?;
+    settled(&cluster).await?;
+    ensure!(ready_messages(&cluster, "orders").await? == 5);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn full_disks_stop_only_the_shards_whose_majority_they_hold() -> Result<()> {
     let mut cluster = Cluster::start(6).await?;
     let client = place(&cluster, "full", 1).await?;

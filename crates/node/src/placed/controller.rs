@@ -154,7 +154,7 @@ impl Broker {
                     "no such replica of shard {shard} runs; start a node that has one, or start the shard empty, which \
                      loses its messages"
                 );
-                return Err(invalid("node_id", problem));
+                return Err(invalid(if node.is_some() { "node_id" } else { "shard" }, problem));
             }
         };
         self.change_placement(None, PlacementChange::Recover { shard, node, since })

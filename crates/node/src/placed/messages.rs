@@ -2,7 +2,7 @@
 //!
 //! A page comes from one partition, and its cursor leads on to the next partition.
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate_core::browse::Filter;
 use quorate_core::command::Selector;
 use quorate_core::event::{Change, LeasedBy};
@@ -16,7 +16,8 @@ use crate::error::BrokerError;
 use crate::journal::Trace;
 
 impl Broker {
-    /// The first page from the cursor on that is not empty, or that ends at the scan limit.
+    /// The first page from the cursor on that is not empty, or that ends at the scan limit. A local browse reads the partitions
+    /// of which this node has a replica there.
     pub(crate) async fn browse_placed(
         &self,
         browse: &Browse,
@@ -27,13 +28,17 @@ impl Broker {
             let Some(filter) = local_filter(partition, &browse.filter) else {
                 continue;
             };
-            let local = Browse {
+            let replica = self.in_replica(partition.shard).filter(|_| browse.local);
+            let part = Browse {
                 filter,
                 from,
-                local: false,
+                local: replica.is_some(),
                 ..browse.clone()
             };
-            let mut page = self.query_page(partition.shard, local).await?;
+            let mut page = match replica {
+                Some(replica) => replica.browse_on_own_thread(part).await?,
+                None => self.query_page(partition.shard, part).await?,
+            };
             if page.messages.is_empty() && page.next.is_none() {
                 continue;
             }
@@ -44,6 +49,10 @@ impl Broker {
             return Ok(page);
         }
         Ok(Page::default())
+    }
+
+    fn browse_on_own_thread(&self, browse: Browse) -> BoxFuture<'_, Result<Page, BrokerError>> {
+        Box::pin(self.on_own_thread(|replica| async move { Ok(replica.browse(&browse).await?.1) }))
     }
 
     pub(crate) async fn find_placed(

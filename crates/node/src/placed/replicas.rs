@@ -243,18 +243,16 @@ impl Replicas {
             .look_at_root(|state| (state.index(), state.placements().shards.get(&shard).cloned()))
     }
 
-    /// Whether this node is the cluster's only member, as after a restore or a forced new cluster, and the shard is still
-    /// assigned to others.
+    /// Whether the shard is assigned to others while this node is the cluster's only member, or only to nodes that are not
+    /// members. Both follow a restore or a forced new cluster, after which an operator can copy a replica's directory here.
     fn is_stranded(&self, record: &ShardRecord) -> bool {
-        let own = self.broker.node_id();
-        record.wanted().any(|replica| replica.node != own)
-            && self
-                .broker
-                .status()
-                .members
-                .iter()
-                .map(|member| member.node_id)
-                .eq([own])
+        let members = Vec::from_iter(self.broker.status().members.iter().map(|member| member.node_id));
+        let mut is_gone = record.wanted().map(|replica| !members.contains(&replica.node));
+        match members[..] {
+            [] => false,
+            [only] if only == self.broker.node_id() => is_gone.any(|is_gone| is_gone),
+            _ => is_gone.all(|is_gone| is_gone),
+        }
     }
 
     async fn propose(&self, change: PlacementChange) {

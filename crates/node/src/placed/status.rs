@@ -218,6 +218,19 @@ impl Broker {
             None if (!record.is_ready || record.is_recovering) && !is_any_down => {
                 (ShardState::Starting, None)
             }
+            None if replicas
+                .iter()
+                .all(|it| members.iter().all(|member| member.node_id != it.node)) =>
+            {
+                let repair = format!(
+                    "copy shards/{shard}-* from the data directory of a former node into that of a member, and restart the \
+                     member; if no copy is left, run `quorate placement recover {shard} --empty`"
+                );
+                (
+                    ShardState::Unavailable,
+                    Some(("has no replica on a member".to_owned(), repair)),
+                )
+            }
             None if is_any_down => {
                 let how = if replicas.iter().any(|it| it.applied_index > 0) {
                     ""
