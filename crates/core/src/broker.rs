@@ -413,10 +413,19 @@ impl Broker {
             Command::ChangePlacement(change) => self.change_placement(change),
             Command::Define(define) => self.define(define),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
+            Command::SetCreditInEpoch { session, epoch, .. } if !self.is_of_epoch(*session, *epoch) => {
+                Ok(Reply::Done)
+            }
             Command::SetCredit {
                 session,
                 consumer,
                 credit,
+            }
+            | Command::SetCreditInEpoch {
+                session,
+                consumer,
+                credit,
+                ..
             } => self.set_credit(*session, *consumer, *credit),
             Command::NodeUp { node, incarnation } => self.node_up(*node, *incarnation),
             Command::NodeDown { node, incarnation } => self.node_down(*node, *incarnation),

@@ -71,7 +71,7 @@ impl Broker {
             Some(limit) => Err(Rejection::QueueFull {
                 queue: queue.head.name.clone(),
                 limit: match self.shard_role.is_some_and(|role| role.is_one_of_several) {
-                    true => limit + " in this partition",
+                    true => limit + " (the figures of one partition)",
                     false => limit,
                 },
             }),

@@ -349,6 +349,18 @@ pub enum Command {
     ChangePlacement(Box<PlacementChange>),
     /// In a shard: applies definitions of the root.
     Define(Box<Define>),
+    /// In a shard: as [`SetCredit`](Self::SetCredit), but without effect if the session was attached again since. So a node
+    /// that a consumer has left cannot add to the credit that its new node divides.
+    SetCreditInEpoch {
+        /// The session.
+        session: SessionId,
+        /// The epoch of its attach.
+        epoch: u64,
+        /// The consumer.
+        consumer: ConsumerId,
+        /// The new credit.
+        credit: u32,
+    },
 }
 
 impl Command {

@@ -236,7 +236,7 @@ impl Broker {
     }
 
     /// The session exists, and was not attached again since.
-    fn is_of_epoch(&self, id: SessionId, epoch: u64) -> bool {
+    pub(crate) fn is_of_epoch(&self, id: SessionId, epoch: u64) -> bool {
         let session = self.sessions.by_id.get(&id);
         session.is_some_and(|session| session.head.epoch == epoch)
     }
@@ -365,7 +365,6 @@ impl Broker {
         }
         let held = self.sessions.get(session)?;
         let queue_id = self.queue_id(queue)?;
-        self.check_partitions(queue, &self.held(queue_id).head.settings)?;
         if let Some(consumer) = held.consumers.get(&id) {
             if consumer.queue != queue_id {
                 let problem = format!("consumer {} of this session consumes another queue", id.0);
@@ -373,6 +372,7 @@ impl Broker {
             }
             return self.set_credit(session, id, credit);
         }
+        self.check_partitions(queue, &self.held(queue_id).head.settings)?;
         if held.consumers.len() >= limits::CONSUMERS_PER_SESSION_MAX {
             let max = limits::CONSUMERS_PER_SESSION_MAX;
             return Err(Rejection::LimitExceeded(format!(

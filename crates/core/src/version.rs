@@ -111,6 +111,7 @@ impl Command {
             | Self::ChangeSchedule { .. }
             | Self::ChangePlacement(_)
             | Self::Define(_)
+            | Self::SetCreditInEpoch { .. }
             | Self::AttachConnection { .. }
             | Self::InterruptSession { .. }
             | Self::NodeGone { .. }

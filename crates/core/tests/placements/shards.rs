@@ -141,6 +141,24 @@ fn fences_grow_from_those_of_the_root_and_name_their_partition() {
 }
 
 #[test]
+fn credit_from_an_earlier_attach_has_no_effect() {
+    let mut shard = root_with_queue("three", patch!()).shard(THREE[0]);
+    let (session, consumer) = (crate::log::SESSION, ConsumerId(1));
+    shard.run(publish());
+    shard.run(crate::log::subscribe(consumer, "q", 0, false));
+    let current = shard.broker.session(session).unwrap().epoch;
+    for (epoch, deliveries) in [(current - 1, 0), (current, 1)] {
+        let set = Command::SetCreditInEpoch {
+            session,
+            epoch,
+            consumer,
+            credit: 1,
+        };
+        assert_eq!(shard.run(set).len(), deliveries);
+    }
+}
+
+#[test]
 fn a_shard_accepts_an_unknown_client_and_refuses_the_late_retry_of_an_evicted_one() {
     let mut unplaced = Log::new();
     unplaced.declare("q", patch!());

@@ -71,6 +71,7 @@ impl Rights<'_> {
             | Command::AbortSession { .. }
             | Command::CancelConsumer { .. }
             | Command::SetCredit { .. }
+            | Command::SetCreditInEpoch { .. }
             | Command::SetSharedCredit { .. }
             | Command::Tick
             | Command::DeclareVhost { .. }

@@ -242,6 +242,7 @@ impl Rights<'_> {
             | Command::AbortSession { .. }
             | Command::CancelConsumer { .. }
             | Command::SetCredit { .. }
+            | Command::SetCreditInEpoch { .. }
             | Command::SetSharedCredit { .. }
             | Command::Tick => Ok(()),
             Command::ChangeSchedule { name, change } => {

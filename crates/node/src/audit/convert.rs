@@ -252,6 +252,12 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             session,
             consumer,
             credit,
+        }
+        | Command::SetCreditInEpoch {
+            session,
+            consumer,
+            credit,
+            ..
         } => AuditCommand::SetCredit {
             session: session.0.to_string(),
             consumer: consumer.0,

@@ -5,6 +5,8 @@
 //! it is free. Credit moves to the partitions that have a backlog: half of it at first, and all if the backlog lasts. If it
 //! does not suffice for all of them, they take turns. Only this consumer's credit moves, so no other consumer is affected when one comes or goes.
 //!
+//! The consumer is added again after each attach, because a node that the session has left may have changed or closed it.
+//!
 //! While a partition has suspects of poison, only one partition at a time is occupied, so that a break is blamed on the
 //! messages of that one alone.
 
@@ -36,7 +38,7 @@ const WAIT_FOR_ALL: Duration = Duration::from_secs(2);
 pub(super) struct Consumer {
     pub(super) id: ConsumerId,
     pub(super) shards: Vec<ShardId>,
-    /// The commands that add it to a shard, given its first credit.
+    /// The commands that add it to a shard, given its first credit. The last one alone adds it again.
     pub(super) commands: Box<dyn Fn(u32) -> Vec<Command> + Send>,
 }
 
@@ -44,6 +46,8 @@ pub(super) struct Consumer {
 #[derive(Clone, Copy, Debug)]
 struct Share {
     step: Step,
+    /// Of the attach in which the consumer was added.
+    epoch: u64,
     usage: Usage,
     /// It has had a backlog since the credit was last divided.
     had_backlog: bool,
@@ -65,6 +69,8 @@ enum Step {
     Set(u32, u64),
     /// `usage` is current.
     Known,
+    /// The shard has lost the queue, and the root cancels the consumer; or the session, and a new attach follows.
+    Refused,
 }
 
 pub(super) async fn run(
@@ -76,6 +82,7 @@ pub(super) async fn run(
     let (began, is_single, session) = (Instant::now(), consumer.shards.len() == 1, shared.id);
     let absent = Share {
         step: Step::Absent,
+        epoch: 0,
         usage: Usage::default(),
         had_backlog: false,
         backlog_since: None,
@@ -109,9 +116,15 @@ pub(super) async fn run(
                 let Some(attachment) = attached.get(shard) else {
                     continue;
                 };
-                if share.step == Step::Absent {
+                let is_outdated = share.epoch != attachment.epoch && !matches!(share.step, Step::Setting(_));
+                if share.step == Step::Absent || is_outdated {
+                    (share.epoch, share.usage.occupied) = (attachment.epoch, share.occupied());
                     let credit = if is_single { *total } else { 0 };
-                    submit(place, share, credit, (consumer.commands)(credit));
+                    let mut commands = (consumer.commands)(credit);
+                    if share.step != Step::Absent {
+                        commands.drain(..commands.len() - 1);
+                    }
+                    submit(place, share, credit, commands);
                 } else if let Some(usage) = attachment.consumers.get(&consumer.id) {
                     share.observe(*usage, attachment.index, now);
                 }
@@ -164,16 +177,13 @@ pub(super) async fn run(
                 if done.is_none() && share.step == Step::Known && credit != before {
                     all_occupied += credit.saturating_sub(occupied);
                     share.turn_began = if before == 0 { Some(now) } else { share.turn_began };
-                    submit(
-                        place,
-                        share,
+                    let set = Command::SetCreditInEpoch {
+                        session,
+                        epoch: share.epoch,
+                        consumer: consumer.id,
                         credit,
-                        vec![Command::SetCredit {
-                            session,
-                            consumer: consumer.id,
-                            credit,
-                        }],
-                    );
+                    };
+                    submit(place, share, credit, vec![set]);
                 }
             }
             let is_waiting = done.is_some() || shares.iter().any(|share| share.had_backlog || !share.is_led);
@@ -188,10 +198,10 @@ pub(super) async fn run(
                         (share.step, share.usage.credit) = (Step::Known, credit);
                     }
                     (Ok((position, _)), Step::Setting(credit)) => share.step = Step::Set(credit, position.index),
-                    // The queue or the session is gone, which the session learns by itself.
-                    (Err(refused @ BrokerError::Rejected(_)), _) => {
-                        return done.into_iter().for_each(|done| drop(done.send(Err(refused.clone()))));
-                    }
+                    (Err(refused @ BrokerError::Rejected(_)), _) => match done.take() {
+                        Some(done) => return drop(done.send(Err(refused))),
+                        None => share.step = Step::Refused,
+                    },
                     (_, step) => {
                         share.usage.occupied = Share { step, ..*share }.occupied();
                         share.step = Step::Absent;
@@ -225,7 +235,7 @@ impl Share {
     fn occupied(&self) -> u32 {
         match self.step {
             Step::Setting(credit) | Step::Set(credit, _) => credit.max(self.usage.occupied),
-            Step::Absent | Step::Known => self.usage.occupied,
+            Step::Absent | Step::Known | Step::Refused => self.usage.occupied,
         }
     }
 
@@ -291,6 +301,7 @@ mod tests {
         let now = Instant::now() + Duration::from_secs(60);
         let share = |&(credit, has_backlog, age): &(u32, bool, u64)| Share {
             step: Step::Known,
+            epoch: 1,
             usage: Usage {
                 credit,
                 occupied: credit,

@@ -23,7 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::host::{Frame, Usage};
 use super::{Event, credit};
 use crate::access::Caller;
-use crate::broker::{Broker, Position};
+use crate::broker::{Broker, Position, Route};
 use crate::content::Content;
 use crate::error::BrokerError;
 use crate::memory::{Charge, Use};
@@ -60,7 +60,7 @@ pub(super) struct Shared {
 /// What a shard's host has last said.
 #[derive(Default)]
 pub(super) struct Attachment {
-    epoch: u64,
+    pub(super) epoch: u64,
     pub(super) index: u64,
     pub(super) consumers: BTreeMap<ConsumerId, Usage>,
 }
@@ -154,7 +154,11 @@ impl Placed {
         };
         // The task may be running on another thread, and must submit nothing after the cancel.
         prefetch.send_replace(credit::CANCELLED);
-        for shard in &shards {
+        // A session that can be resumed ends with its consumer, and a late cancel could remove that of a later resume.
+        for shard in shards
+            .iter()
+            .filter(|_| self.shared.broker.route() == Route::Pipeline)
+        {
             let cancel = Command::CancelConsumer {
                 session: self.shared.id,
                 consumer,
@@ -298,9 +302,13 @@ async fn receive(
         return None;
     };
     let is_lost = !is_resumed && shared.attachments.borrow().contains_key(&shard);
+    let attachment = Attachment {
+        epoch,
+        ..Attachment::default()
+    };
     shared
         .attachments
-        .send_modify(|all| all.entry(shard).or_default().epoch = epoch);
+        .send_modify(|all| drop(all.insert(shard, attachment)));
     if is_lost {
         return Some(true);
     }

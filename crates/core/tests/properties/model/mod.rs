@@ -585,6 +585,7 @@ impl Model {
             | Command::ClearPolicy(_)
             | Command::ChangePlacement(_)
             | Command::Define(_)
+            | Command::SetCreditInEpoch { .. }
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;
