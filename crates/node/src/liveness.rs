@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_core::command::{Command, Settlement, Verdict};
-use quorate_core::ids::Token;
+use quorate_core::ids::{ShardId, Token};
 use tokio::sync::mpsc;
 
 use crate::broker::Route;
@@ -146,9 +146,18 @@ pub(crate) async fn gone_nodes(shard: &Shard) -> Vec<Command> {
 }
 
 /// Ends sessions of this node that have been without a connection for `grace`.
+///
+/// A replica detaches them at its second look. Their origins attach again at each change of leader, and give up on an attach
+/// that can still be applied. Its consumers would then use up the attempts of messages that reach nobody.
 pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
     let node = shard.consensus.node_id();
-    let mut interval = tokio::time::interval((grace / 4).max(Duration::from_millis(100)));
+    let is_replica = shard.consensus.shard() != ShardId::ROOT;
+    let often = if is_replica {
+        grace.min(2 * SILENT_AFTER)
+    } else {
+        grace
+    };
+    let mut interval = tokio::time::interval((often / 4).max(Duration::from_millis(100)));
     // Keyed by session and epoch, because a later attach is another connection.
     let mut abandoned_since = BTreeMap::new();
     loop {
@@ -186,6 +195,17 @@ pub(crate) async fn end_abandoned(shard: Arc<Shard>, grace: Duration) {
                         Duration::from_secs(10),
                     )
                     .await;
+            } else if is_replica
+                && *since < now
+                && shard
+                    .consensus
+                    .with_state(|state| state.detached_epoch(*session).is_none())
+            {
+                let detach = Command::DetachSession {
+                    session: *session,
+                    epoch: *epoch,
+                };
+                shard.propose_own(detach, PROPOSE_WITHIN).await;
             }
         }
     }
