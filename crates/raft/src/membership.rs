@@ -12,7 +12,7 @@ use std::time::Duration;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition, ServerState};
-use quorate_core::ids::NodeId;
+use quorate_core::ids::{NodeId, ShardId};
 use tokio::time::Instant;
 
 use crate::bootstrap;
@@ -126,7 +126,8 @@ impl Membership {
                 "node {id} at {address} belongs to another cluster; empty its data directory to bring it here"
             ));
         }
-        if hello.initialized && !known.contains_key(&id) {
+        // A replica has data if the entry that added it was lost with its leader. The root lists no removed replica again.
+        if hello.initialized && !known.contains_key(&id) && self.identity.shard == ShardId::ROOT {
             return refused(format!(
                 "node {id} at {address} has data from an earlier membership; empty its data directory, so that it \
                  becomes a new node"

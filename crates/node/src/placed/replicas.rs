@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
@@ -191,7 +192,11 @@ impl Replicas {
 
         let is_outdated =
             |open: &Open| Some(open.dir) != wanted || recovery.is_some() && open.recovered_at != recovery;
-        if self.open.get(&shard).is_some_and(is_outdated) {
+        // A replica whose addition was lost with a leader can take itself for removed, and must run to be added again.
+        let has_stopped_early = assigned.is_some_and(|replica| !replica.is_leaving)
+            && (self.broker.in_replica(shard))
+                .is_some_and(|it| it.consensus().failed().now_or_never() == Some(Failure::Removed));
+        if has_stopped_early || self.open.get(&shard).is_some_and(is_outdated) {
             self.stop(shard).await;
         }
         let has_leader = self
