@@ -315,7 +315,7 @@ impl SimCluster {
         mut change: impl FnMut(quorate_client::Cluster) -> F,
     ) -> Result<T>
     where
-        F: Future<Output = quorate_client::Result<T>>,
+        F: Future<Output = Result<T>>,
     {
         let give_up = Instant::now() + limit;
         loop {
@@ -356,7 +356,7 @@ impl SimCluster {
         let address = self.hosts().await[node].address(Plane::Peers).to_string();
         self.insist("add a node", limit, |cluster| {
             let address = address.clone();
-            async move { cluster.add(address).await }
+            async move { Ok(cluster.add(address).await?) }
         })
         .await?;
         self.ready(&[node]).await
@@ -442,9 +442,23 @@ impl SimCluster {
         self.insist("remove a node", limit, |cluster| {
             let address = address.clone();
             async move {
-                let members = cluster.status().await?.members;
+                let mut status = cluster.status().await?;
+                // The former leader may have been wiped since, and then knows no members.
+                if status.role != "leader" {
+                    let all = cluster
+                        .status_all()
+                        .await
+                        .into_iter()
+                        .filter_map(|(_, it)| it.ok());
+                    let leaders = all.filter(|it| it.role == "leader");
+                    status = leaders.max_by_key(|it| it.term).context("there is no leader")?;
+                }
                 let mut removed = false;
-                for member in members.iter().filter(|member| member.peer_address == address) {
+                for member in status
+                    .members
+                    .iter()
+                    .filter(|member| member.peer_address == address)
+                {
                     cluster.remove(member.node_id).await?;
                     removed = true;
                 }
