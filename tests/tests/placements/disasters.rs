@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::StreamExt as _;
 use quorate_client::placement::Recovery;
 use quorate_client::schedule::Schedule;
 use quorate_test_cluster::Cluster;
@@ -11,7 +12,7 @@ use quorate_tests::program;
 
 use super::load::Load;
 use super::{nodes_of, place, settled, spread};
-use crate::amqp::AmqpCluster;
+use crate::amqp::{self, AmqpCluster};
 
 async fn ready_messages(cluster: &Cluster, queue: &str) -> Result<u64> {
     Ok(cluster.client().await?.describe_queue(queue).await?.counts.ready)
@@ -134,6 +135,33 @@ async fn the_last_replica_of_a_shard_serves_redeclares_and_survives_a_forced_new
     cluster.start_with(others[0], &["--force-new-cluster"]).await?;
     settled(&cluster).await?;
     ensure!(ready_messages(&cluster, "orders").await? == 5);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_was_frozen_delivers_nothing_that_another_consumer_has_acked() -> Result<()> {
+    let cluster = AmqpCluster::of(Cluster::builder(4).setting("node-down-after", "5s"), 4).await?;
+    let client = place(&cluster.nodes, "jobs", 1).await?;
+    let replicas = nodes_of(&settled(&cluster.nodes).await?[0])?;
+    let frozen = (0..4)
+        .find(|node| !replicas.contains(node))
+        .context("every node has a replica")?;
+    quorate_tests::harm::lead(&cluster.nodes, &client, replicas[0]).await?;
+    let (_connection, channel) = cluster.channel(frozen).await?;
+    let mut consumer = amqp::consume(&channel, "jobs").await?;
+
+    cluster.nodes.pause(frozen)?;
+    client.publish("jobs", "once").await?;
+    let leased = client.lease("jobs").wait(Duration::from_secs(20)).send().await?;
+    leased
+        .into_iter()
+        .next()
+        .context("the lease was not released")?
+        .ack()
+        .await?;
+    cluster.nodes.resume(frozen)?;
+    let next = tokio::time::timeout(amqp::PATIENCE, consumer.next()).await?;
+    ensure!(!matches!(next, Some(Ok(_))), "{next:?}");
     Ok(())
 }
 
