@@ -30,8 +30,8 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     };
     let cluster = context.client.cluster();
     let (findings, placements) = tokio::join!(findings, cluster.placements());
-    let shards = placements.iter().flat_map(Placements::shards);
-    let sick: Vec<_> = shards.filter(|shard| shard.problem.is_some()).cloned().collect();
+    let shards = Vec::from_iter(placements.iter().flat_map(Placements::shards).cloned());
+    let sick = shards.iter().filter(|shard| shard.problem.is_some());
     let mut queues = match &findings {
         Some(Ok(findings)) => findings_text(findings, details),
         Some(Err(error)) => format!("\nThe queues were not checked: {error}\n"),
@@ -44,7 +44,7 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
     let findings = findings.iter().flatten().next().map(Findings::from);
     let shard_problems = placements
         .is_ok()
-        .then(|| json!({ "shard_problems": Vec::from_iter(sick.iter().map(json::Shard::from)) }));
+        .then(|| json!({ "shard_problems": Vec::from_iter(sick.map(json::Shard::from)) }));
     context.output.show(
         || Extended {
             base: Extended {
@@ -53,10 +53,10 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
             },
             more: shard_problems,
         },
-        || status_text(&answers, &sick, &queues, details),
+        || status_text(&answers, &shards, &queues, details),
     )?;
     let message = match (leader(&answers), unreachable_leader(&answers)) {
-        (Some(_), _) => match unavailable_text(&sick) {
+        (Some(_), _) => match unavailable_text(&shards) {
             Some(text) => text,
             None => return Ok(()),
         },
@@ -75,8 +75,8 @@ pub(crate) async fn run(details: bool, context: &Context) -> Result<(), Failure>
 }
 
 /// Names the shards that serve no requests, if there are any.
-fn unavailable_text(sick: &[Shard]) -> Option<String> {
-    let unavailable = sick.iter().filter(|shard| shard.state == "unavailable");
+fn unavailable_text(shards: &[Shard]) -> Option<String> {
+    let unavailable = shards.iter().filter(|shard| shard.state == "unavailable");
     match &unavailable.map(|shard| shard.id.to_string()).collect::<Vec<_>>()[..] {
         [] => None,
         [id] => Some(format!("shard {id} is unavailable")),
@@ -167,15 +167,15 @@ shards: the replicas of placements, if the node has any.
 ";
 
 /// Health first, then the nodes.
-fn status_text(answers: &Answers, sick: &[Shard], queues: &str, details: bool) -> String {
-    let problems = problems_text(answers, sick) + &placement::problems_text(sick);
+fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
+    let problems = problems_text(answers, shards) + &placement::problems_text(shards);
     let health = match (leader(answers), problems.is_empty()) {
         (None, _) if unreachable_leader(answers).is_some() => {
             "Unavailable: the leader cannot be reached from here".to_owned()
         }
         (None, _) => "Unavailable: there is no leader".to_owned(),
         (Some((address, _)), true) => format!("Healthy: the leader is {address}"),
-        (Some((address, _)), false) => match unavailable_text(sick) {
+        (Some((address, _)), false) => match unavailable_text(shards) {
             Some(shards) => format!("Unavailable in part: {shards}, the leader is {address}"),
             None => format!("Degraded: the leader is {address}"),
         },
@@ -291,7 +291,7 @@ fn disk_table(answers: &Answers) -> String {
 }
 
 /// A paragraph for each problem, with its repair.
-fn problems_text(answers: &Answers, sick: &[Shard]) -> String {
+fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
     let mut text = String::new();
     for (address, answer) in answers {
         let member = members(answers).find(|member| member.client_address == *address);
@@ -323,12 +323,12 @@ fn problems_text(answers: &Answers, sick: &[Shard]) -> String {
         };
         text.push_str(&format!("\n{effect}: {alarm}.\n"));
     }
-    text.extend(lost_majority_text(answers, sick).filter(|_| unreachable_leader(answers).is_none()));
+    text.extend(lost_majority_text(answers, shards).filter(|_| unreachable_leader(answers).is_none()));
     text
 }
 
 /// Recovery advice, if there is no leader and no majority of the voters responds with its data.
-fn lost_majority_text(answers: &Answers, sick: &[Shard]) -> Option<String> {
+fn lost_majority_text(answers: &Answers, shards: &[Shard]) -> Option<String> {
     let (address, best) = answering(answers).max_by_key(|(_, node)| node.last_log_index)?;
     let voters: Vec<_> = best.members.iter().filter(|member| member.voter).collect();
     let answers_as = |member: &&&Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
@@ -339,14 +339,14 @@ fn lost_majority_text(answers: &Answers, sick: &[Shard]) -> Option<String> {
              lost forever, stop all nodes, start {address} once with `quorate serve --force-new-cluster` and its usual \
              flags, and add empty nodes with `quorate cluster add`.{}\n",
             voters.len(),
-            copies_text(sick, best.node_id),
+            copies_text(shards, best.node_id),
         )
     })
 }
 
 /// Names the replicas that must be copied to the survivor of a lost majority, because it has none of their shards.
-fn copies_text(sick: &[Shard], survivor: u64) -> String {
-    let lacking = sick
+fn copies_text(shards: &[Shard], survivor: u64) -> String {
+    let lacking = shards
         .iter()
         .filter(|shard| shard.replicas.iter().all(|it| it.node_id != survivor));
     let copies = Vec::from_iter(lacking.filter_map(|shard| {
@@ -523,9 +523,9 @@ mod tests {
     fn the_survivor_of_a_lost_majority_is_told_which_shards_to_copy() {
         let mut shard = placement::tests::sick_shard("degraded");
         shard.replicas[0].applied_index = 9;
-        let sick = [shard];
-        assert!(copies_text(&sick, 44).ends_with("shards/3-* from a."));
-        assert_eq!(copies_text(&sick, 22), "");
+        let shards = [shard];
+        assert!(copies_text(&shards, 44).ends_with("shards/3-* from a."));
+        assert_eq!(copies_text(&shards, 22), "");
     }
 
     #[test]
