@@ -413,9 +413,9 @@ impl Broker {
             Command::ChangePlacement(change) => self.change_placement(change),
             Command::Define(define) => self.define(define),
             Command::CancelConsumer { session, consumer } => self.cancel_consumer(*session, *consumer),
-            Command::SetCreditInEpoch { session, epoch, .. } if !self.is_of_epoch(*session, *epoch) => {
-                Ok(Reply::Done)
-            }
+            Command::SetCreditInEpoch { session, epoch, .. } if !self.is_of_epoch(*session, *epoch) => Err(
+                crate::queue::invalid("epoch", "the session was attached again since".to_owned()),
+            ),
             Command::SetCredit {
                 session,
                 consumer,

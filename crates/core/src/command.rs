@@ -349,7 +349,7 @@ pub enum Command {
     ChangePlacement(Box<PlacementChange>),
     /// In a shard: applies definitions of the root.
     Define(Box<Define>),
-    /// In a shard: as [`SetCredit`](Self::SetCredit), but without effect if the session was attached again since. So a node
+    /// In a shard: as [`SetCredit`](Self::SetCredit), but refused if the session was attached again since. So a node
     /// that a consumer has left cannot add to the credit that its new node divides.
     SetCreditInEpoch {
         /// The session.

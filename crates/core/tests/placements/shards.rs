@@ -147,15 +147,15 @@ fn credit_from_an_earlier_attach_has_no_effect() {
     shard.run(publish());
     shard.run(crate::log::subscribe(consumer, "q", 0, false));
     let current = shard.broker.session(session).unwrap().epoch;
-    for (epoch, deliveries) in [(current - 1, 0), (current, 1)] {
-        let set = Command::SetCreditInEpoch {
-            session,
-            epoch,
-            consumer,
-            credit: 1,
-        };
-        assert_eq!(shard.run(set).len(), deliveries);
-    }
+    let set = |epoch| Command::SetCreditInEpoch {
+        session,
+        epoch,
+        consumer,
+        credit: 1,
+    };
+    shard.refusal(set(current - 1));
+    assert_eq!(shard.counts("q").leased, 0);
+    assert_eq!(shard.run(set(current)).len(), 1);
 }
 
 #[test]

@@ -69,7 +69,7 @@ enum Step {
     Set(u32, u64),
     /// `usage` is current.
     Known,
-    /// The shard has lost the queue, and the root cancels the consumer; or the session, and a new attach follows.
+    /// The shard has lost the queue, and the root cancels the consumer; or it has ended this attach, and another follows.
     Refused,
 }
 
