@@ -442,17 +442,14 @@ impl SimCluster {
         self.insist("remove a node", limit, |cluster| {
             let address = address.clone();
             async move {
-                let mut status = cluster.status().await?;
-                // The former leader may have been wiped since, and then knows no members.
-                if status.role != "leader" {
-                    let all = cluster
-                        .status_all()
-                        .await
-                        .into_iter()
-                        .filter_map(|(_, it)| it.ok());
-                    let leaders = all.filter(|it| it.role == "leader");
-                    status = leaders.max_by_key(|it| it.term).context("there is no leader")?;
-                }
+                // A former leader may have been wiped or cut off since, and then does not know the members.
+                let all = cluster
+                    .details_all()
+                    .await
+                    .into_iter()
+                    .filter_map(|(_, it)| it.ok());
+                let leaders = all.filter(|it| it.role == "leader" && it.not_ready.is_none());
+                let status = leaders.max_by_key(|it| it.term).context("there is no leader")?;
                 let mut removed = false;
                 for member in status
                     .members
