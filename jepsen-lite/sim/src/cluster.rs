@@ -898,7 +898,9 @@ impl Cluster for SimCluster {
             self.remove(node, MEMBERS_LIMIT).await?;
             self.crash(&[node], false, 0).await;
         }
-        let members: Vec<usize> = self.running();
+        // The end of a kill may have started a removed node, which stops again by itself.
+        let mut members: Vec<usize> = self.running();
+        members.retain(|node| !self.removed.contains(node));
         self.ready(&members).await
     }
 }
