@@ -28,6 +28,7 @@ mod power_loss;
 mod protocols;
 mod recovery;
 mod recreate;
+mod released_data;
 mod requests;
 mod routing;
 mod security;

@@ -1,0 +1,264 @@
+//! The data directories and backups that each release wrote, in `tests/samples/format-*`, still open.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use lapin::BasicProperties;
+use lapin::options::BasicGetOptions;
+use lapin::types::{AMQPValue, DecimalValue};
+use quorate_test_cluster::Cluster;
+use quorate_tests::{alive, program};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::amqp::{self, AmqpCluster, table, text};
+use crate::upgrade::{HOLD, NEWEST, wait_for_version};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Result<()> {
+    opens_whole("format-5").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
+    let (cluster, _folder) = opens_whole("format-6/sled").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bodies_of_both_formats()
+-> Result<()> {
+    let folder = unpacked("format-6/sled")?;
+    let builder = Cluster::builder(1)
+        .data_dir(folder.path())
+        .setting_of(0, HOLD, "2");
+    let mut cluster = AmqpCluster::of(builder, 1).await?;
+    let identity = cluster.nodes.node_dir(0).join("IDENTITY");
+    let has_format = |line: &str| fs::read_to_string(&identity).is_ok_and(|text| text.contains(line));
+    // Format 7 keeps the first under its key, the second in a slot, and the third in a file.
+    let bodies = |letter: &str| [100, 10_000, 1_000_000].map(|len| letter.repeat(len));
+
+    let (_connection, channel) = cluster.channel(0).await?;
+    program::run(&cluster.nodes, &["queue", "declare", "sizes"])?.exits(0)?;
+    for body in bodies("6") {
+        amqp::publish(&channel, "sizes", &body, table([])).await?;
+    }
+    assert!(has_format("format 6\n"), "0.2.0 must still open it");
+
+    cluster.nodes.set_setting(0, HOLD, NEWEST.to_string());
+    cluster.nodes.restart(0).await?;
+    let is_raised = async || has_format("format 7\n").then_some(());
+    cluster.nodes.wait_until("format 7", is_raised).await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    for body in bodies("7") {
+        amqp::publish(&channel, "sizes", &body, table([])).await?;
+    }
+
+    cluster.nodes.restart(0).await?;
+    cluster.nodes.ready().await?;
+    let (_connection, channel) = cluster.channel(0).await?;
+    for body in [bodies("6"), bodies("7")].concat() {
+        let got = channel.basic_get("sizes".into(), BasicGetOptions { no_ack: true });
+        let data = got.await?.context("a message is missing")?.delivery.data;
+        ensure!(
+            data == body.as_bytes(),
+            "the body of {} bytes differs",
+            body.len()
+        );
+    }
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_segments_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
+    let (cluster, _folder) = opens_whole("format-6/segments").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_version_2_restores_with_its_users_and_amqp_messages() -> Result<()> {
+    let mut cluster = AmqpCluster::start(1).await?;
+    let nodes = &mut cluster.nodes;
+    nodes.kill(0).await?;
+    nodes.wipe(0)?;
+    let backup = sample("format-6/sled").join("backup").display().to_string();
+    nodes.start_with(0, &["--restore", &backup]).await?;
+    holds_the_sample(nodes, "format-6/sled").await?;
+    serves_the_amqp_sample(&cluster).await
+}
+
+fn sample(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("samples").join(name)
+}
+
+/// Starts a node on a copy of a sample's data directory.
+async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
+    let folder = unpacked(name)?;
+    let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
+    holds_the_sample(&mut cluster.nodes, name).await?;
+    Ok((cluster, folder))
+}
+
+fn unpacked(name: &str) -> Result<TempDir> {
+    let folder = tempfile::tempdir()?;
+    let data = folder.path().join("node-0");
+    fs::create_dir(&data)?;
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf")
+        .arg(sample(name).join("data.tar.gz"))
+        .arg("-C")
+        .arg(&data);
+    ensure!(tar.status()?.success(), "{tar:?} failed");
+    Ok(folder)
+}
+
+async fn holds_the_sample(cluster: &mut Cluster, name: &str) -> Result<()> {
+    let answers = fs::read_to_string(sample(name).join("answers.tsv"))?;
+    wait_for_version(cluster, NEWEST).await?;
+    answers_as_recorded(cluster, &answers).context("from the released data")?;
+
+    program::run(cluster, &["cluster", "snapshot"])?.exits(0)?;
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    answers_as_recorded(cluster, &answers).context("from a snapshot of the newest version")?;
+    alive::serves(&cluster.client().await?).await
+}
+
+/// The parts of `samples/format-6` that the command line does not show: passwords, dedup ids and typed properties.
+async fn serves_the_amqp_sample(cluster: &AmqpCluster) -> Result<()> {
+    for name in ["snapshot", "tail"] {
+        let wrong = cluster.connect(0, &format!("{name}:wrong"), name).await;
+        ensure!(wrong.is_err(), "{name} has lost its password");
+        let connection = cluster
+            .connect(0, &format!("{name}:password%20of%20{name}"), name)
+            .await?;
+        let channel = connection.create_channel().await?;
+        channel.confirm_select(Default::default()).await?;
+        let take = async |queue: &str, body: &str| {
+            let got = channel
+                .basic_get(queue.into(), BasicGetOptions { no_ack: true })
+                .await?;
+            let delivery = got
+                .with_context(|| format!("{name}: {body} is missing"))?
+                .delivery;
+            assert_eq!(String::from_utf8_lossy(&delivery.data), body, "{name}");
+            anyhow::Ok(delivery)
+        };
+
+        amqp::publish(
+            &channel,
+            "jobs",
+            "twice",
+            table([("x-dedup-id", text("order-1"))]),
+        )
+        .await?;
+        assert_eq!(take("jobs", "urgent").await?.properties, every_property(name));
+        take("jobs", "once").await?;
+        // It has a group of its own, and groups take turns.
+        take("jobs", "native").await?;
+        assert!(take("jobs", "requeued").await?.redelivered);
+        assert!(
+            channel
+                .basic_get("jobs".into(), Default::default())
+                .await?
+                .is_none()
+        );
+        assert_eq!(take("tagged", "by header").await?.exchange.as_str(), "tags");
+
+        let letter = take("failed", "to be rejected").await?;
+        assert_eq!(letter.routing_key.as_str(), "rejected");
+        let headers = letter
+            .properties
+            .headers()
+            .as_ref()
+            .context("no headers")?
+            .inner();
+        assert_eq!(headers["trace"], text("a1"));
+        let deaths = headers["x-death"].as_array().context("no array")?.as_slice();
+        let death = deaths[0].as_field_table().context("no table")?.inner();
+        assert_eq!(
+            (deaths.len(), &death["queue"], &death["reason"], &death["count"]),
+            (1, &text("jobs"), &text("rejected"), &AMQPValue::LongLongInt(1))
+        );
+    }
+    Ok(())
+}
+
+fn every_property(user: &str) -> BasicProperties {
+    let headers = table([
+        ("région", text("été")),
+        ("flag", true.into()),
+        ("count", AMQPValue::LongInt(5)),
+        ("large", AMQPValue::LongLongInt(1 << 40)),
+        (
+            "price",
+            AMQPValue::DecimalValue(DecimalValue { scale: 2, value: 125 }),
+        ),
+        ("none", AMQPValue::Void),
+        ("at", AMQPValue::Timestamp(1_700_000_000)),
+        ("raw", AMQPValue::ByteArray(vec![0, 0xff].into())),
+        (
+            "list",
+            AMQPValue::FieldArray(vec![AMQPValue::LongInt(1), text("a")].into()),
+        ),
+        ("table", table([("inner", text("b"))]).into()),
+    ]);
+    BasicProperties::default()
+        .with_content_type("text/plain".into())
+        .with_content_encoding("utf-8".into())
+        .with_headers(headers)
+        .with_delivery_mode(2)
+        .with_priority(200)
+        .with_correlation_id("c-1".into())
+        .with_reply_to("replies".into())
+        .with_expiration("311040000000".into())
+        .with_message_id("m-1".into())
+        .with_timestamp(1_700_000_000)
+        .with_type("order".into())
+        .with_user_id(user.into())
+        .with_app_id("shop".into())
+}
+
+/// Each recorded command prints as many objects as it did, with every field that they had.
+fn answers_as_recorded(cluster: &Cluster, answers: &str) -> Result<()> {
+    let mut recorded: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    for line in answers.lines() {
+        let (command, json) = line.split_once('\t').context("a line without a tab")?;
+        let mut value: Value = serde_json::from_str(json)?;
+        // It grows with the log.
+        value
+            .as_object_mut()
+            .context("not an object")?
+            .remove("read_index");
+        recorded.entry(command).or_default().push(value);
+    }
+    ensure!(recorded.len() > 10, "the sample is incomplete");
+    for (command, expected) in recorded {
+        let arguments: Vec<_> = command.split(' ').chain(["--json"]).collect();
+        let printed = program::run(cluster, &arguments)?.exits(0)?.json()?;
+        assert_eq!(printed.len(), expected.len(), "{command}");
+        for (printed, expected) in printed.iter().zip(&expected) {
+            assert!(
+                includes(printed, expected),
+                "{command}:\n{printed}\nwas\n{expected}"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Equal, but for fields that objects have gained.
+fn includes(now: &Value, then: &Value) -> bool {
+    match (now, then) {
+        (Value::Object(now), Value::Object(then)) => then
+            .iter()
+            .all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then))),
+        (Value::Array(now), Value::Array(then)) => {
+            now.len() == then.len() && now.iter().zip(then).all(|(now, then)| includes(now, then))
+        }
+        _ => now == then,
+    }
+}
