@@ -15,7 +15,11 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::amqp::{self, AmqpCluster, table, text};
+use crate::placements;
 use crate::upgrade::{HOLD, NEWEST, wait_for_version};
+
+/// Fields of the recorded answers that change with the log or with time.
+const NOT_STORED: [&str; 4] = ["read_index", "in_per_second", "out_per_second", "drain_ms"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Result<()> {
@@ -25,7 +29,7 @@ async fn a_directory_of_format_5_opens_with_every_message_and_setting() -> Resul
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sled_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
     let (cluster, _folder) = opens_whole("format-6/sled").await?;
-    serves_the_amqp_sample(&cluster).await
+    serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,25 +73,52 @@ async fn a_sled_directory_is_raised_to_format_7_with_version_3_and_keeps_the_bod
             body.len()
         );
     }
-    serves_the_amqp_sample(&cluster).await
+    serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_segments_directory_of_version_2_opens_with_its_users_and_amqp_messages() -> Result<()> {
     let (cluster, _folder) = opens_whole("format-6/segments").await?;
-    serves_the_amqp_sample(&cluster).await
+    serves_the_amqp_sample(&cluster, 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_version_2_restores_with_its_users_and_amqp_messages() -> Result<()> {
-    let mut cluster = AmqpCluster::start(1).await?;
-    let nodes = &mut cluster.nodes;
-    nodes.kill(0).await?;
-    nodes.wipe(0)?;
-    let backup = sample("format-6/sled").join("backup").display().to_string();
-    nodes.start_with(0, &["--restore", &backup]).await?;
-    holds_the_sample(nodes, "format-6/sled").await?;
-    serves_the_amqp_sample(&cluster).await
+    serves_the_amqp_sample(&restores_whole("format-6/sled").await?, 3_600).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sled_directory_of_version_3_opens_with_its_shards_and_large_bodies() -> Result<()> {
+    opens_with_version_3("format-7/sled").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_segments_directory_of_version_3_opens_with_its_shards_and_large_bodies() -> Result<()> {
+    opens_with_version_3("format-7/segments").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_version_3_restores_with_its_shards() -> Result<()> {
+    serves_the_sample_of_version_3(&restores_whole("format-7/sled").await?).await
+}
+
+async fn opens_with_version_3(name: &str) -> Result<()> {
+    let (cluster, _folder) = opens_whole(name).await?;
+    let bodies = [10_000, 100_000].map(|len| "7".repeat(len));
+    ensure!(
+        consume(&cluster.nodes, "/", "sizes", 2)? == bodies,
+        "the large bodies differ"
+    );
+    let trace = [
+        "trace",
+        "--dedup-id",
+        "unroutable-snapshot",
+        "--vhost",
+        "snapshot",
+    ];
+    let told = program::run(&cluster.nodes, &trace)?.exits(0)?;
+    ensure!(told.output.contains("eu.lost"), "the journal: {told:?}");
+    serves_the_sample_of_version_3(&cluster).await
 }
 
 fn sample(name: &str) -> PathBuf {
@@ -100,6 +131,17 @@ async fn opens_whole(name: &str) -> Result<(AmqpCluster, TempDir)> {
     let mut cluster = AmqpCluster::of(Cluster::builder(1).data_dir(folder.path()), 1).await?;
     holds_the_sample(&mut cluster.nodes, name).await?;
     Ok((cluster, folder))
+}
+
+async fn restores_whole(name: &str) -> Result<AmqpCluster> {
+    let mut cluster = AmqpCluster::start(1).await?;
+    let nodes = &mut cluster.nodes;
+    nodes.kill(0).await?;
+    nodes.wipe(0)?;
+    let backup = sample(name).join("backup").display().to_string();
+    nodes.start_with(0, &["--restore", &backup]).await?;
+    holds_the_sample(nodes, name).await?;
+    Ok(cluster)
 }
 
 fn unpacked(name: &str) -> Result<TempDir> {
@@ -118,17 +160,59 @@ fn unpacked(name: &str) -> Result<TempDir> {
 async fn holds_the_sample(cluster: &mut Cluster, name: &str) -> Result<()> {
     let answers = fs::read_to_string(sample(name).join("answers.tsv"))?;
     wait_for_version(cluster, NEWEST).await?;
+    placements::settled(cluster).await?;
     answers_as_recorded(cluster, &answers).context("from the released data")?;
 
     program::run(cluster, &["cluster", "snapshot"])?.exits(0)?;
     cluster.restart(0).await?;
     cluster.ready().await?;
+    placements::settled(cluster).await?;
     answers_as_recorded(cluster, &answers).context("from a snapshot of the newest version")?;
     alive::serves(&cluster.client().await?).await
 }
 
-/// The parts of `samples/format-6` that the command line does not show: passwords, dedup ids and typed properties.
-async fn serves_the_amqp_sample(cluster: &AmqpCluster) -> Result<()> {
+/// Uses what `samples/format-7` adds: placed queues, default placements, schedules and policies.
+async fn serves_the_sample_of_version_3(cluster: &AmqpCluster) -> Result<()> {
+    for vhost in ["snapshot", "tail"] {
+        let run = |command: &str, code: i32, prints: &str| {
+            let arguments = Vec::from_iter(command.split(' ').chain(["--vhost", vhost, "--json"]));
+            let told = program::run(&cluster.nodes, &arguments)?.exits(code)?;
+            ensure!(
+                told.output.contains(prints) || told.error.contains(prints),
+                "{command}: {told:?}"
+            );
+            Ok(())
+        };
+        run("publish --exchange depot --group group-0 --body new", 0, "")?;
+        let mut bodies = consume(&cluster.nodes, vhost, "parcels", 7)?;
+        bodies.sort();
+        let published = (0..6).map(|number| format!("{vhost} {number}"));
+        assert_eq!(
+            bodies,
+            Vec::from_iter(["new".to_owned()].into_iter().chain(published))
+        );
+        run("queue show drained", 0, r#""acked":2,"bytes":0"#)?;
+
+        run("queue declare new", 0, "")?;
+        run("queue show new", 0, r#""placement":"parcels""#)?;
+        run("queue show new", 0, r#""policy":"retries""#)?;
+        run("cron run paused", 1, "QUEUE_FULL")?;
+        assert_eq!(consume(&cluster.nodes, vhost, "limited", 1)?, ["paused"]);
+        run("cron run leap", 0, "published")?;
+        assert_eq!(consume(&cluster.nodes, vhost, "limited", 1)?, ["leap"]);
+    }
+    serves_the_amqp_sample(cluster, 3_653).await
+}
+
+/// The bodies of the next messages.
+fn consume(cluster: &Cluster, vhost: &str, queue: &str, count: usize) -> Result<Vec<String>> {
+    let command = format!("consume {queue} --vhost {vhost} --count {count} --idle-exit 60s");
+    let told = program::run(cluster, &Vec::from_iter(command.split(' ')))?.exits(0)?;
+    Ok(told.output.lines().map(str::to_owned).collect())
+}
+
+/// The parts of a sample that the command line does not show: passwords, dedup ids and typed properties.
+async fn serves_the_amqp_sample(cluster: &AmqpCluster, ttl_days: u64) -> Result<()> {
     for name in ["snapshot", "tail"] {
         let wrong = cluster.connect(0, &format!("{name}:wrong"), name).await;
         ensure!(wrong.is_err(), "{name} has lost its password");
@@ -155,7 +239,10 @@ async fn serves_the_amqp_sample(cluster: &AmqpCluster) -> Result<()> {
             table([("x-dedup-id", text("order-1"))]),
         )
         .await?;
-        assert_eq!(take("jobs", "urgent").await?.properties, every_property(name));
+        assert_eq!(
+            take("jobs", "urgent").await?.properties,
+            every_property(name, ttl_days)
+        );
         take("jobs", "once").await?;
         // It has a group of its own, and groups take turns.
         take("jobs", "native").await?;
@@ -187,7 +274,7 @@ async fn serves_the_amqp_sample(cluster: &AmqpCluster) -> Result<()> {
     Ok(())
 }
 
-fn every_property(user: &str) -> BasicProperties {
+fn every_property(user: &str, ttl_days: u64) -> BasicProperties {
     let headers = table([
         ("région", text("été")),
         ("flag", true.into()),
@@ -214,7 +301,7 @@ fn every_property(user: &str) -> BasicProperties {
         .with_priority(200)
         .with_correlation_id("c-1".into())
         .with_reply_to("replies".into())
-        .with_expiration("311040000000".into())
+        .with_expiration((ttl_days * 86_400_000).to_string().into())
         .with_message_id("m-1".into())
         .with_timestamp(1_700_000_000)
         .with_type("order".into())
@@ -228,11 +315,8 @@ fn answers_as_recorded(cluster: &Cluster, answers: &str) -> Result<()> {
     for line in answers.lines() {
         let (command, json) = line.split_once('\t').context("a line without a tab")?;
         let mut value: Value = serde_json::from_str(json)?;
-        // It grows with the log.
-        value
-            .as_object_mut()
-            .context("not an object")?
-            .remove("read_index");
+        let fields = value.as_object_mut().context("not an object")?;
+        fields.retain(|name, _| !NOT_STORED.contains(&name.as_str()));
         recorded.entry(command).or_default().push(value);
     }
     ensure!(recorded.len() > 10, "the sample is incomplete");
