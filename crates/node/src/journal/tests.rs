@@ -225,14 +225,27 @@ fn every_kind_of_event_comes_back() {
 /// Every release must read what earlier ones wrote. A new format version adds its own sample.
 #[test]
 fn the_sample_of_version_1_is_read_and_written() {
-    let sample = include_str!("samples/chunk_v1.hex");
+    check_sample(include_str!("samples/chunk_v1.hex"), &one_of_each());
+}
+
+#[test]
+fn the_sample_of_an_unroutable_message_is_read_and_written() {
+    let change = Change::Unroutable {
+        routing_key: "eu.lost".to_owned(),
+        dedup_id: "order 7".to_owned(),
+    };
+    let entries = [(10, Timestamp(1_000), vec![event(id(10, 0), 1, change)])];
+    check_sample(include_str!("samples/chunk_v1_unroutable.hex"), &entries);
+}
+
+fn check_sample(sample: &str, entries: &[Entry]) {
     let sample: Vec<u8> = sample
         .split_whitespace()
         .map(|byte| u8::from_str_radix(byte, 16).unwrap())
         .collect();
-    let bytes = written(&one_of_each());
+    let bytes = written(entries);
     assert_eq!(bytes, sample, "{bytes:02x?}");
-    assert_eq!(read(&sample).unwrap(), expected(&one_of_each()));
+    assert_eq!(read(&sample).unwrap(), expected(entries));
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //! A query goes to the shard's leader. It runs for the origin's caller, after the replica has the definitions that the
 //! origin knows, and is linearizable within its shard.
 
+#[cfg(test)]
+mod tests;
+
 use std::time::Duration;
 
 use bytes::Bytes;

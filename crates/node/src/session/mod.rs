@@ -32,6 +32,8 @@ use quorate_mutants::mutant;
 use tokio::sync::watch;
 
 use self::deliver::Step;
+#[cfg(test)]
+pub(crate) use self::host::Frame;
 pub(crate) use self::outbox::{Notice, Outbox};
 use self::placed::Placed;
 use crate::broker::{Answered, Broker, Route, unexpected};
