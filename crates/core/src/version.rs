@@ -22,7 +22,8 @@
 //! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
 //! | 3 | a queue keeps the times at which its messages became due | `due_times` |
 //!
-//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here.
+//! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
+//! released, so a new command, rule or shape needs a later one.
 
 use std::fmt;
 
@@ -39,9 +40,9 @@ pub struct MachineVersion(pub u8);
 impl MachineVersion {
     /// The first release, and the version of data and peers that name none.
     pub const V1: Self = Self(1);
-    /// See the table of this module.
+    /// Release 0.2.0.
     pub const V2: Self = Self(2);
-    /// See the table of this module.
+    /// Release 0.3.0.
     pub const V3: Self = Self(3);
     /// This program applies every version from 1 to this one.
     pub const NEWEST: Self = Self::V3;
@@ -171,7 +172,7 @@ impl Command {
         }
     }
 
-    /// The command that stands in for this one while an older version is in force: the one that the last release
+    /// The command that stands in for this one while an older version is in force: the one that release 0.2.0
     /// proposed. A command that has none stays as it is.
     #[must_use]
     pub fn under(self, in_force: MachineVersion) -> Self {
