@@ -14,6 +14,7 @@ mod monitoring;
 mod placements;
 mod policies;
 mod redis;
+mod released_json;
 mod rules;
 mod schedules;
 mod without_replica;
