@@ -11,13 +11,14 @@ use axum::extract::{Request, State};
 use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
-use percent_encoding::percent_decode_str;
 use quorate_node::Reason;
 use serde_json::{Map, Value};
 
 use crate::input::{self, query_pairs};
 use crate::problem::{Problem, Result};
 
+/// Browser libraries add this query parameter to a `GET`, so that no cache answers it.
+pub(crate) const CACHE_BUSTER: &str = "_";
 /// An undeclared body is read before the login, and only to name its first field.
 const UNDECLARED_BYTES_MAX: usize = 4096;
 
@@ -48,7 +49,7 @@ pub(crate) async fn enforce(
         .find(|(name, _)| name.eq_ignore_ascii_case(method));
     let (_, contract) = found
         .ok_or_else(|| Problem::new(Reason::Internal, "the operation is not in the OpenAPI document"))?;
-    contract.check_query(request.uri())?;
+    contract.check_query(request.method(), request.uri())?;
     if contract.fields.is_none() && !request.body().is_end_stream() {
         let (parts, body) = request.into_parts();
         contract
@@ -104,12 +105,17 @@ impl Contract {
         }
     }
 
-    fn check_query(&self, uri: &Uri) -> Result<()> {
+    fn check_query(&self, method: &Method, uri: &Uri) -> Result<()> {
         let mut seen = BTreeSet::new();
         for (name, value) in query_pairs(uri)? {
             let problem = match self.query.get(&name) {
-                None if name == "vhost" && is_redundant_vhost(&value, uri) => continue,
-                None if name == "vhost" => "`vhost` does not narrow this operation; leave it out".to_owned(),
+                None if name == CACHE_BUSTER && matches!(*method, Method::GET | Method::HEAD) => continue,
+                // A client may send the default vhost with every call.
+                None if name == "vhost" && value == "/" => continue,
+                None if name == "vhost" => {
+                    "`vhost` does not narrow this operation, which acts on all vhosts; leave it out"
+                        .to_owned()
+                }
                 None => {
                     let known: Vec<_> = self.query.keys().map(|name| format!("`{name}`")).collect();
                     let known = if known.is_empty() {
@@ -156,15 +162,6 @@ impl Contract {
             None => Ok(()),
         }
     }
-}
-
-/// A client may send the default vhost with every call, or repeat the one in the path.
-fn is_redundant_vhost(vhost: &str, uri: &Uri) -> bool {
-    let in_path = uri
-        .path()
-        .strip_prefix("/api/v1/vhosts/")
-        .and_then(|rest| rest.split('/').next());
-    vhost == "/" || in_path.is_some_and(|name| percent_decode_str(name).eq(vhost.bytes()))
 }
 
 fn has_type(schema: &Value, name: &str) -> bool {

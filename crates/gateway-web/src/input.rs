@@ -18,7 +18,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
 
-use crate::contract::Contract;
+use crate::contract::{CACHE_BUSTER, Contract};
 use crate::problem::{Problem, Result};
 
 /// The largest JSON request: the largest message in base64, with its headers.
@@ -26,7 +26,7 @@ pub(crate) const JSON_BYTES_MAX: usize = 24 << 20;
 /// How long a client may pause within a body.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The query, apart from `vhost`. A parameter may be repeated for a list.
+/// The query, apart from `vhost` and the cache buster. A parameter may be repeated for a list.
 pub(crate) struct Query<T>(pub(crate) T);
 
 /// The `vhost` of a list that has all vhosts by default.
@@ -48,8 +48,11 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
         let pairs = parts.uri.query().unwrap_or_default().split('&');
-        let is_vhost = |pair: &str| percent_decode_str(pair.split('=').next().unwrap_or(pair)).eq(*b"vhost");
-        let query = pairs.filter(|pair| !is_vhost(pair)).collect::<Vec<_>>().join("&");
+        let is_own = |pair: &&str| {
+            let name = percent_decode_str(pair.split('=').next().unwrap_or(pair)).decode_utf8_lossy();
+            !matches!(&*name, "vhost" | CACHE_BUSTER)
+        };
+        let query = pairs.filter(is_own).collect::<Vec<_>>().join("&");
         parse(
             serde_html_form::Deserializer::from_bytes(query.as_bytes()),
             "the query",

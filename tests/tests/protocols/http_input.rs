@@ -137,7 +137,7 @@ async fn a_misplaced_option_changes_nothing_and_the_error_says_where_it_belongs(
         ),
         ("POST /topics/a/b?delay=1", "", "`delay_ms`"),
         ("POST /topics/a?header=n=1&header=n=2", "", "two values"),
-        ("POST /api/v1/definitions?vhost=eu", "{}", "does not narrow"),
+        ("POST /api/v1/queues/a/purge?_=1", "", "`_`"),
         (
             "DELETE /api/v1/queues/a\nX-Quorate-Path: /api/v1/queues/%2Fa",
             "",
@@ -180,6 +180,69 @@ async fn redundant_input_is_accepted_and_a_vhost_filters_a_list() -> Result<()> 
             .await?
             .json;
         assert_eq!(list["quotas"].as_array().map(Vec::len), Some(count), "{query}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vhost_is_refused_only_where_an_operation_would_act_on_more() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for (request, body) in [
+        ("PUT /api/v1/vhosts/shop", ""),
+        ("PUT /api/v1/vhosts/eu", ""),
+        ("POST /api/v1/users/ann", "{}"),
+        ("PATCH /api/v1/users/ann", r#"{"role":"monitor"}"#),
+        ("POST /api/v1/users/ann/tokens/ci", "{}"),
+        ("DELETE /api/v1/users/ann/tokens/ci", ""),
+        ("PUT /api/v1/vhosts/eu/permissions/ann", "{}"),
+        ("DELETE /api/v1/vhosts/eu/permissions/ann", ""),
+        ("PUT /api/v1/vhosts/eu/quota", r#"{"queues":5}"#),
+        ("DELETE /api/v1/vhosts/eu", ""),
+        ("POST /api/v1/cluster/backup", ""),
+    ] {
+        let response = nodes.http(0, &format!("{request}?vhost=shop"), body).await?;
+        assert_eq!(response.status, 200, "{request}: {}", response.json);
+    }
+    let vhosts = nodes.http(0, "GET /api/v1/vhosts", "").await?.json;
+    assert_eq!(vhosts["vhosts"], json!([{ "name": "/" }, { "name": "shop" }]));
+
+    let document = nodes.http(0, "GET /openapi.json", "").await?.json;
+    let mut refusing = Vec::new();
+    for (request, operation) in operations(&document) {
+        let parameters = operation["parameters"].as_array().context("no parameters")?;
+        if parameters.iter().all(|it| it["name"] != "vhost") {
+            assert_refused(&nodes, &format!("{request}?vhost=shop"), "", "acts on all vhosts").await?;
+            refusing.push(request);
+        }
+    }
+    refusing.sort();
+    assert_eq!(
+        refusing,
+        [
+            "DELETE /api/v1/users/x",
+            "GET /api/v1/definitions",
+            "POST /api/v1/definitions",
+            "POST /api/v1/shards/x/recover",
+            "PUT /api/v1/auth",
+            "PUT /api/v1/users/x/quota",
+        ]
+    );
+    let default = nodes.http(0, "DELETE /api/v1/users/ann?vhost=%2F", "").await?;
+    assert_eq!(default.status, 200, "{}", default.json);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_ignores_the_cache_buster() -> Result<()> {
+    let nodes = Nodes::start(1).await?;
+    for request in [
+        "GET /api/v1/cluster?_=1700000000000",
+        "HEAD /api/v1/cluster?_=1",
+        "GET /api/v1/connections?details=true&_=1",
+        "GET /api/v1/connections?%5F",
+    ] {
+        let response = nodes.http(0, request, "").await?;
+        assert_eq!(response.status, 200, "{request}: {}", response.json);
     }
     Ok(())
 }

@@ -6,16 +6,15 @@ use utoipa::OpenApi;
 use super::Group;
 use crate::problem::{self, Problem};
 
-/// Below these paths, `?vhost=` would seem to narrow an operation, and would not.
-const WITHOUT_VHOST: [&str; 8] = [
-    "/api/v1/cluster/backup",
-    "/api/v1/cluster/rebalance",
-    "/api/v1/connections/",
-    "/api/v1/definitions",
-    "/api/v1/placements/",
-    "/api/v1/shards/",
-    "/api/v1/users/",
-    "/api/v1/vhosts/",
+/// The operations that refuse `?vhost=`: a caller could mean one vhost's part of their subject, and they act on all of it.
+/// Every other operation takes the parameter, and ignores it if its subject has no such parts.
+const WITHOUT_VHOST: [&str; 6] = [
+    "delete_user",
+    "export_definitions",
+    "import_definitions",
+    "recover_shard",
+    "set_auth",
+    "set_user_quota",
 ];
 
 #[derive(OpenApi)]
@@ -65,10 +64,9 @@ fn complete(mut operation: Value, path: &str, tag: &str) -> Value {
         .map(|part| json!({ "name": part, "in": "path", "required": true, "schema": name }))
         .collect();
     parameters.extend(operation["parameters"].as_array().into_iter().flatten().cloned());
-    let is_without_vhost =
-        WITHOUT_VHOST.iter().any(|start| path.starts_with(start)) || operation["operationId"] == "set_auth";
+    let is_without_vhost = WITHOUT_VHOST.iter().any(|id| operation["operationId"] == *id);
     if !is_without_vhost && parameters.iter().all(|it| it["name"] != "vhost") {
-        let about = "`/` if not given. An answer about the whole cluster is the same in every vhost.";
+        let about = "`/` if not given. It has no effect on an operation on the cluster, a user, or a vhost that the path names.";
         parameters.push(json!({ "name": "vhost", "in": "query", "description": about, "schema": name }));
     }
     operation["parameters"] = parameters.into();
