@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::table::{LOGS, Layer, POWER_CUTS};
@@ -18,11 +18,10 @@ use crate::trial::Programs;
 /// If cargo fails, or does not make what was asked for.
 pub fn programs(repository: &Path, layers: &[Layer]) -> Result<Programs> {
     let needs = |layer| layers.contains(&layer);
-    let build = |arguments: &[&str], name: &str| executable(repository, arguments, name);
     let mut tests = BTreeMap::new();
     if needs(Layer::Tests) {
         for (what, package, program) in [
-            (LOGS, "quorate-core", "properties"),
+            (LOGS, "quorate-core", "it"),
             (POWER_CUTS, "quorate-storage", "power_loss"),
         ] {
             let arguments = [
@@ -34,25 +33,34 @@ pub fn programs(repository: &Path, layers: &[Layer]) -> Result<Programs> {
                 "--test",
                 program,
             ];
-            tests.insert(what, build(&arguments, program)?);
+            tests.insert(what, executable(&cargo(repository, &arguments)?, program)?);
         }
     }
-    let release = |package: &str, name: &str| {
-        let arguments = ["build", "--release", "--features=mutants", "-p", package];
-        build(&arguments, name)
-    };
-    let program = needs(Layer::Simulation) || needs(Layer::Processes);
-    let program = program.then(|| release("jepsen-lite", "jepsen-lite"));
-    let server = needs(Layer::Processes).then(|| release("quorate-server", "quorate"));
+    let (mut program, mut server) = (None, None);
+    if needs(Layer::Simulation) || needs(Layer::Processes) {
+        // In one build, the two programs share every library.
+        let arguments = [
+            "build",
+            "--release",
+            "--features=mutants",
+            "-p",
+            "jepsen-lite",
+            "-p",
+            "quorate-server",
+        ];
+        let messages = cargo(repository, &arguments)?;
+        program = Some(executable(&messages, "jepsen-lite")?);
+        server = Some(executable(&messages, "quorate")?);
+    }
     Ok(Programs {
         tests,
-        program: program.transpose()?,
-        server: server.transpose()?,
+        program,
+        server,
     })
 }
 
-/// Runs cargo, and says where the program of that name is.
-fn executable(repository: &Path, arguments: &[&str], name: &str) -> Result<PathBuf> {
+/// Runs cargo, and returns its JSON messages.
+fn cargo(repository: &Path, arguments: &[&str]) -> Result<String> {
     let output = Command::new("cargo")
         .current_dir(repository)
         .args(arguments)
@@ -61,10 +69,17 @@ fn executable(repository: &Path, arguments: &[&str], name: &str) -> Result<PathB
         .stderr(Stdio::inherit())
         .output()
         .context("start cargo")?;
-    if !output.status.success() {
-        bail!("cargo {}: {}", arguments.join(" "), output.status);
-    }
-    let messages = String::from_utf8_lossy(&output.stdout);
+    ensure!(
+        output.status.success(),
+        "cargo {}: {}",
+        arguments.join(" "),
+        output.status
+    );
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The path of the program with that name, from cargo's messages.
+fn executable(messages: &str, name: &str) -> Result<PathBuf> {
     let mut made = messages.lines().filter_map(|line| {
         let message: Value = serde_json::from_str(line).ok()?;
         let is_it = message["target"]["name"] == name;
@@ -72,7 +87,7 @@ fn executable(repository: &Path, arguments: &[&str], name: &str) -> Result<PathB
         Some(PathBuf::from(path))
     });
     made.next_back()
-        .with_context(|| format!("cargo {} made no program {name}", arguments.join(" ")))
+        .with_context(|| format!("cargo made no program {name}"))
 }
 
 /// Beside the target directory that is used otherwise.

@@ -119,6 +119,8 @@ impl Programs {
         if hunt.scenario == POWER_CUTS {
             command.arg("everything_acknowledged_survives");
             command.env("QUORATE_POWER_LOSS_CUTS", "120");
+        } else {
+            command.arg("properties::");
         }
         Ok(command)
     }

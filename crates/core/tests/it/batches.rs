@@ -1,0 +1,1490 @@
+//! The log entry format: entries round-trip and stay readable by every later version, and malformed bytes are refused.
+
+#![allow(clippy::disallowed_methods)] // reads samples
+
+use std::path::Path;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use quorate_core::access::{AccessChange, Secret, TopicPermissions};
+use quorate_core::batch::{self, Batch, BatchError};
+use quorate_core::command::{
+    Binding, Command, CopyId, DelayedRetry, DelayedReturns, Destination, ExchangeKind, ExchangeSettingsPatch,
+    HeaderMatch, NewMessage, Operation, Overflow, Publish, PurgeStates, Request, RoutingFields, Selector,
+    SettingsPatch, Settlement, Target, Verdict,
+};
+use quorate_core::ids::{
+    ClientId, ConsumerId, ExchangeName, Incarnation, MessageId, Millis, NodeId, PlacementName, PolicyName,
+    QueueId, QueueName, RequestId, ScheduleName, SessionId, ShardId, Timestamp, Token, UserName, VhostName,
+};
+use quorate_core::outcome::{Published, Rejection, Reply};
+use quorate_core::placement::PlacementChange;
+use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType};
+use quorate_core::rate_limit::Rate;
+use quorate_core::schedule::{
+    Advance, Attempt, Definition, Occurrence, OccurrenceResult, Owner, Refusal, ScheduleChange, Timing,
+};
+use quorate_core::vhost::VhostInfo;
+use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
+
+const V1: MachineVersion = MachineVersion::V1;
+const V2: MachineVersion = MachineVersion::V2;
+const V3: MachineVersion = MachineVersion::V3;
+/// The newest version that a release has.
+const RELEASED: MachineVersion = V3;
+
+fn exchange(name: &str) -> ExchangeName {
+    ExchangeName::new(name).unwrap()
+}
+
+/// One of each command, with every field set.
+fn requests() -> Vec<Request> {
+    let queue = || QueueName::new("jobs").unwrap();
+    let settings = SettingsPatch {
+        lease: Some(Millis(30_000)),
+        deliveries_max: Some(5),
+        dead_letter_queue: Some(Some(QueueName::new("failed").unwrap())),
+        dead_letter_exchange: Some(Some(exchange("failures"))),
+        dead_letter_routing_key: Some(Some("jobs.dead".to_owned())),
+        length_max: Some(1_000),
+        bytes_max: Some(1 << 40),
+        overflow: Some(Overflow::DropHead),
+        message_ttl: Some(Millis(3_600_000)),
+        backoff_initial: Some(Millis(1_000)),
+        backoff_max: Some(Millis(60_000)),
+        ..SettingsPatch::default()
+    };
+    let messages = vec![
+        NewMessage {
+            delay: Millis(0),
+            ttl: Millis(0),
+            ..NewMessage::default()
+        },
+        NewMessage {
+            delay: Millis(5),
+            deliver_at: Timestamp(1_700_000_000_000),
+            ttl: Millis(9),
+            priority: 9,
+            routing_fields: Some(Box::new(RoutingFields {
+                routing_key: "orders.paid".to_owned(),
+                group: "customer-7".to_owned(),
+                dedup_id: "order-1".to_owned(),
+                headers: [("region".to_owned(), "eu".to_owned())].into(),
+            })),
+        },
+    ];
+    let token = Token {
+        queue: QueueId(65_536),
+        position: 7,
+        attempt: 2,
+        grant: 300,
+    };
+    let exchange_settings = ExchangeSettingsPatch {
+        alternate: Some(Some(exchange("rest"))),
+        dedup_window: Some(Millis(60_000)),
+        dedup_count_max: Some(1_000),
+        ..Default::default()
+    };
+    let reason = || "disk full".to_owned();
+    let verdicts = [
+        Verdict::Ack,
+        Verdict::Nack {
+            delay: Some(Millis(5_000)),
+            reason: reason(),
+        },
+        Verdict::Release,
+        Verdict::DeadLetter { reason: reason() },
+        Verdict::Extend {
+            lease: Some(Millis(60_000)),
+        },
+    ];
+    let settlements = verdicts
+        .into_iter()
+        .map(|verdict| Settlement { token, verdict })
+        .collect();
+    let transact = Command::Transact {
+        settlements: vec![Settlement {
+            token,
+            verdict: Verdict::Ack,
+        }],
+        publishes: vec![Publish {
+            target: Target::Exchange {
+                name: exchange("orders"),
+                mandatory: true,
+            },
+            messages: vec![NewMessage::default()],
+        }],
+    };
+    let (session, consumer) = (SessionId(u64::MAX), ConsumerId(3));
+    let (node, incarnation) = (NodeId(11), Incarnation(2));
+    let lease = Some(Millis(10_000));
+    let commands = vec![
+        Command::DeclareQueue {
+            name: queue(),
+            settings: settings.clone(),
+        },
+        Command::UpdateQueue {
+            name: queue(),
+            settings,
+        },
+        Command::PurgeQueue {
+            name: queue(),
+            states: PurgeStates::WAITING,
+        },
+        Command::DeleteQueue {
+            name: queue(),
+            if_empty: true,
+            if_unused: false,
+        },
+        Command::Publish(Publish::to_queue(queue(), messages)),
+        Command::Lease {
+            queue: queue(),
+            count_max: 10,
+            lease,
+            wait: Millis(5_000),
+            node,
+        },
+        Command::Settle { settlements },
+        Command::AttachSession {
+            session,
+            node,
+            incarnation,
+        },
+        Command::CloseSession { session, epoch: 4 },
+        Command::Consume {
+            session,
+            consumer,
+            queue: queue(),
+            credit: 64,
+            lease,
+            name: "worker".to_owned(),
+            priority: -3,
+        },
+        Command::CancelConsumer { session, consumer },
+        Command::SetCredit {
+            session,
+            consumer,
+            credit: 0,
+        },
+        Command::NodeUp { node, incarnation },
+        Command::NodeDown { node, incarnation },
+        Command::NodeSilent { node, incarnation },
+        Command::DetachSession { session, epoch: 4 },
+        Command::Tick,
+        Command::PauseQueue {
+            name: queue(),
+            paused: true,
+        },
+        Command::DeclareExchange {
+            name: exchange("orders"),
+            kind: ExchangeKind::Headers,
+            settings: exchange_settings.clone(),
+        },
+        Command::UpdateExchange {
+            name: exchange("orders"),
+            settings: exchange_settings,
+        },
+        Command::DeleteExchange {
+            name: exchange("orders"),
+            if_unused: true,
+        },
+        Command::Bind(Binding {
+            source: exchange("orders"),
+            destination: Destination::Queue(queue()),
+            routing_key: "orders.#".to_owned(),
+            headers: Some(HeaderMatch {
+                any: true,
+                headers: [
+                    ("region".to_owned(), Some("eu".to_owned())),
+                    ("urgent".to_owned(), None),
+                ]
+                .into(),
+            }),
+        }),
+        Command::Unbind(Binding {
+            source: exchange("orders"),
+            destination: Destination::Exchange(exchange("all")),
+            routing_key: String::new(),
+            headers: None,
+        }),
+        transact,
+    ]
+    .into_iter()
+    .chain(operations().map(|operation| Command::Operate {
+        queue: queue(),
+        messages: vec![
+            Selector::Message(MessageId { index: 70, number: 3 }),
+            Selector::DedupId("order-1".to_owned()),
+        ],
+        operation,
+    }))
+    .collect::<Vec<_>>();
+    let id = |n| RequestId {
+        client: ClientId(0x1234_5678_9abc_def0),
+        sequence: n,
+        oldest_unanswered: 1,
+    };
+    commands
+        .into_iter()
+        .zip(1..)
+        .map(|(command, n)| Request {
+            id: (n % 2 == 0).then(|| id(n)),
+            command,
+        })
+        .collect()
+}
+
+/// One of each.
+fn operations() -> impl Iterator<Item = Operation> {
+    let to = QueueName::new("other").unwrap();
+    [
+        Operation::Delete,
+        Operation::Move { to: to.clone() },
+        Operation::Reschedule {
+            delay: Millis(5_000),
+            deliver_at: Timestamp(1_700_000_000_000),
+        },
+        Operation::Redrive {
+            to: Some(to),
+            continues: Some(71),
+        },
+        Operation::UndoRedrive { redrive: 71 },
+    ]
+    .into_iter()
+}
+
+fn contents() -> Vec<Bytes> {
+    vec![
+        Bytes::from_static(b""),
+        Bytes::from_static(b"properties and body"),
+        Bytes::from_static(b"another"),
+    ]
+}
+
+fn sample() -> Bytes {
+    batch::encode(V1, Timestamp(1_700_000_000_000), &requests(), &contents())
+}
+
+#[test]
+fn a_batch_comes_back_as_it_was() {
+    let encoded = sample();
+    let decoded = Batch::decode(encoded.clone()).unwrap();
+    assert_eq!(decoded.at, Timestamp(1_700_000_000_000));
+    assert_eq!(decoded.requests, requests());
+    assert_eq!(decoded.contents, contents());
+    assert_eq!(decoded.content_lengths(), [0, 19, 7]);
+    assert_eq!(
+        batch::encode(V1, decoded.at, &decoded.requests, &decoded.contents),
+        encoded
+    );
+}
+
+#[test]
+fn a_command_that_comes_again_keeps_its_own_id() {
+    let commands = requests().into_iter().map(|request| request.command);
+    let twice = commands.flat_map(|command| [command.clone(), command]);
+    let requests: Vec<Request> = (1..)
+        .zip(twice)
+        .map(|(sequence, command)| Request {
+            id: (sequence % 3 > 0).then_some(RequestId {
+                client: ClientId(7),
+                sequence,
+                oldest_unanswered: 1,
+            }),
+            command,
+        })
+        .collect();
+    let encoded = batch::encode(V1, Timestamp(1), &requests, &[contents(), contents()].concat());
+    assert_eq!(Batch::decode(encoded).unwrap().requests, requests);
+}
+
+#[test]
+fn the_length_of_a_batch_is_known_before_it_is_encoded() {
+    let length =
+        |requests: &[Request], contents: &[Bytes]| batch::encode(V2, Timestamp(1), requests, contents).len();
+    let added = length(&requests(), &contents()) - length(&[], &[]);
+    assert_eq!(batch::encoded_len(&requests(), &contents()), added);
+}
+
+#[test]
+fn an_empty_batch_is_one_too() {
+    let encoded = batch::encode(V1, Timestamp(5), &[], &[]);
+    assert_eq!(Batch::decode(encoded).unwrap().requests, []);
+}
+
+#[test]
+fn a_content_is_found_by_its_number_and_not_copied() {
+    let encoded = sample();
+    let content = batch::content(&encoded, 1).unwrap();
+    assert_eq!(content, contents()[1]);
+    assert!(encoded.as_ptr_range().contains(&content.as_ptr()));
+    assert_eq!(batch::content(&encoded, 0).unwrap(), Bytes::new());
+    assert_eq!(
+        batch::content(&encoded, 3),
+        Err(BatchError::NoSuchContent { number: 3, count: 3 })
+    );
+}
+
+#[test]
+fn a_publish_without_its_contents_is_no_batch() {
+    let encoded = batch::encode(V1, Timestamp(1), &requests(), &contents()[..2]);
+    assert!(matches!(Batch::decode(encoded), Err(BatchError::Malformed(_))));
+}
+
+#[test]
+fn a_name_is_checked_where_it_is_decoded() {
+    let name = QueueName::new("xyz").unwrap();
+    let encoded = batch::encode(
+        V1,
+        Timestamp(1),
+        &[Request {
+            id: None,
+            command: Command::PurgeQueue {
+                name,
+                states: PurgeStates::WAITING,
+            },
+        }],
+        &[],
+    );
+    let mut broken = encoded.to_vec();
+    let place = encoded.windows(3).position(|bytes| bytes == b"xyz").unwrap();
+    broken[place] = b'\n';
+    assert!(matches!(
+        Batch::decode(broken.into()),
+        Err(BatchError::Malformed(_))
+    ));
+}
+
+#[test]
+fn outcomes_come_back_as_they_were() {
+    let outcomes = vec![
+        Ok(Reply::Done),
+        Err(Rejection::StaleLease),
+        Ok(Reply::Settled(vec![Err(Rejection::LimitExceeded(
+            "x".to_owned(),
+        ))])),
+    ];
+    let encoded = batch::encode_outcomes(&outcomes);
+    assert_eq!(batch::decode_outcomes(&encoded), Ok(outcomes));
+    for end in 0..encoded.len() {
+        assert!(batch::decode_outcomes(&encoded[..end]).is_err());
+    }
+}
+
+/// Logs outlive the program that wrote them. A sample is never changed; a new
+/// version gets one of its own.
+#[test]
+fn version_1_can_be_read() {
+    let kept = kept("batch-v1.bin", &sample());
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests());
+    assert_eq!(batch::content(&kept, 1).unwrap(), contents()[1]);
+    assert_eq!(kept, sample(), "version 1 is written otherwise than it was");
+}
+
+/// The same of snapshots.
+#[test]
+fn version_1_of_a_snapshot_can_be_restored() {
+    check_kept_snapshot("snapshot-v1.bin", &replay(history()), V1);
+}
+
+#[test]
+fn version_2_can_be_read() {
+    let requests = [requests(), vec![upgrade(V2)]].concat();
+    let written = batch::encode(V2, Timestamp(1_700_000_000_000), &requests, &contents());
+    let kept = kept("batch-v2.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(kept, written, "version 2 is written otherwise than it was");
+}
+
+#[test]
+fn version_2_of_a_snapshot_can_be_restored() {
+    let mut log = history();
+    log.insert(1, batch::encode(V1, Timestamp(1), &[upgrade(V2)], &[]));
+    check_kept_snapshot("snapshot-v2.bin", &replay(log), V2);
+}
+
+/// One of each command and setting that version 3 adds. Its state has a suspect, a trial and a session that cannot be
+/// resumed.
+fn requests_of_version_3() -> Vec<Request> {
+    let (name, node, incarnation) = (QueueName::new("jobs").unwrap(), NodeId(1), Incarnation(1));
+    let (of, min, max) = (DelayedReturns::Returned, Millis(1), Millis(2));
+    let settings = SettingsPatch {
+        deliveries_max: Some(2),
+        dead_letter_overflow: Some(true),
+        two_priorities: Some(true),
+        declared_arguments: Some("{}".to_owned()),
+        dedup_header: Some(Some("key".to_owned())),
+        delayed_retry: Some(Some(DelayedRetry { of, min, max })),
+        ..SettingsPatch::default()
+    };
+    let by_user = ExchangeSettingsPatch {
+        hash_header: Some(Some("user".to_owned())),
+        ..Default::default()
+    };
+    let consumer = |session| {
+        let (session, consumer, queue) = (SessionId(session), ConsumerId(1), name.clone());
+        [
+            Command::AttachConnection {
+                session,
+                node,
+                incarnation,
+            },
+            Command::Consume {
+                session,
+                consumer,
+                queue,
+                credit: 1,
+                lease: None,
+                name: String::new(),
+                priority: 0,
+            },
+        ]
+    };
+    let commands = [
+        Command::DeclareQueue {
+            name: name.clone(),
+            settings,
+        },
+        Command::DeclareExchange {
+            name: exchange("ring"),
+            kind: ExchangeKind::ConsistentHash,
+            settings: by_user,
+        },
+        Command::DeclareExchange {
+            name: exchange("modulus"),
+            kind: ExchangeKind::ModulusHash,
+            settings: Default::default(),
+        },
+        Command::Offer(Publish::to_queue(name.clone(), vec![NewMessage::default()])),
+    ];
+    let commands = commands.into_iter().chain(consumer(1)).chain(consumer(2)).chain([
+        Command::AbortSession {
+            session: SessionId(1),
+            epoch: 1,
+        },
+        Command::InterruptSession {
+            session: SessionId(1),
+            epoch: 1,
+        },
+        Command::NodeGone {
+            node: NodeId(2),
+            incarnation,
+        },
+        Command::DeleteQueueIgnoringLeases {
+            name: name.clone(),
+            if_empty: false,
+            if_unused: true,
+        },
+        Command::DeleteExchangeIfNoSource {
+            name: exchange("modulus"),
+        },
+    ]);
+    commands
+        .chain(definitions_of_version_3())
+        .map(|command| Request { id: None, command })
+        .collect()
+}
+
+fn definitions_of_version_3() -> impl Iterator<Item = Command> {
+    let (vhost, user, text) = (VhostName::default(), UserName::new("ann").unwrap(), || {
+        "{}".to_owned()
+    });
+    let id = PolicyId {
+        vhost: vhost.clone(),
+        kind: PolicyKind::Operator,
+        name: PolicyName::new("all").unwrap(),
+    };
+    let policy = Policy {
+        id: id.clone(),
+        pattern: "^(?!m)".to_owned(),
+        apply_to: ApplyTo::All,
+        unsupported_by: vec![QueueType::Classic],
+        priority: -1,
+        definition: text(),
+        queue: SettingsPatch {
+            consumer_timeout: Some(Some(Millis(9))),
+            ..Default::default()
+        },
+        exchange: ExchangeSettingsPatch {
+            alternate: Some(Some(exchange("other"))),
+            ..Default::default()
+        },
+    };
+    let info = VhostInfo {
+        description: text(),
+        tags: vec![text()],
+        default_queue_type: Some(QueueType::Quorum),
+        is_protected: true,
+    };
+    let permissions = Some(TopicPermissions {
+        write: "w".to_owned(),
+        read: "r".to_owned(),
+    });
+    let changes = [
+        AccessChange::PutUser {
+            name: user.clone(),
+            key: Secret([1; 32]),
+            password_hash: None,
+            tags: vec!["monitoring".to_owned()],
+        },
+        AccessChange::SetTopicPermissions {
+            user,
+            exchange: exchange("ring"),
+            permissions,
+        },
+        AccessChange::SetVhostInfo(vhost, info),
+        AccessChange::SetParameter {
+            name: "team".to_owned(),
+            json: Some(text()),
+        },
+    ];
+    let changes = changes
+        .into_iter()
+        .map(|change| Command::ChangeAccess(Box::new(change)));
+    let message = MessageId { index: 70, number: 3 };
+    let delete_copy = Command::Operate {
+        queue: QueueName::new("jobs").unwrap(),
+        messages: vec![Selector::Copy(CopyId { message, position: 5 })],
+        operation: Operation::Delete,
+    };
+    changes.chain([
+        delete_copy,
+        Command::ClearPolicy(id),
+        Command::SetPolicy(Box::new(policy)),
+    ])
+}
+
+/// Each limit on deliveries, alone in a command.
+fn limits_of_version_3() -> [Command; 5] {
+    let (rate, unset) = (Rate::parse("5/10s"), SettingsPatch::default);
+    [
+        SettingsPatch {
+            rate_limit: rate,
+            ..unset()
+        },
+        SettingsPatch {
+            rate_burst: Some(3),
+            ..unset()
+        },
+        SettingsPatch {
+            group_rate_limit: rate,
+            ..unset()
+        },
+        SettingsPatch {
+            group_rate_burst: Some(1),
+            ..unset()
+        },
+        SettingsPatch {
+            leased_max: Some(9),
+            ..unset()
+        },
+    ]
+    .map(|settings| Command::UpdateQueue {
+        name: QueueName::new("limited").unwrap(),
+        settings,
+    })
+}
+
+/// Each change of a schedule, for the entry with index 2 and time 2. They leave a schedule with each kind of timing,
+/// next time and refusal.
+fn schedules_of_version_3() -> [Command; 11] {
+    let routing_fields = RoutingFields {
+        group: "tenant".to_owned(),
+        ..RoutingFields::default()
+    };
+    let message = NewMessage {
+        routing_fields: Some(routing_fields.into()),
+        ..NewMessage::default()
+    };
+    let publish = |queue| Publish::to_queue(QueueName::new(queue).unwrap(), vec![message.clone()]);
+    let set = |timing| ScheduleChange::Set {
+        definition: Definition {
+            timing,
+            publish: publish("limited"),
+            content: Bytes::from_static(b"body"),
+            skip_if_pending: true,
+        },
+        owner: Some(Owner {
+            name: UserName::new("ann").unwrap(),
+            key: Secret([1; 32]),
+        }),
+        replace: true,
+    };
+    let every = || set(Timing::Every(Millis(60_000)));
+    let cron = set(Timing::Cron {
+        expression: "0 9 * * MON".to_owned(),
+        zone: "Europe/Berlin".to_owned(),
+    });
+    let planned = Timestamp(2);
+    let advance = |publish| {
+        let attempt = Some(Attempt {
+            planned,
+            missed: 2,
+            publish,
+        });
+        ScheduleChange::Advance(Advance {
+            revision: 2,
+            attempt,
+            next: Some(Timestamp(60_002)),
+        })
+    };
+    let run = || ScheduleChange::Run {
+        planned,
+        publish: publish("limited"),
+    };
+    let (reason, error) = ("PERMISSION_DENIED".to_owned(), "ann may not".to_owned());
+    [
+        ("new", every()),
+        ("new", run()),
+        ("new", run()),
+        ("rejected", every()),
+        ("rejected", advance(Ok(publish("missing")))),
+        ("paused", cron),
+        ("paused", advance(Err(Refusal::ByLeader { reason, error }))),
+        ("paused", ScheduleChange::Pause(true)),
+        ("paused", run()),
+        ("deleted", every()),
+        ("deleted", ScheduleChange::Delete),
+    ]
+    .map(|(name, change)| Command::ChangeSchedule {
+        name: ScheduleName::new(name).unwrap(),
+        change: change.into(),
+    })
+}
+
+/// Its state has schedules, and the buckets of a queue and of a group.
+fn limits_and_schedules() -> Vec<Request> {
+    let queue = QueueName::new("limited").unwrap();
+    let declare = Command::DeclareQueue {
+        name: queue.clone(),
+        settings: SettingsPatch::default(),
+    };
+    let get = Command::Get {
+        session: SessionId(2),
+        consumer: ConsumerId::GET,
+        queue,
+    };
+    let commands = [declare]
+        .into_iter()
+        .chain(limits_of_version_3())
+        .chain(schedules_of_version_3());
+    let id = |sequence| RequestId {
+        client: ClientId(7),
+        sequence,
+        oldest_unanswered: 1,
+    };
+    let requests = commands.chain([get]).zip(1..);
+    requests
+        .map(|(command, sequence)| Request {
+            id: Some(id(sequence)),
+            command,
+        })
+        .collect()
+}
+
+#[test]
+fn limits_and_schedules_need_version_3() {
+    for command in limits_of_version_3().into_iter().chain(schedules_of_version_3()) {
+        assert_eq!(command.machine_version(), V3, "{command:?}");
+        let contents = vec![Bytes::new(); command.contents()];
+        let mut entry = batch::encode(V2, Timestamp(1), &[Request { id: None, command }], &contents).to_vec();
+        assert_eq!(entry[0], V3.0);
+        entry[0] = V2.0;
+        assert!(matches!(
+            Batch::decode(entry.into()),
+            Err(BatchError::Malformed(_))
+        ));
+    }
+}
+
+#[test]
+fn version_3_can_be_read_and_its_snapshot_restored() {
+    let requests = [requests_of_version_3(), limits_and_schedules()].concat();
+    let written = batch::encode(V2, Timestamp(2), &requests, &vec![Bytes::from_static(b"body"); 5]);
+    let kept = kept("batch-v3.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(
+        (kept[0], &kept),
+        (3, &written),
+        "version 3 is written otherwise than it was"
+    );
+    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    let broker = replay([upgraded, written]);
+    check_kept_snapshot("snapshot-v3.bin", &broker, V3);
+
+    let counts = broker
+        .schedules(None)
+        .map(|it| (it.counts.published, it.counts.skipped, it.counts.refused));
+    assert_eq!(Vec::from_iter(counts), [(1, 1, 0), (1, 0, 1), (0, 0, 1)]);
+    assert_eq!(
+        broker.counts(&QueueName::new("limited").unwrap()).unwrap().leased,
+        1
+    );
+}
+
+/// Each change of a placement, each use of one, and definitions that are added and then removed.
+#[test]
+fn the_entries_and_snapshots_of_a_root_and_a_shard_stay_readable() {
+    let (shard, node, name) = (ShardId(2), NodeId(4), |text| PlacementName::new(text).unwrap());
+    let create = |text| PlacementChange::Create {
+        name: name(text),
+        partitions: vec![vec![NodeId(1)]; 2],
+    };
+    let changes = [
+        create("orders"),
+        create("unused"),
+        PlacementChange::Delete(name("unused")),
+        PlacementChange::Settle(ShardId(1), 2),
+        PlacementChange::Settle(shard, 2),
+        PlacementChange::SetDefault(VhostName::default(), Some(name("orders"))),
+        PlacementChange::Assign(shard, vec![node]),
+        PlacementChange::Register {
+            shard,
+            node,
+            since: 2,
+            id: NodeId(40),
+            revision: 3,
+        },
+        PlacementChange::Recover {
+            shard: ShardId(1),
+            node,
+            since: None,
+        },
+        PlacementChange::Drain(node, true),
+        PlacementChange::Rebalance(true),
+    ];
+    let (queue, placement) = (QueueName::new("jobs").unwrap(), Some(name("orders")));
+    let uses = [
+        Command::DeclareQueue {
+            name: queue.clone(),
+            settings: SettingsPatch {
+                placement: placement.clone(),
+                ..SettingsPatch::default()
+            },
+        },
+        Command::DeclareExchange {
+            name: exchange("x"),
+            kind: ExchangeKind::Topic,
+            settings: ExchangeSettingsPatch {
+                placement,
+                ..ExchangeSettingsPatch::default()
+            },
+        },
+        Command::Bind(Binding {
+            source: exchange("x"),
+            destination: Destination::Queue(queue.clone()),
+            routing_key: "#".to_owned(),
+            headers: None,
+        }),
+    ];
+    let entry = |commands: Vec<Command>| {
+        let requests = Vec::from_iter(commands.into_iter().map(|command| Request { id: None, command }));
+        let contents = requests.iter().map(|request| request.command.contents()).sum();
+        batch::encode(V3, Timestamp(2), &requests, &vec![Bytes::new(); contents])
+    };
+    let check = |name, written: Bytes| {
+        let kept = kept(name, &written);
+        assert_eq!(kept, written, "{name} is written otherwise than it was");
+        kept
+    };
+    let upgraded = batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]);
+    let occurrence = Command::ChangeSchedule {
+        name: ScheduleName::new("missing").unwrap(),
+        change: Box::new(ScheduleChange::Placed {
+            planned: Timestamp(2),
+            missed: 1,
+            result: OccurrenceResult::Duplicate,
+            advance: None,
+        }),
+    };
+    let commands = changes.map(|change| Command::ChangePlacement(change.into()));
+    let commands = Vec::from_iter(commands.into_iter().chain(uses));
+    assert!(commands[..13].iter().all(|it| it.machine_version() == V3));
+    let first = check("batch-v3-root.bin", entry([commands, vec![occurrence]].concat()));
+    let root = replay([upgraded.clone(), first.clone()]);
+    check_kept_snapshot("snapshot-v3-root.bin", &root, V3);
+
+    let define = |on: &Broker, root: &Broker| {
+        let define = on.next_define(&root.definitions(shard).unwrap()).unwrap();
+        Command::Define(define.into())
+    };
+    let adds = define(&Broker::new(), &root);
+    assert_eq!(adds.machine_version(), V3);
+    let defined = replay([upgraded.clone(), entry(vec![adds.clone()])]);
+    assert!(defined.probe_route(&exchange("x"), "key").0);
+    check_kept_snapshot("snapshot-v3-shard.bin", &defined, V3);
+
+    let deletes = vec![
+        Command::DeleteQueue {
+            name: queue.clone(),
+            if_empty: false,
+            if_unused: false,
+        },
+        Command::DeleteExchange {
+            name: exchange("x"),
+            if_unused: false,
+        },
+    ];
+    let emptied = replay([upgraded.clone(), first, entry(deletes)]);
+    let both = check(
+        "batch-v3-shard.bin",
+        entry(vec![adds, define(&defined, &emptied)]),
+    );
+    let last = replay([upgraded, both]);
+    assert!(last.defined_revision() > defined.defined_revision() && last.queue(&queue).is_none());
+}
+
+/// The commands and values that the other samples lack. The state has an evicted client, a bisection, a repeated death
+/// and policies that are partly applied.
+#[test]
+fn the_remaining_commands_and_frames_of_version_3_stay_readable() {
+    let (session, consumer, queue) = (SessionId(4), ConsumerId(1), |name: &str| {
+        QueueName::new(name).unwrap()
+    });
+    let declare = |name: &str, settings| Command::DeclareQueue {
+        name: queue(name),
+        settings,
+    };
+    let attach = |session| Command::AttachConnection {
+        session: SessionId(session),
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    };
+    let subscribe = |session, name| Command::Subscribe {
+        session: SessionId(session),
+        consumer,
+        queue: queue(name),
+        credit: 2,
+        lease: None,
+        name: "worker".to_owned(),
+        priority: -1,
+        exclusive: name == "circle",
+    };
+    let abort = |session| Command::AbortSession {
+        session: SessionId(session),
+        epoch: session,
+    };
+    let publish = |target| {
+        let messages = vec![NewMessage::default()];
+        Command::Publish(Publish { target, messages })
+    };
+    let entry = |at, client, commands: Vec<Command>| {
+        let request = |(command, sequence)| Request {
+            id: Some(RequestId {
+                client: ClientId(client),
+                sequence,
+                oldest_unanswered: 1,
+            }),
+            command,
+        };
+        let requests = Vec::from_iter(commands.into_iter().zip(1..).map(request));
+        let contents = requests.iter().map(|request| request.command.contents()).sum();
+        (
+            batch::encode(V3, Timestamp(at), &requests, &vec![Bytes::new(); contents]),
+            requests,
+        )
+    };
+
+    let two_attempts = SettingsPatch {
+        deliveries_max: Some(2),
+        ..SettingsPatch::default()
+    };
+    let first = vec![
+        Command::ChangePlacement(Box::new(PlacementChange::Create {
+            name: PlacementName::new("orders").unwrap(),
+            partitions: vec![vec![NodeId(1)]],
+        })),
+        declare("poison", two_attempts),
+        publish(Target::Queue(queue("poison"))),
+        publish(Target::Queue(queue("poison"))),
+        attach(1),
+        subscribe(1, "poison"),
+        abort(1),
+        attach(2),
+        subscribe(2, "poison"),
+    ];
+    let in_a_circle = SettingsPatch {
+        dead_letter_exchange: Some(Some(exchange("again"))),
+        dead_letter_history: Some(true),
+        ..SettingsPatch::default()
+    };
+    let reject = |position| Command::Settle {
+        settlements: vec![Settlement {
+            token: Token {
+                queue: QueueId(4 << 16),
+                position,
+                attempt: 1,
+                grant: 6 + position,
+            },
+            verdict: Verdict::DeadLetter {
+                reason: String::new(),
+            },
+        }],
+    };
+    let mut last = vec![
+        declare("circle", in_a_circle),
+        abort(2),
+        attach(3),
+        subscribe(3, "poison"),
+        Command::DeclareExchange {
+            name: exchange("again"),
+            kind: ExchangeKind::Fanout,
+            settings: ExchangeSettingsPatch {
+                declared_arguments: Some("{}".to_owned()),
+                ..ExchangeSettingsPatch::default()
+            },
+        },
+        Command::Bind(Binding {
+            source: exchange("again"),
+            destination: Destination::Queue(queue("circle")),
+            routing_key: String::new(),
+            headers: None,
+        }),
+        publish(Target::Queue(queue("circle"))),
+        attach(4),
+        subscribe(4, "circle"),
+        reject(0),
+        reject(1),
+        Command::SetCreditInEpoch {
+            session,
+            epoch: 4,
+            consumer,
+            credit: 7,
+        },
+        Command::SetSharedCredit {
+            session,
+            group: 0,
+            credit: Some(9),
+        },
+        publish(Target::ExchangeWithKeys {
+            name: exchange("again"),
+            extra_keys: vec!["cc".to_owned()],
+        }),
+    ];
+    last.extend((0..20).map(|number| {
+        let of = [DelayedReturns::Failed, DelayedReturns::All][number % 2];
+        let (min, max) = (Millis(1), Millis(2));
+        let settings = SettingsPatch {
+            delayed_retry: Some(Some(DelayedRetry { of, min, max })),
+            ..SettingsPatch::default()
+        };
+        declare(&format!("q{number}"), settings)
+    }));
+    last.extend(remaining_definitions_of_version_3());
+
+    let (written, requests) = entry(700_000, 9, last);
+    let broker = replay([
+        batch::encode(V1, Timestamp(1), &[upgrade(V3)], &[]),
+        entry(2, 7, first).0,
+        entry(10_000, 8, vec![Command::Tick]).0,
+        written.clone(),
+    ]);
+    assert!(!broker.has_applied_policies(&VhostName::default(), 4));
+
+    let kept = kept("batch-v3-more.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(kept, written, "version 3 is written otherwise than it was");
+    check_kept_snapshot("snapshot-v3-more.bin", &broker, V3);
+}
+
+fn remaining_definitions_of_version_3() -> Vec<Command> {
+    let vhost = || VhostName::new("shop").unwrap();
+    let scopes = [
+        ApplyTo::Queues,
+        ApplyTo::Exchanges,
+        ApplyTo::ClassicQueues,
+        ApplyTo::QuorumQueues,
+        ApplyTo::Streams,
+    ];
+    let policies = scopes.map(|apply_to| {
+        Command::SetPolicy(Box::new(Policy {
+            id: PolicyId {
+                vhost: VhostName::default(),
+                kind: PolicyKind::Regular,
+                name: PolicyName::new(&format!("p{}", apply_to as u8)).unwrap(),
+            },
+            // So costly that one entry cannot match it against every queue.
+            pattern: format!("(?!x){}", "y".repeat(200)),
+            apply_to,
+            unsupported_by: Vec::new(),
+            priority: 1,
+            definition: "{}".to_owned(),
+            queue: SettingsPatch::default(),
+            exchange: ExchangeSettingsPatch::default(),
+        }))
+    });
+    let others = [
+        Command::ChangeSchedule {
+            name: ScheduleName::new("missing").unwrap(),
+            change: Box::new(ScheduleChange::Placed {
+                planned: Timestamp(2),
+                missed: 1,
+                result: OccurrenceResult::Unroutable,
+                advance: Some(Advance {
+                    revision: 3,
+                    attempt: None,
+                    next: None,
+                }),
+            }),
+        },
+        Command::ChangePlacement(Box::new(PlacementChange::Recover {
+            shard: ShardId(1),
+            node: NodeId(1),
+            since: Some(2),
+        })),
+        Command::DeclareVhost { name: vhost() },
+        Command::DeleteVhost {
+            name: vhost(),
+            if_empty: true,
+        },
+    ];
+    policies.into_iter().chain(others).collect()
+}
+
+/// Snapshots hold outcomes, and a leader sends them to the node that forwarded their requests.
+#[test]
+fn the_outcomes_that_version_3_adds_stay_readable() {
+    let (schedule, placement) = (
+        ScheduleName::new("nightly").unwrap(),
+        PlacementName::new("orders").unwrap(),
+    );
+    let outcomes = [
+        Ok(Reply::Overflowed(Published {
+            first: MessageId { index: 70, number: 3 },
+            count: 2,
+            unroutable: vec![1],
+            duplicates: Vec::new(),
+        })),
+        Ok(Reply::Occurred(Occurrence {
+            planned: Timestamp(1),
+            at: Timestamp(2),
+            result: OccurrenceResult::Pending,
+        })),
+        Err(Rejection::ScheduleNotFound(schedule.clone())),
+        Err(Rejection::ScheduleConflict(schedule)),
+        Err(Rejection::CrossPlacement("apart".to_owned())),
+        Err(Rejection::PlacementNotFound(placement.clone())),
+        Err(Rejection::PlacementConflict {
+            placement,
+            problem: "is in use".to_owned(),
+        }),
+    ];
+    let written = batch::encode_outcomes(&outcomes);
+    let kept = kept("outcomes-v3.bin", &written);
+    assert_eq!(batch::decode_outcomes(&kept).unwrap(), outcomes);
+    assert_eq!(kept, written, "outcomes are written otherwise than they were");
+}
+
+#[test]
+fn an_upgrade_is_in_force_from_the_next_entry_and_never_undone() {
+    let entry = |to| batch::encode(V1, Timestamp(1), &[upgrade(to)], &[]);
+    assert_eq!(replay([]).machine_version(), V1);
+    assert_eq!(replay([entry(V2)]).machine_version(), V2);
+    assert_eq!(replay([entry(V2), entry(V1)]).machine_version(), V2);
+
+    // The two versions hash an entry differently, so the hash shows which one applied it.
+    let hash_after = |command| {
+        let meta = Batch::decode(entry(V2)).unwrap().meta(1);
+        let mut broker = Broker::new();
+        broker.apply(meta, &[Request { id: None, command }], &[]);
+        let first = broker.state_hash();
+        broker.apply(quorate_core::Meta { index: 2, ..meta }, &[upgrade(V1)], &[]);
+        (first, broker.state_hash())
+    };
+    let (upgraded, not_upgraded) = (hash_after(upgrade(V2).command), hash_after(Command::Tick));
+    assert_eq!(upgraded.0, not_upgraded.0);
+    assert_ne!(upgraded.1, not_upgraded.1);
+}
+
+#[test]
+fn an_upgrade_to_an_unknown_version_is_refused_by_its_first_byte() {
+    let next = MachineVersion(MachineVersion::NEWEST.0 + 1);
+    let entry = batch::encode(V1, Timestamp(1), &[upgrade(next)], &[]);
+    assert_eq!(Batch::decode(entry.clone()), Err(UnsupportedVersion(next).into()));
+
+    let mut mislabelled = entry.to_vec();
+    mislabelled[0] = MachineVersion::NEWEST.0;
+    assert!(matches!(
+        Batch::decode(mislabelled.into()),
+        Err(BatchError::Malformed(_))
+    ));
+}
+
+fn upgrade(to: MachineVersion) -> Request {
+    Request {
+        id: None,
+        command: Command::Upgrade { to },
+    }
+}
+
+fn replay(log: impl IntoIterator<Item = Bytes>) -> Broker {
+    let mut broker = Broker::new();
+    for (entry, index) in log.into_iter().zip(1..) {
+        let batch = Batch::decode(entry).unwrap();
+        broker.apply(batch.meta(index), &batch.requests, &batch.content_lengths());
+    }
+    broker
+}
+
+fn check_kept_snapshot(name: &str, broker: &Broker, version: MachineVersion) {
+    let written = write(broker);
+    let kept = kept(name, &written);
+    let restored = Broker::restore([Ok::<_, std::io::Error>(&kept)].into_iter()).unwrap();
+    assert_eq!(restored.machine_version(), version);
+    assert_eq!(restored.state_hash(), broker.state_hash());
+    assert_eq!(write(&restored), kept);
+    assert_eq!(
+        kept, written,
+        "version {version} is written otherwise than it was"
+    );
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_restored_says_why() {
+    let bytes = write(&Broker::new());
+    let restore = |bytes: &[u8]| Broker::restore([Ok::<_, std::io::Error>(bytes.to_vec())].into_iter());
+    assert!(restore(&bytes).is_ok());
+    assert!(matches!(restore(&[]), Err(RestoreError::Truncated)));
+    assert!(matches!(
+        restore(&bytes[..bytes.len() - 1]),
+        Err(RestoreError::Truncated)
+    ));
+    assert!(matches!(
+        restore(&[9]),
+        Err(RestoreError::Version(UnsupportedVersion(MachineVersion(9))))
+    ));
+    let mut flipped = bytes.to_vec();
+    flipped[8] ^= 1;
+    assert!(matches!(restore(&flipped), Err(RestoreError::Corrupt(_))));
+    let failing = [Ok(bytes[..3].to_vec()), Err(std::io::Error::other("disk"))];
+    assert!(matches!(
+        Broker::restore(failing.into_iter()),
+        Err(RestoreError::Source(_))
+    ));
+}
+
+#[test]
+fn a_sink_that_fails_ends_the_writing() {
+    let mut pieces = 0;
+    let mut sink = |_: &[u8]| {
+        pieces += 1;
+        Err("full")
+    };
+    assert_eq!(Broker::new().snapshot().write(&mut sink), Err("full"));
+    assert_eq!(pieces, 1);
+}
+
+/// Leaves behind one of everything that a snapshot can hold.
+fn history() -> Vec<Bytes> {
+    let name = |name: &str| QueueName::new(name).unwrap();
+    let declare = |queue: &str, settings| Command::DeclareQueue {
+        name: name(queue),
+        settings,
+    };
+    let publish = |queue: &str, delay, ttl| {
+        let message = NewMessage {
+            delay: Millis(delay),
+            ttl: Millis(ttl),
+            ..NewMessage::default()
+        };
+        Command::Publish(Publish::to_queue(name(queue), vec![message]))
+    };
+    let lease = |queue: &str, wait| Command::Lease {
+        queue: name(queue),
+        count_max: 1,
+        lease: None,
+        wait: Millis(wait),
+        node: NodeId(1),
+    };
+    let (session, consumer, node) = (SessionId(5), ConsumerId(1), NodeId(1));
+    let settled = |grant, position, verdict| Command::Settle {
+        settlements: vec![Settlement {
+            token: Token {
+                queue: QueueId(1 << 16 | 1),
+                position,
+                attempt: 1,
+                grant,
+            },
+            verdict,
+        }],
+    };
+    let target = SettingsPatch {
+        dead_letter_queue: Some(Some(name("failed"))),
+        ..SettingsPatch::default()
+    };
+    let consume = Command::Consume {
+        session,
+        consumer,
+        queue: name("pushed"),
+        credit: 2,
+        lease: None,
+        name: "w".to_owned(),
+        priority: 0,
+    };
+    let consume_alone = |n: u32| Command::Consume {
+        session,
+        consumer: ConsumerId(10 + n),
+        queue: name("single"),
+        credit: 1,
+        lease: None,
+        name: format!("single-{n}"),
+        priority: -1,
+    };
+    let grouped = |queue: &str, group: &str| {
+        let routing_fields = RoutingFields {
+            group: group.to_owned(),
+            ..RoutingFields::default()
+        };
+        let message = NewMessage {
+            priority: 4,
+            routing_fields: Some(routing_fields.into()),
+            ..NewMessage::default()
+        };
+        Command::Publish(Publish::to_queue(name(queue), vec![message]))
+    };
+    let bind_all = |queue: &str| {
+        Command::Bind(Binding {
+            source: exchange("all"),
+            destination: Destination::Queue(name(queue)),
+            routing_key: String::new(),
+            headers: None,
+        })
+    };
+    // Its copy in one of the queues becomes a dead letter that waits.
+    let routed = vec![
+        declare("left", SettingsPatch::default()),
+        declare(
+            "right",
+            SettingsPatch {
+                message_ttl: Some(Millis(10)),
+                dead_letter_exchange: Some(Some(exchange("missing"))),
+                ..SettingsPatch::default()
+            },
+        ),
+        Command::DeclareExchange {
+            name: exchange("all"),
+            kind: ExchangeKind::Fanout,
+            settings: ExchangeSettingsPatch::default(),
+        },
+        bind_all("left"),
+        bind_all("right"),
+        Command::Publish(Publish {
+            target: Target::Exchange {
+                name: exchange("all"),
+                mandatory: false,
+            },
+            messages: vec![NewMessage {
+                routing_fields: Some(Box::new(RoutingFields {
+                    routing_key: "orders.paid".to_owned(),
+                    headers: [("region".to_owned(), "eu".to_owned())].into(),
+                    ..RoutingFields::default()
+                })),
+                ..NewMessage::default()
+            }],
+        }),
+    ];
+    let pause = |queue: &str, paused| Command::PauseQueue {
+        name: name(queue),
+        paused,
+    };
+    let single = SettingsPatch {
+        single_active_consumer: Some(true),
+        priority_ageing: Some(Millis(60_000)),
+        group_weights: Some([("order-2".to_owned(), 7)].into()),
+        ..SettingsPatch::default()
+    };
+    let first = vec![
+        declare("failed", SettingsPatch::default()),
+        declare("jobs", target),
+        declare("pushed", SettingsPatch::default()),
+        declare("single", single),
+        Command::AttachSession {
+            session,
+            node,
+            incarnation: Incarnation(1),
+        },
+        consume,
+        publish("pushed", 0, 0),
+        publish("jobs", 0, 0),
+        publish("jobs", 0, 0),
+        publish("jobs", 60_000, 0),
+        publish("jobs", 0, 600_000),
+        consume_alone(1),
+        consume_alone(2),
+        pause("single", true),
+        grouped("single", "order-1"),
+        grouped("single", "order-1"),
+        grouped("single", "order-2"),
+    ];
+    let then = vec![
+        lease("jobs", 0),
+        lease("jobs", 0),
+        settled(
+            2,
+            0,
+            Verdict::DeadLetter {
+                reason: "no".to_owned(),
+            },
+        ),
+        settled(
+            3,
+            1,
+            Verdict::Nack {
+                delay: Some(Millis(5_000)),
+                reason: "later".to_owned(),
+            },
+        ),
+        lease("failed", 0),
+        lease("failed", 30_000),
+        Command::NodeUp {
+            node: NodeId(2),
+            incarnation: Incarnation(9),
+        },
+        Command::PurgeQueue {
+            name: name("missing"),
+            states: PurgeStates::WAITING,
+        },
+        pause("single", false),
+        pause("pushed", true),
+    ];
+    let request = |(command, n): (Command, u64)| Request {
+        id: Some(RequestId {
+            client: ClientId(7 + n % 2),
+            sequence: n / 2 + 1,
+            oldest_unanswered: 1,
+        }),
+        command,
+    };
+    let contents = vec![Bytes::from_static(b"content"); 9];
+    let first: Vec<Request> = first
+        .into_iter()
+        .chain(routed)
+        .map(|command| Request { id: None, command })
+        .collect();
+    let then: Vec<Request> = then.into_iter().zip(0..).map(request).collect();
+    let redrive = Request {
+        id: None,
+        command: Command::Operate {
+            queue: name("again"),
+            messages: vec![Selector::DedupId("order-1".to_owned())],
+            operation: Operation::Redrive {
+                to: None,
+                continues: None,
+            },
+        },
+    };
+    vec![
+        batch::encode(V1, Timestamp(1_700_000_000_000), &first, &contents),
+        batch::encode(V1, Timestamp(1_700_000_000_050), &then, &[]),
+        batch::encode(V1, Timestamp(1_700_000_000_100), &remembered(), &contents[..1]),
+        batch::encode(V1, Timestamp(1_700_000_000_200), &[redrive], &[]),
+    ]
+}
+
+/// A message with a short TTL, whose dedup id is in the windows of its exchange and its queue.
+fn remembered() -> Vec<Request> {
+    let queue = QueueName::new("again").unwrap();
+    let exchange = ExchangeName::new("once").unwrap();
+    let routing_fields = RoutingFields {
+        dedup_id: "order-1".to_owned(),
+        ..RoutingFields::default()
+    };
+    let commands = [
+        Command::DeclareQueue {
+            name: queue.clone(),
+            settings: SettingsPatch {
+                message_ttl: Some(Millis(10)),
+                dead_letter_queue: Some(Some(queue.clone())),
+                ..SettingsPatch::default()
+            },
+        },
+        Command::DeclareExchange {
+            name: exchange.clone(),
+            kind: ExchangeKind::Fanout,
+            settings: ExchangeSettingsPatch {
+                dedup_window: Some(Millis(60_000)),
+                ..ExchangeSettingsPatch::default()
+            },
+        },
+        Command::Bind(Binding {
+            source: exchange.clone(),
+            destination: Destination::Queue(queue),
+            routing_key: String::new(),
+            headers: None,
+        }),
+        Command::Publish(Publish {
+            target: Target::Exchange {
+                name: exchange,
+                mandatory: true,
+            },
+            messages: vec![NewMessage {
+                routing_fields: Some(routing_fields.into()),
+                ..NewMessage::default()
+            }],
+        }),
+    ];
+    commands.map(|command| Request { id: None, command }).into()
+}
+
+fn write(broker: &Broker) -> Bytes {
+    let mut bytes = Vec::new();
+    let mut sink = |piece: &[u8]| {
+        bytes.extend_from_slice(piece);
+        Ok::<_, std::convert::Infallible>(())
+    };
+    broker.snapshot().write(&mut sink).unwrap();
+    bytes.into()
+}
+
+/// The kept sample of that name. `UPDATE_GOLDENFILES=1` writes a missing one, unless its version is released.
+fn kept(name: &str, fresh: &[u8]) -> Bytes {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/samples")
+        .join(name);
+    let version = name
+        .split(['-', '.'])
+        .find_map(|part| part.strip_prefix('v')?.parse().ok());
+    let is_released = MachineVersion(version.expect("the name has a version")) <= RELEASED;
+    if !is_released && !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+        std::fs::write(&path, fresh).unwrap();
+    }
+    std::fs::read(&path).expect(name).into()
+}
+
+proptest! {
+    #[test]
+    fn a_batch_that_is_cut_short_is_refused(end in any::<prop::sample::Index>()) {
+        let encoded = sample();
+        let cut = encoded.slice(..end.index(encoded.len()));
+        prop_assert!(Batch::decode(cut).is_err());
+    }
+
+    /// A flipped bit may give another batch (its checksum is storage's), never
+    /// a panic, and never a content from outside.
+    #[test]
+    fn a_flipped_bit_brings_nothing_down(at in any::<prop::sample::Index>(), bit in 0..8_u8) {
+        let mut bytes = sample().to_vec();
+        let at = at.index(bytes.len());
+        bytes[at] ^= 1 << bit;
+        let bytes = Bytes::from(bytes);
+        for number in 0..4 {
+            let _ = batch::content(&bytes, number);
+        }
+        if let Ok(decoded) = Batch::decode(bytes) {
+            let mut broker = Broker::new();
+            broker.apply(decoded.meta(1), &decoded.requests, &decoded.content_lengths());
+        }
+    }
+
+    #[test]
+    fn noise_is_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        let mut bytes = bytes;
+        let _ = Batch::decode(bytes.clone().into());
+        if let Some(version) = bytes.first_mut() {
+            *version = 1;
+        }
+        let bytes = Bytes::from(bytes);
+        let _ = Batch::decode(bytes.clone());
+        let _ = batch::content(&bytes, 0);
+    }
+}

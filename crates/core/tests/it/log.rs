@@ -1,0 +1,158 @@
+//! A test broker with one session, and helpers that build commands.
+
+use quorate_core::command::{
+    Binding, Command, Destination, ExchangeKind, ExchangeSettingsPatch, NewMessage, Publish, RoutingFields,
+    SettingsPatch, Settlement, Verdict,
+};
+use quorate_core::effect::Leased;
+use quorate_core::ids::{ConsumerId, ExchangeName, Incarnation, NodeId, QueueName, SessionId};
+use quorate_core::outcome::{Outcome, Reply};
+use quorate_core::{Broker, MachineVersion, QueueCounts};
+
+use crate::support;
+
+macro_rules! patch {
+    ($($field:ident: $value:expr),*) => { SettingsPatch { $($field: Some($value),)* ..SettingsPatch::default() } };
+}
+pub(crate) use patch;
+
+pub(crate) const SESSION: SessionId = SessionId(7);
+
+pub(crate) struct Log {
+    pub(crate) broker: Broker,
+    pub(crate) now: u64,
+}
+
+impl Log {
+    pub(crate) fn new() -> Self {
+        Self::at(MachineVersion::NEWEST)
+    }
+
+    pub(crate) fn at(to: MachineVersion) -> Self {
+        let mut log = Self {
+            broker: Broker::new(),
+            now: 1_000,
+        };
+        log.run(Command::Upgrade { to });
+        log.run(attach());
+        log
+    }
+
+    pub(crate) fn outcome(&mut self, command: Command) -> Outcome {
+        support::apply_and_restore(&mut self.broker, self.now, command)
+            .outcomes
+            .remove(0)
+    }
+
+    /// A command that must succeed; returns its deliveries.
+    pub(crate) fn run(&mut self, command: Command) -> Vec<Leased> {
+        let applied = support::apply_and_restore(&mut self.broker, self.now, command);
+        assert!(applied.outcomes[0].is_ok(), "{applied:?}");
+        support::deliveries(applied)
+    }
+
+    pub(crate) fn declare(&mut self, name: &str, settings: SettingsPatch) {
+        self.run(Command::DeclareQueue {
+            name: queue(name),
+            settings,
+        });
+    }
+
+    pub(crate) fn publish(&mut self, name: &str, priorities: &[u8]) {
+        let messages = priorities.iter().map(|priority| message("", *priority)).collect();
+        self.run(Command::Publish(Publish::to_queue(queue(name), messages)));
+    }
+
+    pub(crate) fn get(&mut self, name: &str) -> Option<Leased> {
+        match self.outcome(get(name)) {
+            Ok(Reply::Leased(mut leased)) => leased.pop(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns the deliveries that follow.
+    pub(crate) fn settle(&mut self, leases: &[Leased], verdict: &Verdict) -> Vec<Leased> {
+        let settlement = |leased: &Leased| Settlement {
+            token: leased.token,
+            verdict: verdict.clone(),
+        };
+        match leases.iter().map(settlement).collect::<Vec<_>>() {
+            settlements if settlements.is_empty() => Vec::new(),
+            settlements => self.run(Command::Settle { settlements }),
+        }
+    }
+
+    pub(crate) fn end_session(&mut self, command: fn(SessionId, u64) -> Command) {
+        self.run(command(SESSION, self.broker.session(SESSION).unwrap().epoch));
+    }
+
+    pub(crate) fn counts(&self, name: &str) -> QueueCounts {
+        self.broker.counts(&queue(name)).unwrap()
+    }
+}
+
+pub(crate) fn queue(name: &str) -> QueueName {
+    QueueName::new(name).unwrap()
+}
+
+pub(crate) fn exchange(name: &str) -> ExchangeName {
+    ExchangeName::new(name).unwrap()
+}
+
+pub(crate) fn message(routing_key: &str, priority: u8) -> NewMessage {
+    let routing_fields = RoutingFields {
+        routing_key: routing_key.to_owned(),
+        ..RoutingFields::default()
+    };
+    NewMessage {
+        priority,
+        routing_fields: Some(Box::new(routing_fields)),
+        ..NewMessage::default()
+    }
+}
+
+pub(crate) fn attach() -> Command {
+    Command::AttachSession {
+        session: SESSION,
+        node: NodeId(1),
+        incarnation: Incarnation(1),
+    }
+}
+
+pub(crate) fn get(name: &str) -> Command {
+    Command::Get {
+        session: SESSION,
+        consumer: ConsumerId(0),
+        queue: queue(name),
+    }
+}
+
+pub(crate) fn subscribe(consumer: ConsumerId, name: &str, credit: u32, exclusive: bool) -> Command {
+    Command::Subscribe {
+        session: SESSION,
+        consumer,
+        queue: queue(name),
+        credit,
+        lease: None,
+        name: String::new(),
+        priority: 0,
+        exclusive,
+    }
+}
+
+pub(crate) fn declare_exchange(name: &str, settings: ExchangeSettingsPatch) -> Command {
+    Command::DeclareExchange {
+        name: exchange(name),
+        kind: ExchangeKind::Direct,
+        settings,
+    }
+}
+
+pub(crate) fn binding(source: &str, to: &str, routing_key: &str) -> Binding {
+    Binding {
+        source: exchange(source),
+        destination: Destination::Queue(queue(to)),
+        routing_key: routing_key.to_owned(),
+        headers: None,
+    }
+}

@@ -1,0 +1,16 @@
+//! The tests of the state machine. They are one program, because each program compiles the generic code again.
+
+mod accidents;
+mod batches;
+mod bench_paths;
+mod extremes;
+mod golden;
+mod groups;
+mod lease_answers;
+mod log;
+mod placements;
+mod properties;
+mod quantum;
+mod queue_rules;
+mod routing;
+mod support;

@@ -1,0 +1,246 @@
+//! Which policy applies, how it combines with declared settings, and how a change spreads.
+
+use quorate_core::command::{Command, ExchangeSettingsPatch, Overflow, Settings, SettingsPatch, Verdict};
+use quorate_core::ids::{Millis, PolicyName, VhostName};
+use quorate_core::outcome::Reply;
+use quorate_core::pattern::Pattern;
+use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind, QueueType, Source};
+
+use crate::log::{Log, binding, declare_exchange, exchange, patch, queue};
+use crate::support;
+
+pub(crate) fn policy(name: &str, pattern: &str, queue: SettingsPatch) -> Policy {
+    Policy {
+        id: PolicyId {
+            vhost: VhostName::default(),
+            kind: PolicyKind::Regular,
+            name: PolicyName::new(name).unwrap(),
+        },
+        pattern: pattern.to_owned(),
+        apply_to: ApplyTo::All,
+        unsupported_by: Vec::new(),
+        priority: 0,
+        definition: String::new(),
+        queue,
+        exchange: ExchangeSettingsPatch::default(),
+    }
+}
+
+impl Log {
+    pub(crate) fn set(&mut self, policy: Policy) -> PolicyId {
+        self.run(Command::SetPolicy(Box::new(policy.clone())));
+        policy.id
+    }
+
+    pub(crate) fn settings(&self, name: &str) -> &Settings {
+        self.broker.settings(&queue(name)).unwrap()
+    }
+}
+
+#[test]
+fn the_matching_policy_with_the_highest_priority_applies_and_a_clear_restores_the_next() {
+    let mut log = Log::new();
+    log.declare("amq.old", patch!());
+    log.declare("classic", SettingsPatch::amqp_defaults());
+    let second = log.set(policy("b", "", patch!(length_max: 2)));
+    let first = log.set(policy("a", r"^(?!amq\.)", patch!(length_max: 1)));
+    let high = log.set(Policy {
+        priority: 1,
+        unsupported_by: vec![QueueType::Classic],
+        ..policy("c", "^[cn]", patch!(length_max: 3))
+    });
+    log.set(Policy {
+        priority: 2,
+        apply_to: ApplyTo::Exchanges,
+        ..policy("d", "", patch!(length_max: 4))
+    });
+    log.declare("new", patch!());
+    for (limits, id) in [([2, 1, 3], high), ([2, 1, 1], first), ([2, 2, 2], second)] {
+        assert_eq!(
+            ["amq.old", "classic", "new"].map(|name| log.settings(name).length_max),
+            limits
+        );
+        log.run(Command::ClearPolicy(id));
+    }
+    assert_eq!(*log.settings("new"), Settings::default());
+}
+
+#[test]
+fn the_smallest_limit_applies_and_other_declared_settings_yield_only_to_an_operator() {
+    let mut log = Log::new();
+    let declared = patch!(length_max: 5, bytes_max: 5, message_ttl: Millis(5), lease: Millis(500), dead_letter_queue: Some(queue("dead")));
+    log.declare("jobs", declared.clone());
+    log.set(policy("p", "", patch!(length_max: 9, bytes_max: 4, message_ttl: Millis(4), deliveries_max: 8, dead_letter_exchange: Some(exchange("x")))));
+    let mut cap = policy(
+        "p",
+        "",
+        patch!(length_max: 0, bytes_max: 7, message_ttl: Millis(3), lease: Millis(900)),
+    );
+    cap.id.kind = PolicyKind::Operator;
+    let cap = log.set(cap);
+    let settings = log.settings("jobs");
+    let set = settings
+        .sources()
+        .zip(settings.pairs())
+        .filter(|((_, source), _)| *source != Source::Default);
+    assert_eq!(
+        set.map(|((name, source), (_, value))| format!("{name} {value} {}", source.name()))
+            .collect::<Vec<_>>(),
+        [
+            "lease_ms 900 operator_policy",
+            "max_deliveries 8 policy",
+            "dead_letter_queue dead declared",
+            "max_length 5 declared",
+            "max_bytes 4 policy",
+            "message_ttl_ms 3 operator_policy"
+        ]
+    );
+
+    assert!(log.broker.is_declared(&queue("jobs"), &declared));
+    log.run(Command::UpdateQueue {
+        name: queue("jobs"),
+        settings: patch!(lease: Millis(600)),
+    });
+    assert_eq!(log.settings("jobs").lease, Millis(900));
+    log.run(Command::ClearPolicy(cap));
+    assert_eq!(log.settings("jobs").lease, Millis(600));
+}
+
+#[test]
+fn a_policy_replaces_the_declared_overflow_of_a_quorum_queue_only() {
+    let mut log = Log::new();
+    log.set(policy("p", "", patch!(overflow: Overflow::Reject)));
+    for (name, is_quorum, overflow) in [
+        ("classic", false, Overflow::DropHead),
+        ("quorum", true, Overflow::Reject),
+    ] {
+        let arguments = Some([("x-overflow".to_owned(), "drop-head".to_owned())].into());
+        log.declare(
+            name,
+            SettingsPatch {
+                arguments,
+                two_priorities: Some(is_quorum),
+                ..SettingsPatch::amqp_defaults()
+            },
+        );
+        assert_eq!(log.settings(name).overflow, overflow);
+    }
+}
+
+#[test]
+fn an_exchange_is_redeclared_without_the_alternate_of_its_policy() {
+    let mut log = Log::new();
+    let alternate = |name| ExchangeSettingsPatch {
+        alternate: Some(name),
+        ..Default::default()
+    };
+    log.run(declare_exchange("events", alternate(None)));
+    log.set(Policy {
+        exchange: alternate(Some(exchange("rest"))),
+        ..policy("p", "^e", patch!())
+    });
+    assert_eq!(
+        log.outcome(declare_exchange("events", alternate(None))),
+        Ok(Reply::Created(false))
+    );
+    assert_eq!(
+        log.broker
+            .exchange(&exchange("events"))
+            .unwrap()
+            .settings
+            .alternate,
+        Some(exchange("rest"))
+    );
+}
+
+#[test]
+fn an_unroutable_dead_letter_from_before_the_policy_is_kept() {
+    let mut log = Log::new();
+    log.declare("jobs", SettingsPatch::amqp_defaults());
+    log.publish("jobs", &[0]);
+    log.set(policy("p", "", patch!(dead_letter_exchange: Some(exchange("x")))));
+    log.publish("jobs", &[0]);
+    let leases = [log.get("jobs").unwrap(), log.get("jobs").unwrap()];
+    log.settle(
+        &leases,
+        &Verdict::DeadLetter {
+            reason: String::new(),
+        },
+    );
+    assert_eq!((log.counts("jobs").dead, log.counts("jobs").dropped), (1, 1));
+}
+
+#[test]
+fn a_dead_letter_from_before_the_policy_is_dropped_in_a_cycle() {
+    let mut log = Log::new();
+    log.declare("jobs", SettingsPatch::amqp_defaults());
+    log.run(declare_exchange("x", ExchangeSettingsPatch::default()));
+    log.run(Command::Bind(binding("x", "jobs", "jobs")));
+    log.publish("jobs", &[0, 0, 0]);
+    log.set(policy(
+        "p",
+        "",
+        patch!(ready_max: Some(1), dead_letter_exchange: Some(exchange("x"))),
+    ));
+    assert_eq!((log.counts("jobs").dead, log.counts("jobs").dropped), (0, 2));
+}
+
+#[test]
+fn a_change_takes_several_entries_and_ends_while_other_policies_keep_changing() {
+    const QUEUES: usize = 2_500;
+    let mut log = Log::new();
+    for number in 0..QUEUES {
+        support::apply(
+            &mut log.broker,
+            log.now,
+            Command::DeclareQueue {
+                name: queue(&number.to_string()),
+                settings: patch!(),
+            },
+        );
+    }
+    let limited = |log: &Log| {
+        (0..QUEUES)
+            .filter(|number| log.settings(&number.to_string()).length_max == 1)
+            .count()
+    };
+    let (vhost, index) = (
+        log.set(policy("p", "", patch!(length_max: 1))).vhost,
+        log.broker.index(),
+    );
+    assert!((1..QUEUES / 2).contains(&limited(&log)));
+    assert_eq!(log.broker.next_deadline(), Some(log.broker.now()));
+    while !log.broker.has_applied_policies(&vhost, index) {
+        assert!(log.broker.index() < index + 5);
+        log.set(policy("other", "none", patch!(bytes_max: log.broker.index())));
+    }
+    assert_eq!(limited(&log), QUEUES);
+}
+
+#[test]
+fn patterns_take_look_around() {
+    for (pattern, matching, other) in [
+        (r"^(?!(amq\.)|(.*_fanout_)|(reply_)).*", "jobs", "a_fanout_1"),
+        (r"(?<!\.dlq)$", "bücher", "bücher.dlq"),
+        (r"^[\w-.]+$", "a-b.c", "a,b"),
+        (r"^((?!ü).)*$", "bar", "tür"),
+        (r"(?i)^(?=\w+\d\b)JOBS", "jobs1", "jobs"),
+    ] {
+        let compiled = Pattern::new(pattern).unwrap();
+        assert!(
+            compiled.is_match(matching) && !compiled.is_match(other),
+            "{pattern}"
+        );
+    }
+    for refused in ["(", "*", "(?=(a{1000}){1000})b"] {
+        assert!(Pattern::new(refused).is_err(), "{refused}");
+    }
+}
+
+/// A version of the library that fails this test changes a rule of apply.
+#[test]
+fn the_backtrack_limit_does_not_move() {
+    let pattern = Pattern::new(r"^(?:(?:a(?!x)|a(?!y))*b|a*c)").unwrap();
+    let longest = (0..40).rfind(|count| pattern.is_match(&format!("{}c", "a".repeat(*count))));
+    assert_eq!(longest, Some(9));
+}
