@@ -94,11 +94,6 @@ pub struct Config {
     /// With `disk`: the disks of its replicas of shards.
     #[cfg(feature = "simulation")]
     pub shard_disks: Option<Arc<dyn crate::environment::ShardDisks>>,
-    /// Lets a restarted leader resume without an election, which loses acknowledged entries. A simulation
-    /// uses it to show that it detects such a loss.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    pub restore_leader: bool,
     /// The audit log of applied entries, for fault-injection tests. Off by default.
     pub audit: Audit,
     /// Buffer and batching limits.
@@ -188,8 +183,6 @@ impl Default for Config {
             disk: None,
             #[cfg(feature = "simulation")]
             shard_disks: None,
-            #[cfg(feature = "simulation")]
-            restore_leader: false,
             audit: Audit::default(),
             limits: Limits::default(),
         }

@@ -67,7 +67,6 @@ impl Node {
         #[cfg(feature = "simulation")]
         {
             raft.storage.disk = config.disk;
-            raft.restore_leader = config.restore_leader;
         }
         raft.storage.log_engine = config.log_engine;
         raft.storage.journal_bytes = config.journal_bytes;

@@ -6,8 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_mutants::mutant;
-
 use quorate_core::MachineVersion;
 use quorate_core::ids::ShardId;
 
@@ -42,7 +40,7 @@ pub struct Config {
     /// Overrides the address that is dialled for a node, by node id (decimal) or by peer address. For address
     /// translation, and for tests that put a faulty proxy between two nodes.
     pub peer_dial: BTreeMap<String, String>,
-    /// Interval between a leader's heartbeats. Must exceed a round trip.
+    /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// Lower end of the random part of the election timeout.
     pub election_timeout_min: Duration,
@@ -77,19 +75,13 @@ pub struct Config {
     pub transport: Arc<dyn Transport>,
     /// This node's clock: the system clock, except in tests.
     pub clock: Clock,
-    /// Lets a restarted leader resume without an election, which loses acknowledged entries. A simulation
-    /// uses it to show that it detects such a loss.
-    #[cfg(feature = "simulation")]
-    #[doc(hidden)]
-    pub restore_leader: bool,
 }
 
 impl Default for Config {
     /// A node in `quorate-data` that listens on a free loopback port and waits
     /// to be added. With these timings a cluster is without a leader for about
     /// 50 ms when the leader's process is killed, and for about a second
-    /// when its machine vanishes. Shorter heartbeats cost an idle cluster CPU:
-    /// openraft's clock ticks five times in each.
+    /// when its machine vanishes. Shorter heartbeats cost an idle cluster CPU.
     fn default() -> Self {
         Self {
             shard: ShardId::ROOT,
@@ -116,8 +108,6 @@ impl Default for Config {
             storage: quorate_storage::Options::default(),
             transport: Arc::new(Tcp),
             clock: Clock::system(),
-            #[cfg(feature = "simulation")]
-            restore_leader: false,
         }
     }
 }
@@ -134,10 +124,6 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// openraft's settings. A test below asserts every value that data safety depends on.
 pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, StartError> {
-    #[cfg(feature = "simulation")]
-    let restore_leader = config.restore_leader;
-    #[cfg(not(feature = "simulation"))]
-    let restore_leader = false;
     let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
     openraft::Config {
         cluster_name: "quorate".to_owned(),
@@ -145,9 +131,8 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         heartbeat_min_interval: None,
         election_timeout_min: ms(config.election_timeout_min),
         election_timeout_max: ms(config.election_timeout_max),
-        // A restored leader may reuse a log id, which would lose an acknowledged entry. So a restarted leader
-        // must be elected again.
-        enable_leader_restore: Some(restore_leader || mutant!("leader-restore")),
+        // A restarted leader would campaign at once, without a pre-vote, and depose its successor.
+        enable_leader_restore: Some(false),
         // A follower that was restored from an older copy is sent the entries it lacks. Leaving it behind
         // protects nothing: it still votes, and the next leader would catch it up. A wiped node has another
         // id, and `history` checks leaders.
@@ -161,7 +146,7 @@ pub(crate) fn raft_config(config: &Config) -> Result<Arc<openraft::Config>, Star
         replication_lag_threshold: 1_000,
         max_payload_entries: APPEND_ENTRIES_MAX,
         install_snapshot_timeout: ms(config.snapshot_stall),
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         api_channel_size: Some(4_096),
         ..openraft::Config::default()
     }

@@ -56,8 +56,8 @@
 //!
 //! 1. One thread performs all log writes in order: entries, vote, truncation, purge, snapshot pointer. A
 //!    callback fires after its flush.
-//! 2. A leader that restarts must be elected again (`enable_leader_restore` is off). It may have lost entries
-//!    that it replicated before its own flush, and would reuse their log ids.
+//! 2. A leader that restarts must be elected again. It may have lost entries that it replicated before its own
+//!    flush, and would reuse their log ids.
 //! 3. A node's id is stored with its data, and requests name their target id. A node whose data was wiped is a
 //!    new node, and counts towards no quorum until it is added.
 //! 4. Exactly one node initializes the first set of voters, after it has seen that all the others are empty.
@@ -89,14 +89,14 @@ mod error;
 mod failover;
 mod history;
 mod identity;
-#[cfg(test)]
-mod leader_restore;
 mod leadership;
 pub mod log_store;
 mod long_apply;
 mod membership;
 mod monitor;
 mod network;
+#[cfg(test)]
+mod openraft_contract;
 mod reads;
 mod recovery;
 mod second_cluster;

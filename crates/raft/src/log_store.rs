@@ -142,10 +142,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.entries(from, to, usize::MAX).await
     }
 
-    /// Returns entries from `start`, or none. After a call to a follower has failed, openraft may purge
-    /// entries that the replication task still requests here. Sending later entries in their place would
-    /// leave a hole in the follower's log. openraft turns an empty result into a heartbeat, which the sending
-    /// side (`Network::lacks`) detects and fails.
+    /// Returns entries from `start`, or none if that one is purged: later entries in its place would leave a hole in
+    /// the follower's log.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.entries(start, end, APPEND_BYTES_MAX).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
@@ -276,11 +274,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.log.purge_to(log_id.index, marker, Box::new(drop));
         Ok(())
     }
-}
-
-/// Waits until everything that was given to the log so far is durable.
-pub(crate) async fn flush(log: &Log) -> io::Result<()> {
-    ordered(log, |log, done| log.append(Vec::new(), done)).await
 }
 
 /// Submits a write to the writer thread and waits for its result.

@@ -10,8 +10,8 @@ use crate::types::Raft;
 
 /// Waits until the state holds everything that is committed now, and returns that index.
 ///
-/// openraft 0.10.0-alpha.37 waits for an index, which the next leader's log may never reach. So the read is given up
-/// when this node's vote moves to another leader.
+/// The read is given up when this node's vote moves to another leader. openraft would wait for an entry of that leader,
+/// and then return an index that the log may never reach, for which the caller's node would wait.
 pub(crate) async fn barrier(raft: &Raft, own: u64) -> Result<u64, ReadError> {
     let not_leader = |leader: Option<u64>| ReadError::NotLeader {
         leader: describe(raft, leader.filter(|id| *id != own)),

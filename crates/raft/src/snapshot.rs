@@ -26,7 +26,6 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::RaftSnapshotBuilder;
-use openraft::Snapshot;
 use quorate_core::ids::Timestamp;
 use quorate_core::{Broker, batch};
 use quorate_proto::internal as wire;
@@ -41,13 +40,11 @@ use crate::codec;
 use crate::duty_cycle::DutyCycle;
 use crate::history;
 use crate::identity::Identity;
-use crate::log_store::{self, entry_of};
+use crate::log_store::entry_of;
 use crate::network::convert;
 use crate::network::groups::Frames;
 use crate::state_machine::Shared;
-use crate::types::{Batch, LeaderId, Member, Raft, SnapshotMeta, TypeConfig, Vote};
-
-type RaftSnapshot = Snapshot<LeaderId, u64, Member, SnapshotData>;
+use crate::types::{Batch, Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// What openraft passes around as a snapshot: a handle.
 pub enum SnapshotData {
@@ -188,7 +185,7 @@ impl Builder {
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotData;
 
-    async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let shared = Arc::clone(&self.shared);
         let view = self
             .work
@@ -198,7 +195,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
     }
 }
 
-fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
+fn build(shared: &Shared, view: View) -> io::Result<Snapshot> {
     let View {
         state,
         at,
@@ -250,7 +247,7 @@ fn build(shared: &Shared, view: View) -> io::Result<RaftSnapshot> {
 }
 
 /// The snapshot on disk.
-pub(crate) fn current(shared: &Shared) -> io::Result<Option<RaftSnapshot>> {
+pub(crate) fn current(shared: &Shared) -> io::Result<Option<Snapshot>> {
     let Some(current) = shared.store.snapshots.current() else {
         return Ok(None);
     };
@@ -535,11 +532,6 @@ impl Receiver {
             .install_full_snapshot(vote, Snapshot { meta, snapshot: data })
             .await
             .map_err(|error| Status::unavailable(format!("this node has stopped: {error}")))?;
-        // openraft 0.10.0-alpha.37 skips a snapshot that the log already covers, and answers before that log is flushed.
-        // The leader takes the answer as proof that those entries are durable here.
-        log_store::flush(&self.shared.store.log)
-            .await
-            .map_err(|error| Status::unavailable(format!("flush the log: {error}")))?;
         Ok(response.vote)
     }
 

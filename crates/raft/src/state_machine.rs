@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend, Snapshot};
+use openraft::{EntryPayload, OptionalSend};
 use parking_lot::{Mutex, RwLock};
 use quorate_core::batch;
 use quorate_core::command::Request;
@@ -34,7 +34,7 @@ use crate::history::History;
 use crate::long_apply::Applying;
 use crate::snapshot::{self, Builder, SnapshotData, View};
 use crate::status::Alarm;
-use crate::types::{Answer, Batch, LeaderId, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::types::{Answer, Batch, LogId, Member, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
 /// Apply yields after this many bytes of entries, so that a node that is far behind handles heartbeats while
 /// it catches up.
@@ -345,7 +345,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Membership(membership) => {
                     let payload = Payload::Members {
                         voters: membership.get_joint_config(),
-                        learners: &membership.learner_ids().collect::<Vec<_>>(),
+                        learners: &membership.non_write_voter_ids().collect::<Vec<_>>(),
                     };
                     self.shared.notify_before_reply(id, payload);
                     self.shared.take_membership(id, membership);
@@ -399,9 +399,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         blocking::run(&self.shared.store.log, install).await?
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<Snapshot<LeaderId, u64, Member, SnapshotData>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         snapshot::current(&self.shared)
     }
 }

@@ -11,6 +11,7 @@ use quorate_core::Repeated;
 use quorate_core::outcome::Outcome;
 use serde::{Deserialize, Serialize};
 
+use crate::snapshot::SnapshotData;
 use crate::state_machine::StateMachine;
 
 openraft::declare_raft_types!(
@@ -30,6 +31,7 @@ pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 pub(crate) type Payload = openraft::type_config::alias::PayloadOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, Member>;
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
 /// One entry of the log: an encoded `quorate_core` batch.

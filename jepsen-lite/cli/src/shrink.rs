@@ -39,9 +39,8 @@ pub(crate) struct Options {
     /// On processes or containers: how many of those runs must fail for the candidate to count as failing.
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..))]
     of_which: u32,
-    /// In the simulator: set this if the original run used `sim --restore-leader`.
-    #[arg(long)]
-    restore_leader: bool,
+    #[command(flatten)]
+    _deprecated: crate::sim::Deprecated,
 }
 
 pub(crate) fn run(options: &Options) -> Result<Verdict> {
@@ -167,10 +166,7 @@ impl Trials<'_> {
 
     fn carry_out(&self, candidate: &Schedule) -> Result<Results> {
         if self.options.layer == Layer::Sim {
-            let order = RunSpec {
-                restore_leader: self.options.restore_leader,
-                ..RunSpec::new(candidate.clone())
-            };
+            let order = RunSpec::new(candidate.clone());
             return Ok(fleet::in_a_process(&order, SIMULATION_LIMIT)?.results);
         }
         let folder = folder::create(Path::new(folder::RUNS), candidate)?;

@@ -56,12 +56,19 @@ pub(crate) struct Options {
     /// Writes every event to `trace.txt` and the nodes' log lines to `log.txt` in the run directory, and keeps all runs.
     #[arg(long)]
     trace: bool,
-    /// Lets a restarted leader resume leadership. This can lose acknowledged messages, which the suite must detect.
-    #[arg(long)]
-    restore_leader: bool,
+    #[command(flatten)]
+    _deprecated: Deprecated,
     /// Prints one line of JSON per run, and nothing else, on standard output.
     #[arg(long)]
     json: bool,
+}
+
+// Flags of released versions that are still accepted.
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct Deprecated {
+    /// Deprecated, and without effect: a restarted leader cannot resume without an election.
+    #[arg(long = "restore-leader")]
+    _restore_leader: bool,
 }
 
 /// Length of a load that a seed draws.
@@ -154,7 +161,6 @@ fn orders(options: &Options) -> Result<Box<dyn Iterator<Item = Result<RunSpec>> 
                 .map(|parent| folder::create(parent, &schedule))
                 .transpose()?,
             trace: options.trace,
-            restore_leader: options.restore_leader,
             ..RunSpec::new(schedule)
         })
     })))
@@ -239,10 +245,7 @@ impl Batch {
                     folder
                 }
             };
-            let mut again = repeat::command(schedule, Layer::Simulation, Some(&folder));
-            if bad.order.restore_leader {
-                again.push_str(" --restore-leader");
-            }
+            let again = repeat::command(schedule, Layer::Simulation, Some(&folder));
             output_stream.say(format!("  kept:  {}\n  again: {again}", folder.display()));
         }
         Ok(())

@@ -142,12 +142,6 @@ pub const MUTANTS: &[Mutant] = &[
     },
     // ------------------------------------------------------------- consensus
     Mutant {
-        name: "leader-restore",
-        does: "lets a leader that restarts lead on without an election",
-        breaks: &["I1", "I10", "I19"],
-        hunts: &[simulation("restart-inside-election-timeout", 200, 120)],
-    },
-    Mutant {
         name: "double-apply",
         does: "applies the entry after a snapshot twice",
         breaks: &["I10", "I7", "I13"],
@@ -405,6 +399,10 @@ pub const NOT_HERE: &[(&str, &str)] = &[
     (
         "learner votes",
         "openraft counts votes, and its code is not ours to change; removed-node-serves is its kind here",
+    ),
+    (
+        "leader restored without an election",
+        "openraft has no such mode, and its code is not ours to change; the scenario restart-inside-election-timeout checks it",
     ),
     (
         "last applied apart from the effects",

@@ -46,9 +46,6 @@ pub struct RunSpec {
     /// Writes every event to `trace.txt` in the folder, and the nodes' log lines to `log.txt`.
     #[serde(default)]
     pub trace: bool,
-    /// Lets a leader that restarts lead on: a known way to lose acknowledged entries.
-    #[serde(default)]
-    pub restore_leader: bool,
 }
 
 /// What came of it.
@@ -74,7 +71,6 @@ impl RunSpec {
             schedule,
             folder: None,
             trace: false,
-            restore_leader: false,
         }
     }
 }
@@ -107,7 +103,6 @@ pub fn run(order: &RunSpec) -> Result<Summary> {
         seed: schedule.seed,
         nodes: schedule.nodes,
         node: settings::node(&schedule.settings)?,
-        restore_leader: order.restore_leader,
         has_gateway: gateway::is_used(&schedule.workload),
         clock_spread_ms: CLOCK_SPREAD_MS,
     };
@@ -207,9 +202,6 @@ fn complete(run: &mut Run, world: &mut World, order: &RunSpec) -> Result<()> {
     run.facts.leader_changes = run.facts.leader_changes.max(leader_changes);
     run.facts.snapshots_installed = run.facts.snapshots_installed.max(installs);
     run.facts.repeat = repeat::command(&order.schedule, Layer::Simulation, order.folder.as_deref());
-    if order.restore_leader {
-        run.facts.repeat.push_str(" --restore-leader");
-    }
     Ok(())
 }
 

@@ -44,9 +44,6 @@ pub struct Settings {
     pub nodes: usize,
     /// Of each node; addresses, names, disks and clocks are filled in.
     pub node: quorate_node::Config,
-    /// Lets a leader that restarts lead on without an election: a known way to lose acknowledged entries, which
-    /// the simulator must find.
-    pub restore_leader: bool,
     /// Whether nodes run the simulator's gateway. Its task changes the trace, even if it has no clients.
     pub has_gateway: bool,
     /// How far wall clocks are apart at the start, at most, in milliseconds.
@@ -274,7 +271,6 @@ impl World {
             }),
             disk: Some(place.disk.clone()),
             shard_disks: Some(Arc::new(place.replicas.open(latency_of))),
-            restore_leader: self.settings.restore_leader,
             ..self.settings.node.clone()
         };
         let machine = Machine::start(place.clock);

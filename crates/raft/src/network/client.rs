@@ -1,7 +1,7 @@
 //! The sending side: a [`Peer`] carries openraft's RPCs to another node.
 //!
-//! Every unary call ends within `soft_ttl`. A stream has no deadline: it ends when requests get no response
-//! for `stream_stall`, and openraft opens another. The kind of failure determines the backoff. A refused
+//! Every unary call has a timeout. A stream has no deadline: it ends when requests get no response for
+//! `stream_stall`, and openraft opens another. The kind of failure determines the backoff. A refused
 //! connection or envelope is `Unreachable` (back off at once). A broken connection is `Network` and a late
 //! response is `Timeout` (a few quick retries first).
 
@@ -10,11 +10,12 @@ use std::error::Error as _;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _};
 use openraft::OptionalSend;
+use openraft::RPCTypes;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{
@@ -22,10 +23,9 @@ use openraft::network::{
     RaftNetworkFactory,
 };
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
-use openraft::{RPCTypes, Snapshot};
 use parking_lot::Mutex;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_client::PeerClient;
@@ -36,13 +36,13 @@ use tonic::{Code, Status};
 
 use super::lazy_follower::{self, AckFeedback};
 use super::pool::{ChannelKind, Pool};
-use super::{catch_up, commits, convert, upload};
+use super::{catch_up, commits, convert};
 use crate::codec::{self, Malformed};
 use crate::config::Config;
 use crate::identity::{self, Identity};
 use crate::snapshot::{self, SnapshotData};
 use crate::state_machine::Shared;
-use crate::types::{Member, TypeConfig, Vote};
+use crate::types::{Member, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
 
@@ -51,11 +51,12 @@ type RpcError = RPCError<TypeConfig>;
 pub(crate) struct Network {
     pub(crate) identity: Arc<Identity>,
     pub(crate) pool: Pool,
-    /// The log, to check which entries can still be sent.
     log: Log,
     state: Arc<Shared>,
     connect: Duration,
     stream_stall: Duration,
+    /// A response to a heartbeat renews the leader's lease unless it takes longer than this.
+    lease: Duration,
     /// Each peer's last error, so that only changes are logged.
     complaints: Arc<Mutex<BTreeMap<u64, String>>>,
 }
@@ -69,23 +70,16 @@ impl Network {
             state,
             connect: config.connect,
             stream_stall: config.stream_stall,
+            lease: config.election_timeout_max,
             complaints: Arc::default(),
         }
-    }
-
-    /// Whether a request's entries were purged after openraft decided to send them, so that the [log
-    /// store](crate::log_store) returned none. openraft would request them forever; after an error it
-    /// re-evaluates and sends a snapshot.
-    fn lacks(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
-        let next = request.prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
-        request.entries.is_empty() && self.log.purged().is_some_and(|(purged, _)| next <= purged)
     }
 
     /// Passes responses through. Before openraft sees each, it reports to `feedback` whether the quorum waited
     /// for it.
     fn noting<S>(&self, mut feedback: AckFeedback, answers: S) -> impl Stream<Item = S::Item>
     where
-        S: Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>>,
+        S: Stream<Item = Result<AppendResult<TypeConfig>, RpcError>>,
     {
         answers.inspect(move |answer| {
             if let Ok(Ok(matched)) = answer {
@@ -201,14 +195,17 @@ impl Peer {
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
-        limit: Duration,
-    ) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let leaderships = self.network.state.history.lock().starts();
         let lacks_quorum = self.network.state.lacks_quorum.load(Ordering::Relaxed);
         let request = convert::append(request, self.envelope(), leaderships, lacks_quorum);
         let response = self
-            .call(RPCTypes::AppendEntries, limit, client.heartbeat(request))
+            .call(
+                RPCTypes::AppendEntries,
+                self.network.lease,
+                client.heartbeat(request),
+            )
             .await?;
         convert::append_result_back(&response).map_err(garbled)
     }
@@ -290,8 +287,8 @@ impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
         mut input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+        _: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -299,7 +296,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
             if self.usage == ChannelKind::Heartbeat {
                 let output = futures_util::stream::once(async move {
                     let request = input.next().await?;
-                    Some(self.heartbeat(request, option.soft_ttl()).await)
+                    Some(self.heartbeat(request).await)
                 })
                 .filter_map(std::future::ready);
                 return Ok(Box::pin(output) as BoxStream<'s, _>);
@@ -308,17 +305,10 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let unanswered = Unanswered::default();
             let (identity, target) = (Arc::clone(&self.network.identity), self.target);
             let noted = Arc::clone(&unanswered);
-            // openraft backs off after a failure by delaying the first request. Dialling before that request
-            // would skip the backoff, and a node that refuses connections would be dialled continuously.
+            // A node is dialled only when there is something to send to it.
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as BoxStream<'s, _>);
             };
-            if self.network.lacks(&first) {
-                return Err(self.behind());
-            }
-            let behind = Arc::new(AtomicBool::new(false));
-            let (network, noticed) = (self.network.clone(), Arc::clone(&behind));
-            let (input, session) = upload::scoped(input);
             let requests = futures_util::stream::iter([first]).chain(input);
             let pool = self.network.pool.clone();
             let (lazy_follower, feedback) = lazy_follower::of_stream(move || pool.is_urgent(target));
@@ -326,11 +316,6 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 commits::with_entries(requests, lazy_follower),
                 self.network.log.clone(),
             );
-            let requests = requests.take_while(move |request| {
-                let lacks = network.lacks(request);
-                noticed.fetch_or(lacks, Ordering::Relaxed);
-                std::future::ready(!lacks)
-            });
             let (state, mut sent) = (Arc::downgrade(&self.network.state), 0);
             let requests = requests.map(move |request| {
                 noted.lock().push_back(Instant::now());
@@ -345,35 +330,24 @@ impl NetStreamAppend<TypeConfig> for Peer {
             let responses = self
                 .call(RPCTypes::AppendEntries, limit, client.stream_append(requests))
                 .await?;
-            let answers = self.watched(responses, unanswered, behind).inspect(move |_| {
-                // Lives as long as openraft reads answers.
-                let _session = &session;
-            });
+            let answers = self.watched(responses, unanswered);
             Ok(Box::pin(self.network.noting(feedback, answers)) as BoxStream<'s, _>)
         })
     }
 }
 
 impl Peer {
-    fn behind(&self) -> RpcError {
-        RPCError::Network(NetworkError::from_string(format!(
-            "the entries that node {} needs were purged from the log",
-            self.target
-        )))
-    }
-
-    /// Yields the responses of a stream until it fails, ends or stalls. A stream that ends because the other
-    /// node is `behind` yields an error.
+    /// Yields the responses of a stream until it fails, ends or stalls. openraft reads a stream to its end, even
+    /// after it has stopped leading.
     fn watched<'s>(
         &'s self,
         responses: tonic::Streaming<wire::AppendResponse>,
         unanswered: Unanswered,
-        behind: Arc<AtomicBool>,
-    ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, RpcError>> + Send + 's {
+    ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RpcError>> + Send + 's {
         let stall = self.network.stream_stall;
-        let start = Some((responses, unanswered, behind, Instant::now()));
+        let start = Some((responses, unanswered, Instant::now()));
         futures_util::stream::unfold(start, move |state| async move {
-            let (mut responses, unanswered, behind, mut heard) = state?;
+            let (mut responses, unanswered, mut heard) = state?;
             loop {
                 let answer = tokio::time::timeout(stall / 4, responses.message()).await;
                 let result = match answer {
@@ -383,11 +357,10 @@ impl Peer {
                             Some(since) if since.elapsed() >= stall => {
                                 return Some((Err(self.late(RPCTypes::AppendEntries, stall)), None));
                             }
+                            // The transport has dropped the requests, which hold the other reference.
+                            None if Arc::strong_count(&unanswered) == 1 => return None,
                             _ => continue,
                         }
-                    }
-                    Ok(Ok(None)) if behind.load(Ordering::Relaxed) => {
-                        return Some((Err(self.behind()), None));
                     }
                     Ok(Ok(None)) => return None,
                     Ok(Err(status)) => Err(self.failed(RPCTypes::AppendEntries, &status)),
@@ -396,7 +369,7 @@ impl Peer {
                 unanswered.lock().pop_front();
                 heard = Instant::now();
                 let goes_on = matches!(result, Ok(Ok(_)));
-                return Some((result, goes_on.then_some((responses, unanswered, behind, heard))));
+                return Some((result, goes_on.then_some((responses, unanswered, heard))));
             }
         })
     }
@@ -408,7 +381,7 @@ impl NetSnapshot<TypeConfig> for Peer {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<crate::types::LeaderId, u64, Member, SnapshotData>,
+        snapshot: Snapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {

@@ -5,7 +5,7 @@
 
 use openraft::entry::RaftEntry as _;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId as _;
@@ -101,7 +101,7 @@ pub(crate) fn append_back(
         }
     }
     let vote = vote_back(request.vote.as_ref())?;
-    // A deposed leader's stream can pair its old vote with the next leader's commit (openraft 0.10.0-alpha.37).
+    // The stream of a deposed leader of release 0.3.0 or older can pair its old vote with the next leader's commit.
     // Believing that would apply entries that the next leader has replaced.
     let leader_commit = request.leader_commit.as_ref().map(log_id_back);
     Ok(AppendEntriesRequest {
@@ -112,27 +112,30 @@ pub(crate) fn append_back(
     })
 }
 
-pub(crate) fn append_result(result: StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+pub(crate) fn append_result(result: AppendResult<TypeConfig>) -> wire::AppendResponse {
     use wire::append_response::Result as Out;
     let result = match result {
         Ok(matched) => Out::Matched(wire::Matched {
             log_id: matched.as_ref().map(log_id),
         }),
-        Err(StreamAppendError::Conflict(at)) => Out::Conflict(log_id(&at)),
-        Err(StreamAppendError::HigherVote(higher)) => Out::HigherVote(vote(&higher)),
+        Err(AppendError::Conflict { log_id: at, hint: _ }) => Out::Conflict(log_id(&at)),
+        Err(AppendError::HigherVote(higher)) => Out::HigherVote(vote(&higher)),
     };
     wire::AppendResponse { result: Some(result) }
 }
 
 pub(crate) fn append_result_back(
     response: &wire::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, Malformed> {
+) -> Result<AppendResult<TypeConfig>, Malformed> {
     use wire::append_response::Result as In;
     Ok(
         match response.result.as_ref().ok_or_else(|| missing("append result"))? {
             In::Matched(matched) => Ok(matched.log_id.as_ref().map(log_id_back)),
-            In::Conflict(at) => Err(StreamAppendError::Conflict(log_id_back(at))),
-            In::HigherVote(higher) => Err(StreamAppendError::HigherVote(vote_back(Some(higher))?)),
+            In::Conflict(at) => Err(AppendError::Conflict {
+                log_id: log_id_back(at),
+                hint: None,
+            }),
+            In::HigherVote(higher) => Err(AppendError::HigherVote(vote_back(Some(higher))?)),
         },
     )
 }
@@ -142,17 +145,23 @@ pub(crate) fn vote_request(request: &VoteRequest<TypeConfig>, envelope: wire::En
         envelope: Some(envelope),
         vote: Some(vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub(crate) fn vote_request_back(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Malformed> {
-    let mut back = VoteRequest::new(
-        vote_back(request.vote.as_ref())?,
-        request.last_log_id.as_ref().map(log_id_back),
-    );
-    back.leadership_transfer = request.leadership_transfer;
-    Ok(back)
+/// `own` is this node's vote. The wire does not name the leader that authorized a transfer, but its successor campaigns
+/// in the next term. So a delayed request of an earlier transfer does not override a later leader's lease.
+pub(crate) fn vote_request_back(
+    request: &wire::VoteRequest,
+    own: Vote,
+) -> Result<VoteRequest<TypeConfig>, Malformed> {
+    let vote = vote_back(request.vote.as_ref())?;
+    let is_next_term = vote.leader_id.term.checked_sub(1) == Some(own.leader_id.term);
+    Ok(VoteRequest {
+        vote,
+        last_log_id: request.last_log_id.as_ref().map(log_id_back),
+        leadership_transfer_from: (request.leadership_transfer && is_next_term).then_some(own),
+    })
 }
 
 pub(crate) fn vote_response(response: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
@@ -296,16 +305,21 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_vote_keeps_its_mark() {
+    fn a_transfer_vote_keeps_its_mark_unless_a_later_leader_is_known() {
+        let (old, later) = (Vote::new_committed(8, 2), Vote::new_committed(9, 3));
         let mut vote = VoteRequest::new(Vote::new(9, 1), Some(id(7)));
-        vote.leadership_transfer = true;
-        let back = vote_request_back(&vote_request(&vote, wire::Envelope::default())).unwrap();
-        assert_eq!(back, vote);
+        vote.leadership_transfer_from = Some(old);
+        let sent = vote_request(&vote, wire::Envelope::default());
+        assert_eq!(vote_request_back(&sent, old).unwrap(), vote);
+        assert_eq!(
+            vote_request_back(&sent, later).unwrap().leadership_transfer_from,
+            None
+        );
     }
 
     #[test]
     fn empty_messages_are_malformed() {
-        assert!(vote_request_back(&wire::VoteRequest::default()).is_err());
+        assert!(vote_request_back(&wire::VoteRequest::default(), Vote::new(1, 1)).is_err());
         assert!(vote_response_back(&wire::VoteResponse::default()).is_err());
         assert!(append_back(wire::AppendRequest::default()).is_err());
         assert!(append_result_back(&wire::AppendResponse::default()).is_err());

@@ -7,7 +7,6 @@
 //! - [`catch_up`] paces replication to a follower that is far behind;
 //! - [`commits`] piggybacks commit notifications on the next append;
 //! - [`lazy_follower`] batches appends to a follower that the quorum does not wait for;
-//! - [`upload`] ends a request stream together with its session;
 //! - [`convert`] converts messages to and from the wire format;
 //! - [`pool`] caches connections.
 
@@ -19,4 +18,3 @@ pub(crate) mod groups;
 mod lazy_follower;
 pub(crate) mod pool;
 pub(crate) mod server;
-mod upload;

@@ -176,6 +176,10 @@ impl PeerService {
         }))
     }
 
+    fn own_vote(&self) -> Vote {
+        self.raft.server_metrics().borrow_watched().vote
+    }
+
     pub(super) async fn vote(
         &self,
         request: Request<wire::VoteRequest>,
@@ -184,7 +188,7 @@ impl PeerService {
         self.identity.admit(request.envelope.as_ref()).await?;
         let response = self
             .raft
-            .vote(convert::vote_request_back(&request)?)
+            .vote(convert::vote_request_back(&request, self.own_vote())?)
             .await
             .map_err(gone)?;
         Ok(Response::new(convert::vote_response(&response)))
@@ -198,7 +202,7 @@ impl PeerService {
         self.identity.admit(request.envelope.as_ref()).await?;
         let response = self
             .raft
-            .pre_vote(convert::vote_request_back(&request)?)
+            .pre_vote(convert::vote_request_back(&request, self.own_vote())?)
             .await
             .map_err(gone)?;
         Ok(Response::new(convert::vote_response(&response)))

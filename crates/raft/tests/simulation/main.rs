@@ -49,7 +49,6 @@ struct Place {
 struct Cluster {
     network: Network,
     places: Vec<Place>,
-    restore_leader: bool,
 }
 
 impl Cluster {
@@ -72,7 +71,6 @@ impl Cluster {
         let mut cluster = Self {
             network: Network::default(),
             places: places.collect(),
-            restore_leader: false,
         };
         for at in 0..cluster.places.len() {
             cluster.start_node(at).await;
@@ -93,7 +91,6 @@ impl Cluster {
             peers,
             transport: Arc::new(self.network.socket(place.address)),
             clock: place.clock.clone(),
-            restore_leader: self.restore_leader,
             log_keep_bytes: 0,
             log_keep_entries: 0,
             ..Config::default()
@@ -362,12 +359,11 @@ fn a_node_that_does_not_know_whether_its_removal_was_committed_finds_out() {
     });
 }
 
-/// A leader loses an entry that its followers have committed, and restarts before an election. Returns the
-/// ids of that entry and the next.
-fn lose_the_leaders_entry(restore_leader: bool) -> (EntryId, EntryId) {
+/// A leader loses an entry that its followers have committed, and restarts before an election.
+#[test]
+fn a_leader_that_lost_an_entry_does_not_give_its_place_to_another() {
     simulate(async {
         let mut cluster = Cluster::start(3).await;
-        cluster.restore_leader = restore_leader;
         cluster.propose(declare(), &[]).await;
         let leader = cluster.leader().await;
         let id_of = |cluster: &Cluster, at: usize, proposed: &Proposed| EntryId {
@@ -386,19 +382,7 @@ fn lose_the_leaders_entry(restore_leader: bool) -> (EntryId, EntryId) {
         cluster.start_node(leader).await;
         let next = cluster.publish("the next").await;
         let leader = cluster.leader().await;
-        (lost, id_of(&cluster, leader, &next))
-    })
-}
-
-#[test]
-fn a_leader_that_lost_an_entry_does_not_give_its_place_to_another() {
-    let (lost, next) = lose_the_leaders_entry(false);
-    assert!(next.index > lost.index, "{next:?} after {lost:?}");
-}
-
-/// Shows that the test above can fail, and that the switch works.
-#[test]
-fn it_would_if_a_leader_were_restored() {
-    let (lost, next) = lose_the_leaders_entry(true);
-    assert_eq!(next, lost);
+        let next = id_of(&cluster, leader, &next);
+        assert!(next.index > lost.index, "{next:?} after {lost:?}");
+    });
 }

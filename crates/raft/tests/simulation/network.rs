@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
 use quorate_raft::Transport;
 use quorate_raft::transport::{Connection, Listener};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -30,6 +31,8 @@ struct State {
     /// The wires of each node's connections.
     wires: BTreeMap<String, Vec<AbortHandle>>,
     refused: u64,
+    /// How long bytes travel, in each direction.
+    delay: Duration,
 }
 
 /// The network as one node sees it.
@@ -50,6 +53,33 @@ impl Network {
     /// How many connections were refused so far.
     pub(crate) fn refused(&self) -> u64 {
         self.0.lock().unwrap().refused
+    }
+
+    pub(crate) fn set_delay(&self, delay: Duration) {
+        self.0.lock().unwrap().delay = delay;
+    }
+
+    /// Carries one direction of a connection until it is closed.
+    async fn carry(&self, from: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) -> io::Result<()> {
+        let chunks = stream::unfold(from, |mut from| async move {
+            let mut chunk = Vec::with_capacity(BUFFER_BYTES);
+            from.read_buf(&mut chunk).await.ok().filter(|len| *len > 0)?;
+            Some((chunk, from))
+        });
+        let arrivals = chunks.map(|chunk| {
+            let delay = self.0.lock().unwrap().delay;
+            async move {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                chunk
+            }
+        });
+        let mut arrivals = Box::pin(arrivals.buffered(16));
+        while let Some(chunk) = arrivals.next().await {
+            to.write_all(&chunk).await?;
+        }
+        to.shutdown().await
     }
 
     /// Ends a node's connections, and its listening.
@@ -79,11 +109,13 @@ impl Transport for Socket {
             let Some(listener) = listeners.get(&address) else {
                 return Err(refuse());
             };
-            let (near, mut near_wire) = tokio::io::duplex(BUFFER_BYTES);
-            let (far, mut far_wire) = tokio::io::duplex(BUFFER_BYTES);
+            let (near, near_wire) = tokio::io::duplex(BUFFER_BYTES);
+            let (far, far_wire) = tokio::io::duplex(BUFFER_BYTES);
             listener.send(Ok(Connection::new(far))).map_err(|_| refuse())?;
+            let network = network.clone();
             let wire = tokio::spawn(async move {
-                let _ = tokio::io::copy_bidirectional(&mut near_wire, &mut far_wire).await;
+                let ((from_near, to_near), (from_far, to_far)) = (split(near_wire), split(far_wire));
+                let _ = tokio::try_join!(network.carry(from_near, to_far), network.carry(from_far, to_near));
             });
             for end in [own, address] {
                 state.wires.entry(end).or_default().push(wire.abort_handle());

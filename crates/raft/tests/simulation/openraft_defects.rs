@@ -1,4 +1,4 @@
-//! Defects of the pinned openraft that the adapter guards against (ADR 0001).
+//! Regression tests for defects that openraft has had (ADR 0001).
 
 use std::convert::Infallible;
 

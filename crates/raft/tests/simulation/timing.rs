@@ -28,6 +28,21 @@ fn slow_disks_cause_no_election_also_while_the_log_is_purged() {
 }
 
 #[test]
+fn responses_that_take_longer_than_a_heartbeat_interval_renew_the_lease() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        cluster.agree(cluster.propose(declare(), &[]).await.index).await;
+        let leader = cluster.places[cluster.leader().await].node.as_ref().unwrap();
+        let mut leadership = leader.leadership().clone();
+        leadership.mark_unchanged();
+
+        cluster.network.set_delay(Config::default().heartbeat * 3 / 5);
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert!(!leadership.has_changed().unwrap(), "{:?}", leadership.borrow());
+    });
+}
+
+#[test]
 fn a_leader_whose_disk_alone_is_stuck_hands_over() {
     simulate(async {
         let cluster = Cluster::start(3).await;

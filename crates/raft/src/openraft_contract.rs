@@ -1,9 +1,5 @@
-//! Regression test for the data loss that `enable_leader_restore` would allow.
-//!
-//! A leader replicates an entry before its own flush, the followers commit it, and the client gets its
-//! confirm. The leader then crashes and loses the entry. If it resumed as leader without an election, it
-//! would reuse that log id for another entry. Followers compare only ids and would report that they have it,
-//! so two acknowledged entries would share one index.
+//! Tests of openraft's behaviour that the adapter relies on, with a log and a network that misbehave on demand
+//! (ADR 0001).
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -11,25 +7,27 @@ use std::future::Future;
 use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures_util::stream::poll_fn;
+use futures_util::{Stream, StreamExt as _};
+use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::network::{RPCOption, RaftNetworkFactory, stream_append_sequential};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::storage::{IOFlushed, RaftLogStorage};
-use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftNetworkV2, Snapshot};
+use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader, RaftNetworkV2};
 use parking_lot::Mutex;
 use quorate_core::ids::{NodeId, Timestamp};
 use quorate_core::{Broker, batch};
 use quorate_storage::{Journal, Options, Store};
+use tokio::sync::oneshot;
 
 use crate::config::{Config, raft_config};
 use crate::snapshot::SnapshotData;
 use crate::state_machine::{Observed, Observer, StateMachine};
-use crate::types::{Batch, Entry, LeaderId, LogId, Member, Raft, TypeConfig, Vote};
+use crate::types::{Batch, Entry, LogId, Member, Raft, Snapshot, TypeConfig, Vote};
 
 /// A log that can withhold its flushes, and forget what it has not flushed.
 #[derive(Clone, Default)]
@@ -131,7 +129,17 @@ impl RaftLogStorage<TypeConfig> for Log {
 
 /// Calls the other node's functions.
 #[derive(Clone, Default)]
-struct Wires(Arc<Mutex<BTreeMap<u64, Raft>>>);
+struct Wires {
+    nodes: Arc<Mutex<BTreeMap<u64, Raft>>>,
+    /// Like an HTTP/2 connection, the network keeps the request stream of an append session that has ended.
+    sessions: Arc<Mutex<Vec<Session>>>,
+}
+
+struct Session {
+    requests: Arc<Mutex<BoxStream<'static, AppendEntriesRequest<TypeConfig>>>>,
+    /// Dropping it fails the session.
+    connection: oneshot::Sender<()>,
+}
 
 struct Wire(Wires, u64);
 
@@ -140,7 +148,7 @@ type RpcError = RPCError<TypeConfig>;
 impl Wire {
     fn peer(&self) -> Result<Raft, RpcError> {
         self.0
-            .0
+            .nodes
             .lock()
             .get(&self.1)
             .cloned()
@@ -167,11 +175,37 @@ impl RaftNetworkV2<TypeConfig> for Wire {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
-        self.peer()?
-            .append_entries(request)
-            .await
-            .map_err(|error| unreachable(&error))
+    ) -> Result<AppendResult<TypeConfig>, RpcError> {
+        let mut results = Box::pin(self.peer()?.stream_append(futures_util::stream::iter([request])));
+        let result = results.next().await.ok_or_else(|| unreachable(&"stopped"))?;
+        result.map_err(|error| unreachable(&error))
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        requests: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RpcError>>, RpcError>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let requests = Arc::new(Mutex::new(requests.fuse().boxed()));
+        let (connection, broken) = oneshot::channel();
+        self.0.sessions.lock().push(Session {
+            requests: Arc::clone(&requests),
+            connection,
+        });
+        let requests = poll_fn(move |context| requests.lock().poll_next_unpin(context));
+        Box::pin(async move {
+            let mut results = stream_append_sequential(self, requests, option)
+                .await?
+                .take_until(broken);
+            let results = poll_fn(move |context| match results.poll_next_unpin(context) {
+                Poll::Ready(None) => Poll::Ready(results.take_result().map(|_| Err(unreachable(&"broken")))),
+                other => other,
+            });
+            Ok(results.boxed())
+        })
     }
 
     async fn vote(
@@ -199,7 +233,7 @@ impl RaftNetworkV2<TypeConfig> for Wire {
     async fn full_snapshot(
         &mut self,
         _: Vote,
-        _: Snapshot<LeaderId, u64, Member, SnapshotData>,
+        _: Snapshot,
         _: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -223,14 +257,11 @@ struct Node {
 }
 
 impl Node {
-    async fn start(&self, wires: &Wires, restore: bool) -> Raft {
+    async fn start(&self, wires: &Wires) -> Raft {
         let life = tempfile::tempdir_in(self.dir.path()).unwrap();
         let store = Arc::new(Store::open(&life.keep(), Options::default()).unwrap());
         let machine = StateMachine::new(self.id, store, Arc::new(Nobody));
-        let mut config = raft_config(&Config::default()).unwrap();
-        if restore {
-            Arc::make_mut(&mut config).enable_leader_restore = Some(true);
-        }
+        let config = raft_config(&Config::default()).unwrap();
         let raft = Box::pin(Raft::new(
             self.id,
             config,
@@ -240,7 +271,7 @@ impl Node {
         ))
         .await
         .unwrap();
-        wires.0.lock().insert(self.id, raft.clone());
+        wires.nodes.lock().insert(self.id, raft.clone());
         raft
     }
 }
@@ -255,10 +286,9 @@ fn entry(stamp: u64) -> Batch {
 }
 
 async fn leader(wires: &Wires) -> (u64, Raft) {
-    let patience = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {
         let nodes: Vec<_> = wires
-            .0
+            .nodes
             .lock()
             .iter()
             .map(|(id, raft)| (*id, raft.clone()))
@@ -270,7 +300,6 @@ async fn leader(wires: &Wires) -> (u64, Raft) {
         if let Some(found) = nodes.into_iter().find(|(_, raft)| leads(raft)) {
             return found;
         }
-        assert!(tokio::time::Instant::now() < patience, "nobody leads");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -285,20 +314,7 @@ async fn write(wires: &Wires, what: &Batch) -> LogId {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_its_unflushed_entries_does_not_lead_on() {
-    replay(false).await;
-}
-
-/// Shows that the test above can fail. Run it when openraft is updated.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "shows what openraft does with its default, which may change"]
-#[should_panic(expected = "was given the place of")]
-async fn it_would_with_the_default() {
-    replay(true).await;
-}
-
-async fn replay(restore: bool) {
+async fn cluster() -> (Wires, Vec<Node>) {
     let wires = Wires::default();
     let nodes: Vec<_> = (1..=3)
         .map(|id| Node {
@@ -308,9 +324,9 @@ async fn replay(restore: bool) {
         })
         .collect();
     for node in &nodes {
-        node.start(&wires, restore).await;
+        node.start(&wires).await;
     }
-    let first = wires.0.lock()[&1].clone();
+    let first = wires.nodes.lock()[&1].clone();
     first
         .initialize(
             (1..=3)
@@ -319,49 +335,74 @@ async fn replay(restore: bool) {
         )
         .await
         .unwrap();
-    write(&wires, &entry(1)).await;
+    let first = write(&wires, &entry(1)).await;
+    replicated(&nodes, first).await;
+    (wires, nodes)
+}
 
-    // Acknowledged by the followers' disks alone.
-    let (led, raft) = leader(&wires).await;
-    let node = nodes.iter().find(|node| node.id == led).unwrap();
-    node.log.withhold();
-    let a = write(&wires, &entry(2)).await;
-    assert_eq!(a.leader_id.node_id, led);
+async fn replicated(nodes: &[Node], id: LogId) {
+    while !nodes
+        .iter()
+        .all(|node| node.log.0.lock().written.contains_key(&id.index))
+    {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
 
-    wires.0.lock().remove(&led);
-    raft.shutdown().await.unwrap();
-    node.log.crash();
-    assert!(!node.log.0.lock().written.contains_key(&a.index));
-    node.start(&wires, restore).await;
-    let b = write(&wires, &entry(3)).await;
-    assert!(b.index > a.index, "{b} was given the place of {a}");
+/// Runs in virtual time, so that no election interferes.
+fn scenario(scene: impl Future<Output = ()>) {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    let ended =
+        runtime.block_on(async { tokio::time::timeout(Duration::from_secs(60), Box::pin(scene)).await });
+    ended.expect("the cluster is stuck");
+}
 
-    let expected: Bytes = entry(2).0;
-    let patience = tokio::time::Instant::now() + Duration::from_secs(20);
-    for node in &nodes {
-        loop {
-            let found = node.log.0.lock().written.get(&a.index).cloned();
-            if let Some(found) = found
-                && node.log.0.lock().written.contains_key(&b.index)
-            {
-                assert_eq!(
-                    found.payload,
-                    EntryPayload::Normal(Batch(expected.clone())),
-                    "on node {}",
-                    node.id
-                );
-                break;
-            }
-            assert!(
-                tokio::time::Instant::now() < patience,
-                "node {} does not catch up",
-                node.id
-            );
-            tokio::time::sleep(Duration::from_millis(5)).await;
+#[test]
+fn a_kept_request_stream_neither_blocks_the_next_session_nor_takes_its_entries() {
+    scenario(async {
+        let (wires, nodes) = cluster().await;
+        let sessions = std::mem::take(&mut *wires.sessions.lock());
+        let open = sessions.iter().filter(|session| !session.connection.is_closed());
+        assert!(open.count() >= 2, "a session to each follower waits for entries");
+        let kept: Vec<_> = sessions.into_iter().map(|session| session.requests).collect();
+
+        replicated(&nodes, write(&wires, &entry(2)).await).await;
+        for requests in kept {
+            let taken = poll_fn(|context| requests.lock().poll_next_unpin(context))
+                .next()
+                .await;
+            assert!(taken.is_none(), "{taken:?}");
         }
-    }
-    let running: Vec<_> = wires.0.lock().values().cloned().collect();
-    for raft in running {
+    });
+}
+
+/// A leader replicates an entry before its own flush, the followers commit it, and the leader loses it in a crash.
+/// If it led on without an election, it would reuse that log id. Followers compare only ids, so two acknowledged
+/// entries would share one index.
+#[test]
+fn a_leader_that_lost_its_unflushed_entries_does_not_lead_on() {
+    scenario(async {
+        let (wires, nodes) = cluster().await;
+        // Acknowledged by the followers' disks alone.
+        let (led, raft) = leader(&wires).await;
+        let node = nodes.iter().find(|node| node.id == led).unwrap();
+        node.log.withhold();
+        let a = write(&wires, &entry(2)).await;
+        assert_eq!(a.leader_id.node_id, led);
+
+        wires.nodes.lock().remove(&led);
         raft.shutdown().await.unwrap();
-    }
+        node.log.crash();
+        assert!(!node.log.0.lock().written.contains_key(&a.index));
+        node.start(&wires).await;
+        let b = write(&wires, &entry(3)).await;
+        assert!(b.index > a.index, "{b} was given the place of {a}");
+
+        replicated(&nodes, b).await;
+        for node in &nodes {
+            let found = node.log.0.lock().written[&a.index].payload.clone();
+            assert_eq!(found, EntryPayload::Normal(entry(2)), "on node {}", node.id);
+        }
+    });
 }
