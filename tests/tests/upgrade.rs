@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
-use quorate_tests::trial::{Trial, small_snapshots};
+use quorate_tests::trial::{Trial, no_bugs_in_logs, small_snapshots};
 use quorate_tests::{alive, harm, program, seed};
 
-use crate::placements;
+use crate::placements::{self, load::Load};
 
 pub(crate) const NEWEST: u32 = 3;
 pub(crate) const HOLD: &str = "machine-version-max";
@@ -116,6 +116,41 @@ async fn the_released_binary_is_upgraded_under_load_and_can_come_back_until_the_
     cluster.restart(0).await?;
     ensure!(client.describe_queue("placed").await?.counts.ready == 8);
     alive::serves(&cluster.client().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs QUORATE_BIN_OLD"]
+async fn a_cluster_with_the_released_binary_serves_placed_queues_through_kills_and_moves() -> Result<()> {
+    let (old, new) = (released()?, program::path()?);
+    let mut cluster = small_snapshots(3).binary(&old).start().await?;
+    if cluster.details(cluster.leader().await?).await?.machine_version < 3 {
+        eprintln!("this release has no placements");
+        return Ok(());
+    }
+    let client = placements::place(&cluster, "orders", 3).await?;
+    let mut load = Load::native(&client, "orders").await?;
+
+    // Each release is the minority once, and leads the root and a shard beside the other.
+    for (node, binary) in [(0, &new), (1, &new), (0, &old), (2, &new)] {
+        cluster.kill(node).await?;
+        load.progress(&cluster).await?;
+        cluster.set_binary(node, binary);
+        harm::restart_together(&mut cluster, &[node]).await?;
+        harm::lead(&cluster, &client, node).await?;
+        client.cluster().rebalance().await?;
+        placements::settled(&cluster).await?;
+        load.progress(&cluster).await?;
+    }
+
+    // A node of the released binary gets its replicas from leaders of both.
+    let spare = cluster.start_spare().await?;
+    let address = format!("127.0.0.1:{}", cluster.ports(spare).peer);
+    client.cluster().add(address).await?;
+    ensure!(client.cluster().rebalance().await? > 0);
+    placements::settled(&cluster).await?;
+    load.progress(&cluster).await?;
+    load.finish(&cluster).await?;
+    no_bugs_in_logs(&cluster, &[])
 }
 
 #[tokio::test(flavor = "multi_thread")]

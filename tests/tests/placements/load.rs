@@ -16,7 +16,7 @@ use crate::amqp::{self, table};
 
 const GROUPS: u64 = 16;
 
-pub(super) struct Load {
+pub(crate) struct Load {
     counts: Arc<Counts>,
     tasks: JoinSet<Result<()>>,
 }
@@ -31,7 +31,7 @@ struct Counts {
 
 impl Load {
     /// Over gRPC, with one message of each group in each round.
-    pub(super) async fn native(client: &Client, queue: &str) -> Result<Self> {
+    pub(crate) async fn native(client: &Client, queue: &str) -> Result<Self> {
         let client = client.with_timeout(amqp::PATIENCE);
         let (publisher, mut consumer) = (
             client.publisher(queue).start(),
@@ -68,7 +68,7 @@ impl Load {
     }
 
     /// Over AMQP, without groups: the messages of one channel stay in order too.
-    pub(super) async fn amqp(
+    pub(crate) async fn amqp(
         (connection, channel): (lapin::Connection, lapin::Channel),
         queue: &'static str,
     ) -> Result<Self> {
@@ -96,13 +96,13 @@ impl Load {
     }
 
     /// Waits until messages that are published from now on have arrived.
-    pub(super) async fn progress(&mut self, cluster: &Cluster) -> Result<()> {
+    pub(crate) async fn progress(&mut self, cluster: &Cluster) -> Result<()> {
         let count = self.counts.confirmed.load(SeqCst) + 2 * GROUPS;
         self.wait_for(cluster, count).await
     }
 
     /// Stops publishing, and waits for every confirmed message.
-    pub(super) async fn finish(mut self, cluster: &Cluster) -> Result<()> {
+    pub(crate) async fn finish(mut self, cluster: &Cluster) -> Result<()> {
         self.counts.is_stopping.store(true, SeqCst);
         self.tasks.join_next().await.context("no task")???;
         self.wait_for(cluster, self.counts.confirmed.load(SeqCst)).await

@@ -1,7 +1,7 @@
 //! Queues in placements, on real nodes.
 
 mod disasters;
-mod load;
+pub(crate) mod load;
 mod moves;
 mod partitions;
 mod poison;
