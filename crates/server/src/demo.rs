@@ -245,6 +245,11 @@ fn print_table(story: &Story, outcome: &Outcome, nodes: usize, index: u64, hash:
         row("first problem", problem.clone());
     }
     println!();
+    if cfg!(debug_assertions) {
+        println!(
+            "This is a debug build, so its rate and times are no benchmark. Build with --release to measure."
+        );
+    }
     if verdict.is_clean() {
         println!("Nothing was lost.");
     }

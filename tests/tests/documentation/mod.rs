@@ -6,7 +6,7 @@
 //!
 //! - Three nodes, to which `QUORATE_ENDPOINT` points. A page that starts `quorate dev` itself gets none;
 //!   `QUORATE_FIRST_PORT` and `QUORATE_ENDPOINT` then direct that cluster and its clients to free ports.
-//! - `quorate`, the binary under test, also as `cargo run --release -- …`, and the common programs listed in
+//! - `quorate`, the binary under test, also as `cargo run … -- …`, and the common programs listed in
 //!   `shell.rs`. No other program is available, so a page cannot start a container or a build by accident, or
 //!   depend on a program that readers lack.
 //!
