@@ -1,4 +1,4 @@
-# Development tasks. `just` lists them; `just verify` runs CI's static checks.
+# Development tasks. `just` lists them; `just verify` runs the static checks.
 
 _default:
     @just --list --unsorted
@@ -8,7 +8,7 @@ verify:
     cargo fmt --all --check
     cargo clippy --workspace --all-targets --locked -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
-    cargo test -p quorate-tests --test architecture
+    cargo test --workspace --test architecture
 
 # Formats the code and applies automatic lint fixes
 fix:
@@ -29,17 +29,17 @@ test *ARGS:
 
 # The state machine's property tests with CASES random logs, in release mode
 layer-0 CASES="20000":
-    PROPTEST_CASES={{CASES}} cargo test --release -p quorate-core --test properties
+    PROPTEST_CASES={{CASES}} cargo test --release -p quorate-core --test it properties::
 
 # Mutation tests: each planted bug must be detected by an invariant that it violates
 mutants *ARGS:
     cargo run --release -p jepsen-lite -- mutants {{ARGS}}
 
-# Generated fault schedules in the simulator; CI runs the first 40
+# Generated fault schedules in the simulator; CI runs the first few
 simulate SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --seeds {{SEEDS}} --load 8s
 
-# Generated fault schedules for placed queues in the simulator; CI runs two
+# Generated fault schedules for placed queues in the simulator; CI runs one
 simulate-placements SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --placements --seeds {{SEEDS}}
 
@@ -77,7 +77,7 @@ power-loss CUTS="5000" *ARGS:
 
 # Flipped bits and steady load on both log engines, many more rounds than in `just test`
 storage-long:
-    QUORATE_DAMAGE_TRIES=400 QUORATE_STEADY_ROUNDS=2000 cargo test --release -p quorate-storage --test refusals --test compaction
+    QUORATE_DAMAGE_TRIES=400 QUORATE_STEADY_ROUNDS=2000 cargo test --release -p quorate-storage --test it -- refusals:: compaction::
 
 # The end-to-end tests with ROUNDS rounds of each fault
 faults ROUNDS="20":
@@ -97,10 +97,10 @@ management:
 cron-oracle SEED="1" COUNT="20000":
     tests/interop/cron-oracle {{SEED}} {{COUNT}}
 
-# A rolling upgrade from each release, and its commands against this build
-upgrade:
+# A rolling upgrade from each release or from COMMITS, and its commands against this build
+upgrade *COMMITS:
     cargo test --workspace --no-run
-    for release in 7afcaf0 fff3a33; do QUORATE_BIN_OLD=$(.ci/released $release) cargo test --workspace released_binary -- --ignored || exit; done
+    .ci/upgrade {{COMMITS}}
 
 # Installs and packages the last commit as a user would, and runs the result
 install-test:
@@ -124,6 +124,10 @@ compose:
 deny:
     cargo deny --locked check
 
-# All CI steps, in order
+# Everything that must hold before a change lands (needs root)
 ci:
     bash .ci/run
+
+# What CI leaves out: the release build in every suite, older releases, rustdoc, instruction counts, Helm (needs root)
+release-check:
+    .ci/release-check

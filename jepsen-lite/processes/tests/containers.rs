@@ -22,7 +22,7 @@ const NEXT: &str = "quorate:jepsen-lite-next";
 const PATIENCE: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds an image, for which it may have to make a Debian: .ci/run does it where an engine answers"]
+#[ignore = "builds an image, for which it may have to make a Debian; `just release-check` runs it"]
 #[allow(clippy::print_stdout)] // whoever runs the test must see that it did nothing
 async fn faults_of_containers_have_their_effect_and_are_undone() -> Result<()> {
     let engine = match Engine::find().await {

@@ -11,7 +11,8 @@ use jepsen_lite_sim::fleet::{self, Fleet};
 use jepsen_lite_sim::run::{RunSpec, Summary};
 use jepsen_lite_workload::generate::{self, Layer};
 
-const SEEDS: u64 = 20;
+/// `JEPSEN_LITE_SEED_COUNT` replaces it, as in `just release-check`.
+const SEEDS: u64 = 5;
 /// Virtual.
 const LOAD_MS: u64 = 6_000;
 
@@ -20,8 +21,9 @@ fn main() {
     if std::env::args().skip(1).any(|argument| argument == "--list") {
         return;
     }
-    let forth = run((0..SEEDS).collect());
-    let back = run((0..SEEDS).rev().collect());
+    let count = std::env::var("JEPSEN_LITE_SEED_COUNT").map_or(SEEDS, |text| text.parse().expect("a number"));
+    let forth = run((0..count).collect());
+    let back = run((0..count).rev().collect());
     for (seed, first) in &forth {
         let second = &back[seed];
         println!("seed {seed}: {} {}", first.results.verdict, first.trace);

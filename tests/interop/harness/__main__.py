@@ -29,6 +29,8 @@ def main() -> int:
         docs.page_with("interop", "")
     fetch.require("ip", "iproute2")
     sources = {suite.name: suite.prepare() for suite in options.suites}
+    if options.prepare_only:
+        return 0
     namespace.enter()
 
     logs = _new_log_directory()

@@ -18,6 +18,7 @@ class Options:
     targets: list[str]
     test_filter: str
     timeout_s: float | None
+    prepare_only: bool
     write_docs: bool
     write_differences: bool
     rabbitmq: Path | None
@@ -39,6 +40,7 @@ def parse() -> Options:
     )
     parser.add_argument("--filter", metavar="TEXT", default="", help="only tests whose name contains this")
     parser.add_argument("--timeout", metavar="SECONDS", type=float, help="replaces each suite's own limit")
+    parser.add_argument("--prepare", action="store_true", help="only install what the suites need")
     parser.add_argument("--write-docs", action="store_true", help="rewrite the results in docs/amqp.md")
     parser.add_argument(
         "--write-differences", action="store_true", help="only rewrite the differences in docs/amqp.md"
@@ -70,7 +72,7 @@ def parse() -> Options:
             parser.error("--rabbitmq is for third-party AMQP and management suites, and the differential one")
         if not (given.rabbitmq / "bin" / "rabbitmq-server").exists():
             parser.error(f"{given.rabbitmq} has no bin/rabbitmq-server")
-    needs_quorate = (not rabbitmq or comparison in suites) and not given.write_differences
+    needs_quorate = (not rabbitmq or comparison in suites) and not (given.write_differences or given.prepare)
     if needs_quorate and not os.access(binary(), os.X_OK):
         parser.error(f"cannot execute {binary()}: run `cargo build --release`, or set QUORATE_BIN")
     is_complete = len(targets) == 2 and not given.filter and all(suite in suites for suite in THIRD_PARTY)
@@ -78,7 +80,7 @@ def parse() -> Options:
         parser.error("--write-docs needs all third-party suites on both nodes of Quorate, without a filter")
 
     return Options(
-        suites, targets, given.filter, given.timeout, given.write_docs, given.write_differences, rabbitmq
+        suites, targets, given.filter, given.timeout, given.prepare, given.write_docs, given.write_differences, rabbitmq
     )
 
 

@@ -1,0 +1,96 @@
+# shellcheck shell=bash
+# Sourced by `run` and `release-check`: steps, background jobs, and the summary of their times.
+
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 DEBIAN_FRONTEND=noninteractive
+# Property tests draw the same cases in every run. Without it they draw new ones, and print the seed of a failure.
+export PROPTEST_RNG_SEED=1
+
+# shellcheck disable=SC2034 # for the scripts that source this one
+target=${CARGO_TARGET_DIR:-$PWD/target}
+scratch=$(mktemp -d)
+declare -A running=()
+
+# Runs a command and records its time. A failure ends the script, or the job that the step is part of.
+step() { # title, command
+    local title=$1 began=$SECONDS
+    shift
+    printf '\n=== %s\n' "$title"
+    echo "$title" >"$scratch/$BASHPID.step"
+    "$@"
+    rm "$scratch/$BASHPID.step"
+    printf '%5d s to %5d s  %s\n' "$began" "$SECONDS" "$title" >>"$scratch/summary"
+}
+
+warn() { # text, which the summary repeats
+    printf '!!! %s\n' "$1" | tee -a "$scratch/summary"
+}
+
+# Starts a function as a background job. With a niceness of 19 it gets only the CPU time that the others leave.
+start() { # function, niceness
+    set -m # gives it a process group of its own
+    (
+        renice -n "${2:-0}" "$BASHPID" >/dev/null
+        "$1"
+    ) </dev/null >"$scratch/$1.log" 2>&1 &
+    running[$1]=$!
+    set +m
+}
+
+# Waits for jobs and prints their output. Fails if one has failed.
+join() { # functions
+    local name status
+    for name in "$@"; do
+        status=0
+        wait "${running[$name]}" || status=$?
+        unset "running[$name]"
+        cat "$scratch/$name.log"
+        [ "$status" -eq 0 ] || return "$status"
+    done
+}
+
+finish() {
+    local status=$? steps
+    trap - EXIT
+    steps=$(cat "$scratch"/*.step 2>/dev/null || true)
+    for group in "${running[@]}"; do
+        kill -- "-$group" 2>/dev/null || true
+    done
+    wait
+    printf '\n=== %d s in all\n' "$SECONDS"
+    cat "$scratch/summary" 2>/dev/null || true
+    [ "$status" -eq 0 ] || printf '\n*** FAILED. These steps did not end:\n%s\n' "$steps"
+    rm -rf "$scratch"
+    exit "$status"
+}
+trap finish EXIT
+trap 'exit 130' INT
+trap 'exit 143' TERM HUP
+
+# Installs the Debian packages of the programs that are missing.
+want() { # program:package ...
+    local pair missing=()
+    for pair in "$@"; do
+        command -v "${pair%:*}" >/dev/null || missing+=("${pair#*:}")
+    done
+    [ ${#missing[@]} -gt 0 ] || return 0
+    apt-get update -qq
+    apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# Runs jepsen-lite as the tests built it. An unknown verdict (2) is reported and does not fail: on a busy machine a
+# fault may have no visible effect.
+jepsen() {
+    local status=0
+    "$target/debug/jepsen-lite" "$@" || status=$?
+    [ "$status" -eq 2 ] || return "$status"
+    warn "UNKNOWN: jepsen-lite $*"
+}
+
+# Runs a command that needs a container engine, or reports that there is none.
+with_containers() {
+    if docker info >/dev/null 2>&1 && { docker compose version || command -v docker-compose; } >/dev/null 2>&1; then
+        "$@"
+    else
+        warn "SKIPPED: $*: there is no container engine with compose"
+    fi
+}
