@@ -9,6 +9,7 @@ export PROPTEST_RNG_SEED=1
 target=${CARGO_TARGET_DIR:-$PWD/target}
 scratch=$(mktemp -d)
 declare -A running=()
+job_status=0
 
 # Runs a command and records its time. A failure ends the script, or the job that the step is part of.
 step() { # title, command
@@ -36,21 +37,20 @@ start() { # function, niceness
     set +m
 }
 
-# Waits for jobs and prints their output. Fails if one has failed.
+# Waits for jobs and prints their output. A failed job fails the script at its end, so that one run shows every failure.
 join() { # functions
-    local name status
+    local name
     for name in "$@"; do
-        status=0
-        wait "${running[$name]}" || status=$?
+        wait "${running[$name]}" || job_status=$?
         unset "running[$name]"
         cat "$scratch/$name.log"
-        [ "$status" -eq 0 ] || return "$status"
     done
 }
 
 finish() {
     local status=$? steps
     trap - EXIT
+    [ "$status" -ne 0 ] || status=$job_status
     steps=$(cat "$scratch"/*.step 2>/dev/null || true)
     for group in "${running[@]}"; do
         kill -- "-$group" 2>/dev/null || true

@@ -1,6 +1,7 @@
 //! Each kind of exchange routes correctly, and one publish is one log entry.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -128,8 +129,12 @@ async fn a_fan_out_to_a_thousand_queues_is_one_entry_and_one_body() -> Result<()
         .try_collect::<Vec<_>>()
         .await?;
 
+    // A retry would append the body to the log again.
+    let long = Duration::from_secs(30);
+    let patient = Client::builder().attempt_timeout(long).keepalive(long, long);
+    let patient = patient.endpoints(cluster.endpoints()).connect().await?;
     let before = Hashes::default().converge(&cluster).await?;
-    let published = client
+    let published = patient
         .publish(Target::exchange("everybody"), vec![7; BODY_BYTES])
         .await?;
     let after = Hashes::default().converge(&cluster).await?;

@@ -80,7 +80,14 @@ def parse() -> Options:
         parser.error("--write-docs needs all third-party suites on both nodes of Quorate, without a filter")
 
     return Options(
-        suites, targets, given.filter, given.timeout, given.prepare, given.write_docs, given.write_differences, rabbitmq
+        suites,
+        targets,
+        given.filter,
+        given.timeout,
+        given.prepare,
+        given.write_docs,
+        given.write_differences,
+        rabbitmq,
     )
 
 
