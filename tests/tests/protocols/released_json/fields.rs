@@ -82,7 +82,8 @@ impl Fields {
         let paths = BTreeSet::from_iter(self.0.keys().chain(later.0.keys()));
         for path in paths {
             let parent = &path[..path.len() - 1];
-            if !parent.is_empty() && !(self.0.contains_key(parent) && later.0.contains_key(parent)) {
+            let both_have_parent = self.0.contains_key(parent) && later.0.contains_key(parent);
+            if !parent.is_empty() && !both_have_parent {
                 continue;
             }
             let problem = match (self.0.get(path), later.0.get(path)) {
