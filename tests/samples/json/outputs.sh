@@ -188,7 +188,8 @@ sample 'cluster snapshot'
 sample 'cluster backup' backup
 sample 'definitions export' definitions.json
 sample 'definitions import' definitions.json
-output=$("$quorate" bench --endpoint "$QUORATE_ENDPOINT" --count 20 --json)
+# One publish at a time, so that deliveries arrive before the last confirm ends the phase.
+output=$("$quorate" bench --endpoint "$QUORATE_ENDPOINT" --count 200 --publishers 1 --window 1 --json)
 show bench
 
 # RabbitMQ's management API, and the items of a definitions file
