@@ -31,10 +31,14 @@ pub async fn run_disk(disk: Disk, mut latency: impl FnMut() -> Duration) {
     let work = Arc::new(Notify::new());
     let waker = Arc::clone(&work);
     disk.on_work(move || waker.notify_one());
+    let mut waited = Duration::ZERO;
     loop {
-        match disk.step() {
+        match disk.step_after(waited) {
             Step::Idle => work.notified().await,
-            Step::Written => tokio::time::sleep(latency()).await,
+            Step::Written => {
+                waited = latency();
+                tokio::time::sleep(waited).await;
+            }
             // Yield, so that other tasks' writes can share the next flush.
             Step::Flushed | Step::Purged => tokio::task::yield_now().await,
         }

@@ -174,8 +174,13 @@ impl Disk {
 
     /// Takes the next step of the log's writer; its callbacks are called in here. `Idle` if no store is open.
     pub fn step(&self) -> Step {
+        self.step_after(std::time::Duration::ZERO)
+    }
+
+    /// As [`step`](Self::step), after a latency that the log's statistics count as the duration of the flush.
+    pub fn step_after(&self, latency: std::time::Duration) -> Step {
         let steps = self.state.lock().steps.upgrade();
-        steps.map_or(Step::Idle, |steps| steps.step())
+        steps.map_or(Step::Idle, |steps| steps.step(latency))
     }
 
     // --------------------------------------------------------------- crashes

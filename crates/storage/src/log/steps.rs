@@ -3,6 +3,8 @@
 //! A group commit takes two steps: the writes, then the flush and the callbacks. A simulator models disk latency
 //! between them, and a crash at that point can lose any suffix of the writes.
 
+use std::time::Duration;
+
 use parking_lot::Mutex;
 
 use super::writer::{Work, Writer, Written};
@@ -55,14 +57,15 @@ impl Steps {
         (self.waker)();
     }
 
-    /// Runs the next step, including its callbacks. A callback that calls this gets `Idle`.
-    pub(crate) fn step(&self) -> Step {
+    /// Runs the next step, including its callbacks. A callback that calls this gets `Idle`. A flush counts as having
+    /// taken `latency`.
+    pub(crate) fn step(&self, latency: Duration) -> Step {
         // Not locked while a callback runs.
         let slot = std::mem::replace(&mut *self.slot.lock(), Slot::Taken);
         let (slot, step) = match slot {
             Slot::Ready(writer) => next(writer),
             Slot::Writing(mut writer, written) => {
-                writer.flush(written);
+                writer.flush(written, Some(latency));
                 writer.tidy_up();
                 (Slot::Ready(writer), Step::Flushed)
             }
@@ -78,13 +81,13 @@ impl Steps {
             !matches!(*self.slot.lock(), Slot::Taken),
             "a callback of the log must not wait for the log"
         );
-        while self.step() != Step::Idle {}
+        while self.step(Duration::ZERO) != Step::Idle {}
     }
 
     /// Executes the writes submitted before the log was closed. When called from a callback, it leaves that to the
     /// running step.
     pub(super) fn end(&self) {
-        while self.step() != Step::Idle {}
+        while self.step(Duration::ZERO) != Step::Idle {}
     }
 }
 

@@ -65,7 +65,7 @@ impl Writer {
             match self.next_work() {
                 Work::Commit(group) => {
                     let written = self.write(group);
-                    self.flush(written);
+                    self.flush(written, None);
                 }
                 Work::TidyUp => {}
                 Work::Stop(closing) => return self.end(closing),
@@ -103,8 +103,8 @@ impl Writer {
         Written { group, outcome }
     }
 
-    /// Makes a written group durable, and calls its callbacks.
-    pub(super) fn flush(&mut self, written: Written) {
+    /// Makes a written group durable, and calls its callbacks. The statistics get `simulated` in place of the real duration.
+    pub(super) fn flush(&mut self, written: Written, simulated: Option<Duration>) {
         let Written { mut group, outcome } = written;
         if mutant!("callbacks-out-of-order") && outcome.is_ok() {
             // Acknowledges the newest write before the flush, and before the older writes.
@@ -113,8 +113,8 @@ impl Writer {
                 .into_iter()
                 .for_each(|newest| self.answer(newest, &Ok(())));
         }
-        let outcome =
-            outcome.and_then(|()| self.guarded("write the log", |writer| writer.flush_group(&group)));
+        let outcome = outcome
+            .and_then(|()| self.guarded("write the log", |writer| writer.flush_group(&group, simulated)));
         if outcome.is_ok() {
             let appends = group
                 .iter()
@@ -208,7 +208,7 @@ impl Writer {
     }
 
     /// Makes a group durable.
-    fn flush_group(&mut self, group: &[Command]) -> Result<(), StorageError> {
+    fn flush_group(&mut self, group: &[Command], simulated: Option<Duration>) -> Result<(), StorageError> {
         let took = self.seal()?;
         let (mut entries, mut bytes) = (0, 0);
         for command in group {
@@ -220,7 +220,11 @@ impl Writer {
                 bytes += *more as u64;
             }
         }
-        self.shared.state.lock().stats.record_flush(took, entries, bytes);
+        self.shared
+            .state
+            .lock()
+            .stats
+            .record_flush(simulated.unwrap_or(took), entries, bytes);
         for command in group {
             if let Command::Purge { marker, .. } = command {
                 self.purging = self.purging.max(Some(marker.index));
