@@ -32,6 +32,7 @@
 //! | `leadership` | reports the current leader |
 //! | `epoch` | identifies a leadership and its leader |
 //! | `failover` | starts an election early when the leader's process has died |
+//! | `election_hold` | keeps a new election from interrupting one that waits for slow disks |
 //! | `compaction` | decides when to write a snapshot and how much log to purge |
 //! | `identity` | checks the cluster and node ids of every request |
 //! | `contents` | reads message bodies |
@@ -84,6 +85,7 @@ mod consensus;
 mod contents;
 mod divergence;
 mod duty_cycle;
+mod election_hold;
 mod epoch;
 mod error;
 mod failover;

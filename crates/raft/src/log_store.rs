@@ -28,6 +28,7 @@ use tokio::sync::{oneshot, watch};
 use crate::blocking;
 use crate::codec;
 use crate::config::APPEND_BYTES_MAX;
+use crate::election_hold::ElectionHold;
 use crate::epoch::Epoch;
 use crate::types::{Batch, Entry, LogId, TypeConfig, Vote};
 
@@ -39,6 +40,7 @@ const WALK_BYTES: usize = 4 << 20;
 pub struct LogStore {
     log: Log,
     appended: watch::Sender<Appended>,
+    pub(crate) election_hold: ElectionHold,
 }
 
 /// The batches appended to the log in this incarnation, durable or not, whichever node proposed them.
@@ -57,6 +59,7 @@ impl LogStore {
         Self {
             log,
             appended: watch::Sender::default(),
+            election_hold: ElectionHold::default(),
         }
     }
 
@@ -203,7 +206,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let vote = Bytes::from(codec::encode_vote(vote));
-        ordered(&self.log, |log, done| log.put_vote(vote, done)).await
+        let write = ordered(&self.log, |log, done| log.put_vote(vote, done));
+        self.election_hold.during(write).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -265,7 +269,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        ordered(&self.log, |log, done| log.truncate_from(from, done)).await
+        let write = ordered(&self.log, |log, done| log.truncate_from(from, done));
+        self.election_hold.during(write).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {

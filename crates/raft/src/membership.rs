@@ -31,8 +31,9 @@ const COMMIT_WITHIN: Duration = Duration::from_secs(10);
 const PROGRESS_WITHIN: Duration = Duration::from_secs(30);
 /// A learner within this many entries of the log's end has caught up.
 const CAUGHT_UP_ENTRIES: u64 = 100;
-/// Handing over takes two round trips and a few flushes.
+/// Handing over takes two round trips, and the flushes of an election.
 const TRANSFER_WITHIN: Duration = Duration::from_millis(1_500);
+const FLUSHES_PER_CHANGE: u32 = 6;
 const HELLO_WITHIN: Duration = Duration::from_secs(3);
 /// A running voter responds to its leader many times within this time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
@@ -49,6 +50,25 @@ pub(crate) struct Membership {
 impl Membership {
     fn own(&self) -> u64 {
         self.identity.node_id
+    }
+
+    /// Extends a timeout by the flushes that an election or a change of the voters waits for.
+    fn with_flushes(&self, timeout: Duration) -> Duration {
+        timeout + FLUSHES_PER_CHANGE * self.state.store.log.stats().flush_last
+    }
+
+    /// Waits for a change. The timeout grows if flushes turn out to be slow meanwhile, and the error is its length.
+    async fn within<T>(&self, timeout: Duration, change: impl Future<Output = T>) -> Result<T, Duration> {
+        let (began, mut change) = (Instant::now(), std::pin::pin!(change));
+        loop {
+            let limit = self.with_flushes(timeout);
+            if began.elapsed() >= limit {
+                return Err(limit);
+            }
+            if let Ok(done) = tokio::time::timeout_at(began + limit, &mut change).await {
+                return Ok(done);
+            }
+        }
     }
 
     /// The effective membership, if this node leads.
@@ -79,10 +99,10 @@ impl Membership {
         };
         let text = change.to_string();
         let changed = self.raft.change_membership_if(change, false, [unchanged]);
-        match tokio::time::timeout(COMMIT_WITHIN, changed).await {
+        match self.within(COMMIT_WITHIN, changed).await {
             Ok(result) => result.map(drop).map_err(|error| self.failed(error)),
-            Err(_) => Err(MembershipError::Unknown(format!(
-                "{text} is not committed after {COMMIT_WITHIN:?}"
+            Err(limit) => Err(MembershipError::Unknown(format!(
+                "{text} is not committed after {limit:.1?}"
             ))),
         }
     }
@@ -148,7 +168,7 @@ impl Membership {
                 peer_address: address.to_owned(),
             };
             let added = self.raft.add_learner(id, member, false);
-            tokio::time::timeout(COMMIT_WITHIN, added)
+            self.within(COMMIT_WITHIN, added)
                 .await
                 .map_err(|_| MembershipError::Unknown(format!("node {id} is not yet known as a learner")))?
                 .map_err(|error| self.failed(error))?;
@@ -296,11 +316,9 @@ impl Membership {
                 }
             }
         };
-        tokio::time::timeout(TRANSFER_WITHIN, taken_over)
-            .await
-            .map_err(|_| {
-                MembershipError::Unknown(format!("node {to} has not taken over within {TRANSFER_WITHIN:?}"))
-            })
+        self.within(TRANSFER_WITHIN, taken_over).await.map_err(|limit| {
+            MembershipError::Unknown(format!("node {to} has not taken over within {limit:.1?}"))
+        })
     }
 
     /// The other voter with the most of the log, among those that answer.

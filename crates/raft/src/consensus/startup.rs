@@ -154,20 +154,21 @@ impl Consensus {
         let machine = StateMachine::new(node_id, Arc::clone(&store), observer);
         let shared = machine.shared();
         let log = LogStore::new(store.log.clone());
-        let appended = log.appended();
-        let raft = Box::pin(Raft::new(
-            node_id,
-            raft_config,
-            Network::new(Arc::clone(&identity), pool.clone(), Arc::clone(&shared), &config),
-            log,
-            machine,
-        ))
-        .await
-        .map_err(|error| match store.disk_space() {
-            // openraft keeps only the text of the cause.
-            Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
-            _ => StartError::Raft(error.to_string()),
-        })?;
+        let (appended, election_hold) = (log.appended(), log.election_hold.clone());
+        let network = Network::new(
+            Arc::clone(&identity),
+            pool.clone(),
+            Arc::clone(&shared),
+            election_hold.clone(),
+            &config,
+        );
+        let raft = Box::pin(Raft::new(node_id, raft_config, network, log, machine))
+            .await
+            .map_err(|error| match store.disk_space() {
+                // openraft keeps only the text of the cause.
+                Ok(space) if space.free_bytes < DISK_FULL_BYTES => StartError::DiskFull(error.to_string()),
+                _ => StartError::Raft(error.to_string()),
+            })?;
         tracing::info!(
             node = node_id,
             incarnation = identity.incarnation.0,
@@ -183,6 +184,7 @@ impl Consensus {
             raft: raft.clone(),
             seen: Arc::clone(&seen),
             contact: Arc::clone(&contact),
+            election_hold,
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
             clock: config.clock.clone(),
             pool: pool.clone(),

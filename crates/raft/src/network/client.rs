@@ -39,12 +39,16 @@ use super::pool::{ChannelKind, Pool};
 use super::{catch_up, commits, convert};
 use crate::codec::{self, Malformed};
 use crate::config::Config;
+use crate::election_hold::{ElectionHold, HELD, HOLD_MAX};
 use crate::identity::{self, Identity};
 use crate::snapshot::{self, SnapshotData};
 use crate::state_machine::Shared;
 use crate::types::{Member, Snapshot, TypeConfig, Vote};
 
 type RpcError = RPCError<TypeConfig>;
+
+/// A response may wait for a flush in progress, the vote of a new leader, and the entries.
+const STALL_FLUSHES: u32 = 3;
 
 /// Makes [`Peer`]s.
 #[derive(Clone)]
@@ -53,6 +57,7 @@ pub(crate) struct Network {
     pub(crate) pool: Pool,
     log: Log,
     state: Arc<Shared>,
+    election_hold: ElectionHold,
     connect: Duration,
     stream_stall: Duration,
     /// A response to a heartbeat renews the leader's lease unless it takes longer than this.
@@ -62,12 +67,19 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(identity: Arc<Identity>, pool: Pool, state: Arc<Shared>, config: &Config) -> Self {
+    pub(crate) fn new(
+        identity: Arc<Identity>,
+        pool: Pool,
+        state: Arc<Shared>,
+        election_hold: ElectionHold,
+        config: &Config,
+    ) -> Self {
         Self {
             identity,
             pool,
             log: state.store.log.clone(),
             state,
+            election_hold,
             connect: config.connect,
             stream_stall: config.stream_stall,
             lease: config.election_timeout_max,
@@ -234,29 +246,28 @@ impl NetBackoff<TypeConfig> for Peer {
 }
 
 impl NetVote<TypeConfig> for Peer {
+    /// The response follows the voter's flush, and openraft counts it however late it is.
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let request = convert::vote_request(&request, self.envelope());
-        let response = self
-            .call(RPCTypes::Vote, option.soft_ttl(), client.vote(request))
-            .await?;
+        let response = self.call(RPCTypes::Vote, HOLD_MAX, client.vote(request)).await?;
         convert::vote_response_back(&response).map_err(garbled)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
         let request = convert::vote_request(&request, self.envelope());
-        let response = self
-            .call(RPCTypes::Vote, option.soft_ttl(), client.pre_vote(request))
-            .await?;
+        let call = self.call(RPCTypes::Vote, self.network.lease, client.pre_vote(request));
+        let response = self.network.election_hold.unless_held(call).await;
+        let response = response.ok_or_else(|| RPCError::Unreachable(Unreachable::from_string(HELD)))??;
         convert::vote_response_back(&response).map_err(garbled)
     }
 }
@@ -280,8 +291,29 @@ impl NetTransferLeader<TypeConfig> for Peer {
     }
 }
 
-/// When each unanswered request of a stream was handed to the transport.
-type Unanswered = Arc<Mutex<VecDeque<Instant>>>;
+/// The requests of a stream that have no response yet.
+#[derive(Default)]
+struct Unanswered {
+    /// When each was handed to the transport.
+    sent: VecDeque<Instant>,
+    /// No further request will be sent.
+    is_complete: bool,
+}
+
+/// Owned by a stream's requests, so it is dropped when they end or the transport drops them.
+struct Sending(Arc<Mutex<Unanswered>>);
+
+impl Sending {
+    fn note(&self) {
+        self.0.lock().sent.push_back(Instant::now());
+    }
+}
+
+impl Drop for Sending {
+    fn drop(&mut self) {
+        self.0.lock().is_complete = true;
+    }
+}
 
 impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
@@ -302,9 +334,9 @@ impl NetStreamAppend<TypeConfig> for Peer {
                 return Ok(Box::pin(output) as BoxStream<'s, _>);
             }
 
-            let unanswered = Unanswered::default();
+            let unanswered = Arc::default();
             let (identity, target) = (Arc::clone(&self.network.identity), self.target);
-            let noted = Arc::clone(&unanswered);
+            let sending = Sending(Arc::clone(&unanswered));
             // A node is dialled only when there is something to send to it.
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures_util::stream::empty()) as BoxStream<'s, _>);
@@ -318,7 +350,7 @@ impl NetStreamAppend<TypeConfig> for Peer {
             );
             let (state, mut sent) = (Arc::downgrade(&self.network.state), 0);
             let requests = requests.map(move |request| {
-                noted.lock().push_back(Instant::now());
+                sending.note();
                 let (leaderships, lacks_quorum) = state.upgrade().map_or_else(Default::default, |state| {
                     let leaderships = state.history.lock().starts_after(&mut sent);
                     (leaderships, state.lacks_quorum.load(Ordering::Relaxed))
@@ -342,7 +374,7 @@ impl Peer {
     fn watched<'s>(
         &'s self,
         responses: tonic::Streaming<wire::AppendResponse>,
-        unanswered: Unanswered,
+        unanswered: Arc<Mutex<Unanswered>>,
     ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, RpcError>> + Send + 's {
         let stall = self.network.stream_stall;
         let start = Some((responses, unanswered, Instant::now()));
@@ -352,13 +384,14 @@ impl Peer {
                 let answer = tokio::time::timeout(stall / 4, responses.message()).await;
                 let result = match answer {
                     Err(_) => {
-                        let since = unanswered.lock().front().map(|sent| heard.max(*sent));
-                        match since {
-                            Some(since) if since.elapsed() >= stall => {
-                                return Some((Err(self.late(RPCTypes::AppendEntries, stall)), None));
+                        let unanswered = unanswered.lock();
+                        // A response follows the follower's flush, which is often as slow as the leader's.
+                        let limit = stall + STALL_FLUSHES * self.network.log.stats().flush_last;
+                        match unanswered.sent.front() {
+                            Some(sent) if heard.max(*sent).elapsed() >= limit => {
+                                return Some((Err(self.late(RPCTypes::AppendEntries, limit)), None));
                             }
-                            // The transport has dropped the requests, which hold the other reference.
-                            None if Arc::strong_count(&unanswered) == 1 => return None,
+                            None if unanswered.is_complete => return None,
                             _ => continue,
                         }
                     }
@@ -366,7 +399,7 @@ impl Peer {
                     Ok(Err(status)) => Err(self.failed(RPCTypes::AppendEntries, &status)),
                     Ok(Ok(Some(response))) => convert::append_result_back(&response).map_err(garbled),
                 };
-                unanswered.lock().pop_front();
+                unanswered.lock().sent.pop_front();
                 heard = Instant::now();
                 let goes_on = matches!(result, Ok(Ok(_)));
                 return Some((result, goes_on.then_some((responses, unanswered, heard))));

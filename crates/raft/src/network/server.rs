@@ -23,6 +23,7 @@ use super::pool::Pool;
 use crate::bootstrap::SeenPeers;
 use crate::clock::Clock;
 use crate::codec::Malformed;
+use crate::election_hold::{ElectionHold, HELD};
 use crate::failover::Contact;
 use crate::history;
 use crate::identity::Identity;
@@ -40,6 +41,7 @@ pub(crate) struct PeerService {
     pub(crate) raft: Raft,
     pub(crate) seen: Arc<Mutex<SeenPeers>>,
     pub(crate) contact: Arc<Contact>,
+    pub(crate) election_hold: ElectionHold,
     pub(crate) receiver: Receiver,
     pub(crate) clock: Clock,
     pub(crate) pool: Pool,
@@ -200,11 +202,9 @@ impl PeerService {
     ) -> Result<Response<wire::VoteResponse>, Status> {
         let request = request.into_inner();
         self.identity.admit(request.envelope.as_ref()).await?;
-        let response = self
-            .raft
-            .pre_vote(convert::vote_request_back(&request, self.own_vote())?)
-            .await
-            .map_err(gone)?;
+        let request = convert::vote_request_back(&request, self.own_vote())?;
+        let response = self.election_hold.unless_held(self.raft.pre_vote(request)).await;
+        let response = response.ok_or_else(|| Status::unavailable(HELD))?.map_err(gone)?;
         Ok(Response::new(convert::vote_response(&response)))
     }
 

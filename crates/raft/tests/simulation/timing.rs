@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// From below the election timeout to far above it.
+const FLUSHES_MS: [u64; 8] = [100, 200, 300, 400, 500, 700, 1_200, 2_000];
+
 impl Cluster {
     fn terms(&self) -> Vec<u64> {
         self.nodes().map(|node| node.status().term).collect()
@@ -25,6 +28,81 @@ fn slow_disks_cause_no_election_also_while_the_log_is_purged() {
         }
         assert_eq!(cluster.terms(), before);
     });
+}
+
+#[test]
+fn elections_on_slow_disks_end_within_fifteen_flushes() {
+    for (nodes, flush_ms) in [3, 5]
+        .into_iter()
+        .flat_map(|nodes| FLUSHES_MS.map(|ms| (nodes, ms)))
+    {
+        simulate(async {
+            let mut cluster = Cluster::start(nodes).await;
+            cluster.propose(declare(), &[]).await;
+            for place in &cluster.places {
+                place.latency.store(flush_ms, Ordering::SeqCst);
+            }
+            for _ in 0..3 {
+                cluster.agree(cluster.publish("before").await.index).await;
+                let leader = cluster.leader().await;
+                cluster.crash(leader, Unflushed::Kept).await;
+                let began = Instant::now();
+                cluster.publish("after").await;
+                let took = began.elapsed();
+                assert!(
+                    took <= Duration::from_millis(15 * flush_ms),
+                    "{took:?} of virtual time with {nodes} nodes and flushes of {flush_ms} ms"
+                );
+                cluster.start_node(leader).await;
+            }
+        });
+    }
+}
+
+#[test]
+fn an_election_ends_when_only_one_of_the_remaining_disks_is_slow() {
+    for (slow, flush_ms) in [1, 2]
+        .into_iter()
+        .flat_map(|slow| FLUSHES_MS.map(|ms| (slow, ms)))
+    {
+        simulate(async {
+            let mut cluster = Cluster::start(3).await;
+            cluster.agree(cluster.propose(declare(), &[]).await.index).await;
+            let leader = cluster.leader().await;
+            cluster.places[(leader + slow) % 3]
+                .latency
+                .store(flush_ms, Ordering::SeqCst);
+            cluster.crash(leader, Unflushed::Kept).await;
+            let began = Instant::now();
+            cluster.publish("after").await;
+            let took = began.elapsed();
+            assert!(
+                took <= Duration::from_millis(15 * flush_ms),
+                "{took:?} of virtual time with flushes of {flush_ms} ms"
+            );
+        });
+    }
+}
+
+#[test]
+fn leadership_is_handed_over_on_slow_disks() {
+    for flush_ms in FLUSHES_MS {
+        simulate(async {
+            let cluster = Cluster::start(3).await;
+            cluster.propose(declare(), &[]).await;
+            for place in &cluster.places {
+                place.latency.store(flush_ms, Ordering::SeqCst);
+            }
+            cluster.publish("the first slow flush").await;
+            cluster.agree(cluster.publish("before").await.index).await;
+            let from = cluster.leader().await;
+            let node = |at: usize| cluster.places[at % 3].node.as_ref().unwrap();
+            let handed_over = node(from).transfer_leader(Some(node(from + 1).node_id())).await;
+            assert_eq!(handed_over, Ok(()), "flushes of {flush_ms} ms");
+            cluster.publish("after").await;
+            assert_eq!(cluster.leader().await, (from + 1) % 3, "flushes of {flush_ms} ms");
+        });
+    }
 }
 
 #[test]
