@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by `run` and `release-check`: steps, background jobs, and the summary of their times.
+# Sourced by `run`, `release-check` and `upgrade`: steps, background jobs, and the summary of their times.
 
 export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 DEBIAN_FRONTEND=noninteractive
 # Property tests draw the same cases in every run. Without it they draw new ones, and print the seed of a failure.
@@ -10,6 +10,11 @@ target=${CARGO_TARGET_DIR:-$PWD/target}
 scratch=$(mktemp -d)
 declare -A running=()
 job_status=0
+
+# Prints the commits of the releases, the latest first.
+releases() {
+    sed -n 's/^## .*(commit \([0-9a-f]*\))$/\1/p' CHANGELOG.md
+}
 
 # Runs a command and records its time. A failure ends the script, or the job that the step is part of.
 step() { # title, command
@@ -84,6 +89,11 @@ jepsen() {
     "$target/debug/jepsen-lite" "$@" || status=$?
     [ "$status" -eq 2 ] || return "$status"
     warn "UNKNOWN: jepsen-lite $*"
+}
+
+# The scenarios on real processes that every change and every release must pass.
+jepsen_on_processes() {
+    jepsen run --scenario none,kill-leader-loop,power-loss-majority,leader-in-minority-peer-only
 }
 
 # Runs a command that needs a container engine, or reports that there is none.
