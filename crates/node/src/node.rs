@@ -64,15 +64,14 @@ impl Node {
             clock: config.clock,
             ..quorate_raft::Config::default()
         };
-        #[cfg(feature = "simulation")]
-        {
-            raft.storage.disk = config.disk;
-        }
         raft.storage.log_engine = config.log_engine;
         raft.storage.journal_bytes = config.journal_bytes;
         raft.storage.journal_age = config.journal_age;
         #[cfg(feature = "simulation")]
-        let has_resources = raft.storage.disk.is_none();
+        let has_resources = {
+            raft.storage.disk = config.disk;
+            raft.storage.disk.is_none()
+        };
         #[cfg(not(feature = "simulation"))]
         let has_resources = true;
         if has_resources {

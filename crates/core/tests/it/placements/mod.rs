@@ -11,9 +11,10 @@ use quorate_core::command::{Command, ExchangeSettingsPatch, SettingsPatch};
 use quorate_core::ids::{NodeId, PlacementName, PolicyName, ShardId, VhostName};
 use quorate_core::outcome::Rejection;
 use quorate_core::placement::{PlacementChange, ShardRecord};
-use quorate_core::policy::{ApplyTo, Policy, PolicyId, PolicyKind};
+use quorate_core::policy::{Policy, PolicyId, PolicyKind};
 
 use crate::log::{self, Log};
+use crate::queue_rules::policies::policy;
 
 /// The only shard of the placement `one`.
 const ONE: ShardId = ShardId(1);
@@ -125,14 +126,8 @@ fn policy_id() -> PolicyId {
 
 fn set_policy(pattern: &str, queue: SettingsPatch, exchange: ExchangeSettingsPatch) -> Command {
     Command::SetPolicy(Box::new(Policy {
-        id: policy_id(),
-        pattern: pattern.to_owned(),
-        apply_to: ApplyTo::All,
-        unsupported_by: Vec::new(),
-        priority: 0,
-        definition: String::new(),
-        queue,
         exchange,
+        ..policy("p", pattern, queue)
     }))
 }
 

@@ -3,7 +3,7 @@
 
 mod isolation;
 mod outages;
-mod policies;
+pub(crate) mod policies;
 mod quotas;
 mod rabbitmq;
 mod random;
