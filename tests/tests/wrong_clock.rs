@@ -1,11 +1,15 @@
-//! A node whose clock is a year ahead becomes leader: no lease or message TTL expires early.
+//! Wrong and corrected clocks change no duration, and times of day follow a majority of the clocks.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use quorate_client::{Client, Message};
 use quorate_test_cluster::Cluster;
 use quorate_tests::converge::Hashes;
-use quorate_tests::wrong_clock::WrongClock;
+use quorate_tests::harm;
+use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
+
+use crate::placements::place;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -24,8 +28,8 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
         cluster.new_leader(WRONG).await?;
     }
     client.declare_queue("jobs").lease(10 * MINUTE).send().await?;
-    let mortal = quorate_client::Message::new("mortal").ttl(10 * MINUTE);
-    let delayed = quorate_client::Message::new("delayed").delay(10 * MINUTE);
+    let mortal = Message::new("mortal").ttl(10 * MINUTE);
+    let delayed = Message::new("delayed").delay(10 * MINUTE);
     client
         .publish_all("jobs", ["leased".into(), mortal, delayed])
         .await?;
@@ -50,7 +54,90 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
     lease.extend(10 * MINUTE).await.context("the lease ended early")?;
     lease.ack().await.context("the lease ended early")?;
     Hashes::default().converge(&cluster).await?;
+
+    let findings = async |node| Some(cluster.details(node).await.ok()?.findings);
+    let has_finding = async |node| Some(findings(node).await?.iter().any(|it| it.kind == "clock-offset"));
+    let only_one = async || (has_finding(WRONG).await? && !has_finding(0).await?).then_some(());
+    cluster
+        .wait_until("a finding for the wrong clock", only_one)
+        .await?;
+    let (_, metrics) = cluster.http(WRONG, "/metrics").await?;
+    ensure!(
+        metrics.contains("\nquorate_clock_offset_seconds 3153"),
+        "{metrics}"
+    );
     Ok(())
+}
+
+#[tokio::test]
+async fn a_correction_of_all_clocks_changes_no_duration_and_moves_delivery_times() -> Result<()> {
+    const HOUR_MS: u64 = 3_600_000;
+    let (library, folder) = (WrongClock::build()?, tempfile::tempdir()?);
+    let clock = Clock::create(&folder.path().join("clock"))?;
+    let builder = (0..3).fold(Cluster::builder(3), |builder, node| {
+        let builder = builder.env_of(node, "LD_PRELOAD", library.library());
+        builder.env_of(node, FILE_VARIABLE, clock.path())
+    });
+    let mut cluster = builder.start().await?;
+    let client = cluster.client().await?;
+    client.declare_queue("plain").send().await?;
+    // Its shard is created while wall time differs from cluster time.
+    clock.set_wall(-3 * HOUR_MS.cast_signed())?;
+    shows(&cluster, &client, wall_ms()? - 3 * HOUR_MS).await?;
+    place(&cluster, "placed", 1).await?;
+
+    for queue in ["plain", "placed"] {
+        let messages = [
+            Message::new("mortal").ttl(60 * MINUTE),
+            Message::new("delayed").delay(60 * MINUTE),
+            Message::new("due after the correction").deliver_at_ms(wall_ms()? - HOUR_MS),
+            Message::new("never due").deliver_at_ms(wall_ms()? + HOUR_MS),
+        ];
+        client.publish_all(queue, messages).await?;
+    }
+    let have = async |cluster: &Cluster, expected| {
+        let has = async |queue| {
+            let counts = client.describe_queue(queue).await.ok()?.counts;
+            ((counts.ready, counts.delayed, counts.expired) == expected).then_some(())
+        };
+        let both = async || has("plain").await.and(has("placed").await);
+        cluster
+            .wait_until(&format!("the counts {expected:?}"), both)
+            .await
+    };
+    have(&cluster, (1, 3, 0)).await?;
+
+    clock.set_wall(0)?;
+    have(&cluster, (2, 2, 0)).await?;
+    shows(&cluster, &client, wall_ms()?).await?;
+    harm::replace_leader(&mut cluster).await?;
+    harm::restart_all(&mut cluster).await?;
+    for queue in ["plain", "placed"] {
+        let mut lease = client.lease(queue).send().await?.pop().context("a message")?;
+        ensure!(lease.body() == "mortal", "the message with a TTL is gone");
+        let age_ms = wall_ms()?.abs_diff(lease.published_at_ms());
+        ensure!(age_ms < HOUR_MS / 2, "it is shown as {age_ms} ms old");
+        lease.extend(10 * MINUTE).await?;
+    }
+    have(&cluster, (1, 2, 0)).await
+}
+
+fn wall_ms() -> Result<u64> {
+    Ok(SystemTime::now()
+        .duration_since(UNIX_EPOCH)?
+        .as_millis()
+        .try_into()?)
+}
+
+/// Waits until the leader shows about this time.
+async fn shows(cluster: &Cluster, client: &Client, wall_ms: u64) -> Result<()> {
+    let is_near = async || {
+        let shown_ms = client.cluster().status().await.ok()?.cluster_time_ms;
+        (Duration::from_millis(shown_ms.abs_diff(wall_ms)) < 10 * MINUTE).then_some(())
+    };
+    cluster
+        .wait_until("wall time to follow the clocks", is_near)
+        .await
 }
 
 /// It writes its log in another year: a test with a right clock would prove

@@ -1,12 +1,13 @@
 //! `quorate cluster …`
 
 pub(crate) mod history;
+mod safe_to_stop;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::Error;
+use quorate_client::{Error, NodeStatus};
 use serde_json::json;
 
 use crate::exit::{Class, Failure};
@@ -40,7 +41,7 @@ enum ClusterCommand {
     /// List elections, alarms, changes of members and closed connections, newest first
     #[command(after_help = "Example:\n  quorate cluster events --kind election,alarm")]
     Events(history::EventsArgs),
-    /// Add a node that was started without peers and is waiting to join
+    /// Add a node that is waiting to join, and wait until it has caught up and all shards have their replicas
     #[command(after_help = "Example:\n  quorate cluster add 10.0.0.4:7401")]
     Add {
         /// Peer address of the new node, as host:port
@@ -52,6 +53,15 @@ enum ClusterCommand {
     Remove {
         /// Id, name or client address of the member
         node: String,
+    },
+    /// Check that every Raft group on a member keeps a caught-up majority without it; exits with 1 if not
+    #[command(after_help = "Example:\n  quorate cluster safe-to-stop node-2 --wait")]
+    SafeToStop {
+        /// Id, name or client address of the member
+        node: String,
+        /// Wait until it is safe, for up to --timeout [default: no limit]
+        #[arg(long)]
+        wait: bool,
     },
     /// Spread the replicas and leaders of shards evenly over the nodes, and show the progress
     #[command(after_help = "Example:\n  quorate cluster rebalance")]
@@ -91,6 +101,7 @@ pub(crate) async fn run(args: ClusterArgs, context: &Context) -> Result<(), Fail
         ClusterCommand::Events(args) => history::events(args, context).await,
         ClusterCommand::Add { peer_address } => add(&peer_address, context).await,
         ClusterCommand::Remove { node } => remove(&node, context).await,
+        ClusterCommand::SafeToStop { node, wait } => safe_to_stop::run(&node, wait, context).await,
         ClusterCommand::Rebalance { no_wait } => rebalance(no_wait, context).await,
         ClusterCommand::TransferLeader { node } => transfer_leader(node.as_deref(), context).await,
         ClusterCommand::Backup { file } => {
@@ -173,8 +184,11 @@ async fn transfer_leader(node: Option<&str>, context: &Context) -> Result<(), Fa
 
 /// The id of a member that is named by id, name or client address.
 pub(crate) async fn resolve(node: &str, context: &Context) -> Result<u64, Failure> {
-    let status = context.client.cluster().status().await?;
-    member_id(node, &status).ok_or_else(|| {
+    find_member(node, &context.client.cluster().status().await?)
+}
+
+fn find_member(node: &str, status: &NodeStatus) -> Result<u64, Failure> {
+    member_id(node, status).ok_or_else(|| {
         let known: Vec<_> = status
             .members
             .iter()

@@ -305,6 +305,11 @@ fn problems_text(answers: &Answers, shards: &[Shard]) -> String {
             text.push_str(&format!("\n{problem}\n"));
         }
     }
+    for (address, node) in answering(answers) {
+        for finding in &node.findings {
+            text += &format!("\n{address} {}: {}.\n", finding.problem, finding.repair);
+        }
+    }
     let leading = leader(answers).and_then(|(_, leader)| leader.as_ref().ok());
     for (address, node) in answering(answers).filter(|(_, node)| !node.cluster_id.is_empty()) {
         if leading.is_some_and(|leader| leader.cluster_id != node.cluster_id) {
@@ -397,8 +402,7 @@ fn problem_text(
             "{address} has lost its data, and is not a member any more. Run {add}."
         ))
     } else {
-        node.not_ready
-            .as_ref()
+        node.why_not_ready()
             .map(|why| format!("{address} is not ready: {why}."))
     }
 }

@@ -79,6 +79,40 @@ pub struct NodeDetails {
     /// Set to the reason while this node is low on disk space or memory, or no majority of nodes has enough.
     /// A leader refuses publishes while this is set.
     pub alarm: Option<String>,
+    /// Set to the reason while the node serves, but has not caught up in all its Raft groups since its start.
+    pub catching_up: Option<String>,
+    /// What an operator should repair on the node.
+    pub findings: Vec<NodeFinding>,
+}
+
+impl NodeDetails {
+    /// Why the node's `/readyz` fails, if it does.
+    #[must_use]
+    pub fn why_not_ready(&self) -> Option<&str> {
+        self.not_ready.as_deref().or(self.catching_up.as_deref())
+    }
+}
+
+/// Something that an operator should repair on a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeFinding {
+    /// Such as `slow-disk` or `clock-offset`. Later releases may add kinds.
+    pub kind: String,
+    /// What is wrong, as the words that follow the node's name.
+    pub problem: String,
+    /// What to do about it.
+    pub repair: String,
+}
+
+/// A Raft group that would have no caught-up majority without a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CriticalGroup {
+    /// The id of a shard, or 0 for the root.
+    pub shard: u32,
+    /// How many voters would be left, for people.
+    pub problem: String,
 }
 
 impl std::ops::Deref for NodeDetails {
@@ -224,8 +258,8 @@ impl Cluster {
     }
 
     /// Adds a node and returns its id. The node must have been started without peers and listen at
-    /// `peer_address` (`host:port`). The call returns when the node has caught up, so use a long
-    /// [timeout](Client::with_timeout).
+    /// `peer_address` (`host:port`). The call returns when the node has caught up and the shards that lacked a replica
+    /// have one again, so use a long [timeout](Client::with_timeout).
     ///
     /// # Errors
     ///
@@ -254,6 +288,38 @@ impl Cluster {
         let request = v1::RemoveNodeRequest { node_id };
         self.client.call_slow(request).await?;
         Ok(())
+    }
+
+    /// Returns the Raft groups on a member that would have no caught-up majority without it. The member is safe to stop if
+    /// there are none. It needs no leader.
+    ///
+    /// # Errors
+    ///
+    /// [`Refused`](crate::Error::Refused) if the node is not a member, or if no node that responds has a release with
+    /// this call. [`Unreachable`](crate::Error::Unreachable) if no node responds.
+    pub async fn critical_groups(&self, node_id: u64) -> Result<Vec<CriticalGroup>> {
+        let (caller, request) = (&self.client.caller, v1::SafeToStopRequest { node_id });
+        // During an upgrade only some nodes serve the call, and a node that waits to be added knows no members.
+        let mut nodes = self.details_all().await;
+        nodes.sort_by_key(|(_, node)| {
+            node.as_ref().map_or((true, true), |node| {
+                (node.members.is_empty(), node.not_ready.is_some())
+            })
+        });
+        let mut first_error = None;
+        for (address, _) in nodes {
+            match caller.call_node(&address, request, self.client.timeout()).await {
+                Ok(answer) => {
+                    let groups = answer.critical_groups.into_iter();
+                    return Ok(Vec::from_iter(groups.map(|it| CriticalGroup {
+                        shard: it.shard,
+                        problem: it.problem,
+                    })));
+                }
+                Err(error) => drop(first_error.get_or_insert(error)),
+            }
+        }
+        Err(first_error.expect("a client has an endpoint"))
     }
 
     /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `None`. Returns the new
@@ -318,6 +384,12 @@ impl From<v1::StatusResponse> for NodeDetails {
             diverged: wire.diverged.take(),
             not_ready: wire.not_ready.take(),
             alarm: wire.alarm.take(),
+            catching_up: wire.catching_up.take(),
+            findings: Vec::from_iter(wire.findings.drain(..).map(|it| NodeFinding {
+                kind: it.kind,
+                problem: it.problem,
+                repair: it.repair,
+            })),
             status: wire.into(),
         }
     }

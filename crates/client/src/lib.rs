@@ -151,7 +151,9 @@ pub use browse::{
     MessageInfo, Page, Selector,
 };
 pub use client::Client;
-pub use cluster::{Cluster, DiskUse, Member, NodeAddress, NodeDetails, NodeStatus, Usage};
+pub use cluster::{
+    Cluster, CriticalGroup, DiskUse, Member, NodeAddress, NodeDetails, NodeFinding, NodeStatus, Usage,
+};
 pub use config::Builder;
 pub use connections::{ChannelConsumer, ChannelInfo, ConnectionInfo, Connections, ConsumerInfo, Consumers};
 pub use consumer::{CREDIT_MAX, Consume, Consumer};

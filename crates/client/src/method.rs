@@ -157,6 +157,7 @@ methods! {
     StatusRequest => StatusResponse, "status", None;
     AddNodeRequest => AddNodeResponse, "add node", Once;
     RemoveNodeRequest => RemoveNodeResponse, "remove node", Once;
+    SafeToStopRequest => SafeToStopResponse, "safe to stop", None;
     TransferLeaderRequest => TransferLeaderResponse, "transfer leader", Once;
     SnapshotRequest => SnapshotResponse, "snapshot", None;
     ResourcesRequest => ResourcesResponse, "resources", None;

@@ -29,6 +29,7 @@ use crate::schedule::Schedules;
 use crate::session::{ConsumerOptions, Ending, Sessions, check_credit};
 use crate::usage::{Sums, Usage};
 use crate::version::MachineVersion;
+use crate::wall_time::WallOffset;
 
 /// The metadata of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +75,7 @@ pub struct Repeated {
 pub struct Broker {
     pub(crate) index: u64,
     pub(crate) now: Timestamp,
+    pub(crate) wall_offset: WallOffset,
     pub(crate) hash: RollingHash,
     pub(crate) version: MachineVersion,
     /// Leases granted so far.
@@ -434,6 +436,7 @@ impl Broker {
             Command::AbortSession { session, epoch } => self.close_session(*session, *epoch, Ending::Broken),
             Command::NodeGone { node, incarnation } => self.node_gone(*node, *incarnation),
             Command::BeginLeadership => self.record_leadership(),
+            Command::SetWallOffset(offset) => self.set_wall_offset(*offset),
             Command::Tick => Ok(Reply::Done),
             Command::Upgrade { to } => {
                 self.upgrade = self.upgrade.max(Some(*to));

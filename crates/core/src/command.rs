@@ -361,6 +361,8 @@ pub enum Command {
         /// The new credit.
         credit: u32,
     },
+    /// Sets the offset of wall time to cluster time, after the nodes' clocks have changed.
+    SetWallOffset(crate::WallOffset),
 }
 
 impl Command {

@@ -36,5 +36,6 @@ impl Queue {
         if !self.due_times.is_empty() {
             self.due_times.remove(position);
         }
+        self.forget_delivery_time(position);
     }
 }

@@ -66,6 +66,9 @@ pub struct LeaseDetails {
     /// None if no queue has kept one.
     #[serde(with = "whole")]
     pub history: Option<History>,
+    /// Converts the times of its deaths. It is not sent between nodes.
+    #[serde(skip)]
+    pub wall_offset: crate::WallOffset,
 }
 
 /// Encodes a history with the field that its stored form leaves out.
@@ -109,6 +112,7 @@ impl Broker {
             deliveries: record.grants,
             is_durable: !settings.transient && settings.owner.is_none(),
             history: record.history().cloned(),
+            wall_offset: self.wall_offset,
         }
     }
 

@@ -174,6 +174,14 @@ impl Checker<'_> {
             due_times.all(|(position, _)| queue.records.get(position).is_some()),
             || format!("queue {name}: a message with a due time is gone"),
         );
+        let mut timed = queue
+            .delivery_times
+            .iter()
+            .map(|(position, _)| queue.records.get(position));
+        self.ensure(
+            timed.all(|record| record.is_some_and(|it| matches!(it.state, State::Delayed { .. }))),
+            || format!("queue {name}: a message with a delivery time is not delayed"),
+        );
         if let Some(at) = queue.suspects_wait.and_then(Period::end) {
             self.deadlines.push((at, Due::Suspects { queue: id }));
         }

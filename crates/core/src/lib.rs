@@ -146,6 +146,7 @@ mod usage;
 pub mod version;
 pub mod vhost;
 mod view;
+mod wall_time;
 pub mod work;
 
 pub use broker::{Applied, Broker, Meta, Repeated};
@@ -157,3 +158,4 @@ pub use view::{
     ConsumerView, Demand, ExchangeCounts, HeldLeases, LeaseHolders, QueueCounts, QueueView, SessionView,
     Totals,
 };
+pub use wall_time::WallOffset;

@@ -167,7 +167,12 @@ impl Broker {
     pub(crate) fn change(&mut self, queue: QueueId, position: u64, change: impl FnOnce(&mut Record)) {
         self.unindex_record(queue, position);
         let record = self.held_mut(queue).records.get_mut(position);
-        change(record.expect("the caller saw it"));
+        let record = record.expect("the caller saw it");
+        let was_delayed = matches!(record.state, State::Delayed { .. });
+        change(record);
+        if was_delayed && !matches!(record.state, State::Delayed { .. }) {
+            self.held_mut(queue).forget_delivery_time(position);
+        }
         self.index_record(queue, position);
     }
 

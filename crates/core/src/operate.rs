@@ -95,7 +95,7 @@ impl Broker {
 
     /// Checks that a delivery time is not too far ahead.
     pub(crate) fn check_deliver_at(&self, at: Timestamp) -> Result<(), Rejection> {
-        if at > self.now.after(SPAN_MAX) {
+        if at > self.wall_now().after(SPAN_MAX) {
             let problem = format!("at most {} ms (10 years) from now, not {}", SPAN_MAX.0, at.0);
             return Err(invalid("deliver_at_ms", problem));
         }
@@ -167,7 +167,7 @@ impl Broker {
                 return Err(record.refused("redrive it first"));
             }
         };
-        let due = now.after(delay).max(deliver_at);
+        let due = now.after(delay).max(self.wall_offset.to_cluster(deliver_at));
         let until = (due > now).then_some(due);
         self.change(queue, position, |record| {
             if record.expires_at != Timestamp::NEVER {
@@ -175,6 +175,8 @@ impl Broker {
             }
             record.state = until.map_or(State::Ready, |until| State::Delayed { until });
         });
+        self.held_mut(queue).forget_delivery_time(position);
+        self.note_delivery_time(queue, position, deliver_at, now.after(delay));
         self.restart_age(queue, position);
         self.tell(queue, id, Change::Rescheduled { until });
         Ok(())

@@ -345,6 +345,7 @@ impl Broker {
             };
             self.tell(queue, record.id, published);
             let position = self.insert(queue, record, message.group());
+            self.note_delivery_time(queue, position, message.deliver_at, self.now.after(message.delay));
             if overflows {
                 copies.overflowed.push((queue, position));
             }
@@ -371,7 +372,10 @@ impl Broker {
 
     /// When a new message becomes ready, if not at once.
     pub(crate) fn due(&self, message: &NewMessage) -> Option<Timestamp> {
-        let until = self.now.after(message.delay).max(message.deliver_at);
+        let until = self
+            .now
+            .after(message.delay)
+            .max(self.wall_offset.to_cluster(message.deliver_at));
         (until > self.now).then_some(until)
     }
 

@@ -37,6 +37,7 @@ use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::shared_credit::SharedCredit;
 use crate::version::MachineVersion;
+use crate::wall_time::{DeliveryTime, WallOffset};
 
 /// Pieces of a snapshot have at most this many bytes.
 pub const PIECE_BYTES_MAX: usize = 16 * 1024;
@@ -59,6 +60,7 @@ pub struct Snapshot {
     placements: Placements,
     shard_role: Option<ShardRole>,
     evicted: Option<VecDeque<(ClientId, u64)>>,
+    wall_offset: WallOffset,
     bytes: u64,
 }
 
@@ -75,6 +77,7 @@ struct SavedQueue {
     groups: Pages<GroupHead>,
     records: Pages<Record>,
     due_times: Pages<Timestamp>,
+    delivery_times: Pages<DeliveryTime>,
     dedup: Pages<DedupEntry>,
     buckets: Pages<Bucket>,
     isolated: BTreeSet<u64>,
@@ -137,6 +140,7 @@ impl Broker {
                     groups: queue.groups.heads.clone(),
                     records: queue.records.clone(),
                     due_times: queue.due_times.clone(),
+                    delivery_times: queue.delivery_times.clone(),
                     dedup: queue.dedup.remembered().clone(),
                     buckets: queue.buckets.clone(),
                     isolated: queue.isolated.clone(),
@@ -164,6 +168,7 @@ impl Broker {
             placements: self.placements.clone(),
             shard_role: self.shard_role,
             evicted: self.requests.evicted.clone(),
+            wall_offset: self.wall_offset,
             bytes: self.approximate_bytes(),
         }
     }

@@ -21,6 +21,7 @@
 //! | 3 | a queue with a single active consumer may serve gets | `single_active` |
 //! | 3 | an unroutable dead letter is not dropped if it came before its dead-letter exchange was set | `queues` |
 //! | 3 | a queue keeps the times at which its messages became due | `due_times` |
+//! | 4 | a queue keeps the delivery times of its delayed messages, which follow the wall offset | `wall_time` |
 //!
 //! Each branch compares with [`MachineVersion::V1`] or a later constant and has a row here. Versions 1 to 3 are
 //! released, so a new command, rule or shape needs a later one.
@@ -44,8 +45,10 @@ impl MachineVersion {
     pub const V2: Self = Self(2);
     /// Release 0.3.0.
     pub const V3: Self = Self(3);
+    /// Not released yet.
+    pub const V4: Self = Self(4);
     /// This program applies every version from 1 to this one.
-    pub const NEWEST: Self = Self::V3;
+    pub const NEWEST: Self = Self::V4;
 
     /// This version, if this program can apply it.
     ///
@@ -97,6 +100,7 @@ impl Command {
         };
         // No wildcard: a new command must name its version.
         match self {
+            Self::SetWallOffset(_) => MachineVersion::V4,
             Self::DeclareQueue { settings, .. } | Self::UpdateQueue { settings, .. }
                 if settings.needs_v3() =>
             {

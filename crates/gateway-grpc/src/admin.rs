@@ -27,7 +27,7 @@ impl v1::admin_server::Admin for Service {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, created) = broker.declare_vhost(id, name).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::DeclareVhostResponse { commit, created })
         })
         .await
@@ -41,7 +41,7 @@ impl v1::admin_server::Admin for Service {
             let id = convert::request_id(request.request_id)?;
             let name = convert::vhost_name(&request.name)?;
             let (position, deleted) = broker.delete_vhost(id, name, !request.force).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::DeleteVhostResponse { commit, deleted })
         })
         .await
@@ -62,7 +62,7 @@ impl v1::admin_server::Admin for Service {
             let id = convert::request_id(request.request_id)?;
             let policy = convert::policy(vhost, &request.policy.unwrap_or_default())?;
             let (position, created) = broker.set_policy(id, policy).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::SetPolicyResponse { commit, created })
         })
         .await
@@ -77,7 +77,7 @@ impl v1::admin_server::Admin for Service {
             let id = convert::request_id(request.request_id)?;
             let policy = convert::policy_id(vhost, &request.name, request.operator)?;
             let (position, existed) = broker.clear_policy(id, policy).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::ClearPolicyResponse { commit, existed })
         })
         .await
@@ -150,7 +150,7 @@ impl v1::admin_server::Admin for Service {
                     .add_user(id, name, password, role.unwrap_or_default())
                     .await?
             };
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::PutUserResponse { commit })
         })
         .await
@@ -160,7 +160,7 @@ impl v1::admin_server::Admin for Service {
         self.change("delete a user", request, |broker, request| async move {
             let id = convert::request_id(request.request_id)?;
             let (position, ()) = broker.delete_user(id, convert::user_name(&request.name)?).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::DeleteUserResponse { commit })
         })
         .await
@@ -178,7 +178,7 @@ impl v1::admin_server::Admin for Service {
             );
             let permissions = request.permissions.map(convert::permissions);
             let (position, ()) = broker.set_permissions(id, user, vhost, permissions).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::SetPermissionsResponse { commit })
         })
         .await
@@ -198,7 +198,7 @@ impl v1::admin_server::Admin for Service {
             let (position, ()) = broker
                 .set_topic_permissions(id, user, exchange, permissions)
                 .await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::SetTopicPermissionsResponse { commit })
         })
         .await
@@ -217,7 +217,7 @@ impl v1::admin_server::Admin for Service {
                 .add_token(user, name, convert::nonzero(request.ttl_ms))
                 .await?;
             Ok(v1::CreateTokenResponse {
-                commit: Some(convert::commit(position)),
+                commit: Some(convert::commit(position, broker.wall_offset())),
                 token: token.0,
             })
         })
@@ -235,7 +235,7 @@ impl v1::admin_server::Admin for Service {
                 convert::named("name", &request.name, TokenName::new)?,
             );
             let (position, ()) = broker.revoke_token(id, user, name).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::RevokeTokenResponse { commit })
         })
         .await
@@ -246,7 +246,7 @@ impl v1::admin_server::Admin for Service {
             let id = convert::request_id(request.request_id)?;
             let (owner, quota) = convert::quota(request.quota)?;
             let (position, ()) = broker.set_quota(id, owner, quota).await?;
-            let commit = Some(convert::commit(position));
+            let commit = Some(convert::commit(position, broker.wall_offset()));
             Ok(v1::SetQuotaResponse { commit })
         })
         .await
@@ -259,7 +259,7 @@ impl v1::admin_server::Admin for Service {
             |broker, request| async move {
                 let id = convert::request_id(request.request_id)?;
                 let (position, ()) = broker.set_auth_enabled(id, request.enabled).await?;
-                let commit = Some(convert::commit(position));
+                let commit = Some(convert::commit(position, broker.wall_offset()));
                 Ok(v1::SetAuthResponse { commit })
             },
         )
@@ -272,7 +272,7 @@ impl v1::admin_server::Admin for Service {
     ) -> Answer<v1::DescribeAccessResponse> {
         self.answer_without_vhost(request, |broker, _| async move {
             let (read_index, view) = broker.access().await?;
-            Ok(convert::access(read_index, view))
+            Ok(convert::access(read_index, view, broker.wall_offset()))
         })
         .await
     }

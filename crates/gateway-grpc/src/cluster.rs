@@ -39,6 +39,12 @@ impl v1::cluster_server::Cluster for Service {
                 leader: leader.is_some_and(|leader| leader.node_id == member.node_id),
             })
             .collect();
+        let not_ready = broker.can_serve().err();
+        let findings = broker.node_findings().into_iter().map(|finding| v1::NodeFinding {
+            kind: finding.kind.name().to_owned(),
+            problem: finding.problem,
+            repair: finding.kind.repair().to_owned(),
+        });
         Ok(Response::new(v1::StatusResponse {
             cluster_id: status.cluster_id.map_or_else(String::new, |id| hex(&id)),
             node_id: status.node_id.0,
@@ -52,7 +58,7 @@ impl v1::cluster_server::Cluster for Service {
             purged_index: status.purged_index,
             state_index: status.state_index,
             state_hash: format!("{:032x}", status.state_hash),
-            cluster_time_ms: broker.cluster_time().0,
+            cluster_time_ms: broker.wall_time().0,
             log_bytes: status.log_bytes,
             disk_bytes: status.disk_bytes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -60,7 +66,9 @@ impl v1::cluster_server::Cluster for Service {
             machine_version: status.machine_version.0.into(),
             machine_version_max: status.machine_version_max.0.into(),
             diverged: status.diverged.map(|found| found.to_string()),
-            not_ready: broker.ready().err(),
+            catching_up: not_ready.is_none().then(|| broker.caught_up().err()).flatten(),
+            not_ready,
+            findings: findings.collect(),
             alarm: status.alarm,
             queue_settings: crate::convert::QUEUE_SETTINGS
                 .iter()
@@ -102,6 +110,21 @@ impl v1::cluster_server::Cluster for Service {
             .map_err(|error| error::status(&error, &addresses))?
             .map_err(|error| error::membership(&error, &addresses))?;
         Ok(Response::new(v1::RemoveNodeResponse {}))
+    }
+
+    async fn safe_to_stop(&self, request: Request<v1::SafeToStopRequest>) -> Answer<v1::SafeToStopResponse> {
+        self.answer_without_vhost(request, |broker, request| async move {
+            let critical = broker.critical_groups(NodeId(request.node_id)).await?;
+            let groups = critical.iter().map(|group| v1::CriticalGroup {
+                shard: group.shard.0.into(),
+                problem: group.problem.clone(),
+            });
+            Ok(v1::SafeToStopResponse {
+                safe: critical.is_empty(),
+                critical_groups: groups.collect(),
+            })
+        })
+        .await
     }
 
     async fn transfer_leader(

@@ -199,7 +199,7 @@ async fn open_session(
         .map_err(End::Refused)?;
     let position = session.subscribe(options).await.map_err(End::Refused)?;
     let opened = v1::ConsumeOpened {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         resumed: session.resumed(),
     };
     send(answers, Response::Opened(opened)).await?;
@@ -322,7 +322,7 @@ async fn take(
 
 /// Submits settlements, and returns a future of their response.
 async fn submit<'a>(
-    broker: &Broker,
+    broker: &'a Broker,
     addresses: &'a Addresses,
     settle: v1::SettleRequest,
     credit: &'a Credit,
@@ -343,7 +343,7 @@ async fn submit<'a>(
         let outcome = match answer {
             Ok((position, results)) => {
                 credit.give_way(results.len()).await;
-                Outcome::Response(convert::settled(position, results))
+                Outcome::Response(convert::settled(position, results, broker.wall_offset()))
             }
             Err(error) => Outcome::Error(error::detail(&error, addresses)),
         };

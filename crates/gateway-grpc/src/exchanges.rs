@@ -19,7 +19,7 @@ pub(crate) async fn declare_exchange(
     let settings = convert::exchange_settings_patch(&vhost, request.settings)?;
     let (position, created) = broker.declare_exchange(id, name, kind, settings).await?;
     Ok(v1::DeclareExchangeResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         created,
     })
 }
@@ -34,7 +34,7 @@ pub(crate) async fn update_exchange(
     let settings = convert::exchange_settings_patch(&vhost, request.settings)?;
     let (position, ()) = broker.update_exchange(id, name, settings).await?;
     Ok(v1::UpdateExchangeResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
     })
 }
 
@@ -47,7 +47,7 @@ pub(crate) async fn delete_exchange(
     let name = convert::exchange_name(&vhost, &request.name)?;
     let (position, ()) = broker.delete_exchange(id, name, request.if_unused).await?;
     Ok(v1::DeleteExchangeResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
     })
 }
 
@@ -89,7 +89,7 @@ pub(crate) async fn bind(
     let binding = convert::binding(&vhost, request.binding)?;
     let (position, created) = broker.bind(id, binding).await?;
     Ok(v1::BindResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         created,
     })
 }
@@ -103,6 +103,6 @@ pub(crate) async fn unbind(
     let binding = convert::binding(&vhost, request.binding)?;
     let (position, ()) = broker.unbind(id, binding).await?;
     Ok(v1::UnbindResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
     })
 }

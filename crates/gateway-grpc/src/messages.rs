@@ -15,7 +15,7 @@ pub(crate) async fn publish(
     request: v1::PublishRequest,
 ) -> Answer<v1::PublishResponse> {
     let (position, published) = broker.publish(convert::publish(&vhost, request)?).await?;
-    Ok(convert::published(position, published))
+    Ok(convert::published(position, published, broker.wall_offset()))
 }
 
 pub(crate) async fn lease(
@@ -44,7 +44,7 @@ pub(crate) async fn lease(
         }
     }
     Ok(v1::LeaseResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         deliveries,
     })
 }
@@ -57,7 +57,7 @@ pub(crate) async fn settle(
     let id = convert::request_id(request.request_id)?;
     let settlements = convert::settlements(&broker, request.settlements)?;
     let (position, results) = broker.settle(id, settlements).await?;
-    Ok(convert::settled(position, results))
+    Ok(convert::settled(position, results, broker.wall_offset()))
 }
 
 pub(crate) async fn transact(
@@ -81,17 +81,18 @@ pub(crate) async fn transact(
         })
         .collect::<Result<_, _>>()?;
     let (position, transacted) = broker.transact(id, settlements, publishes).await?;
+    let offset = broker.wall_offset();
     Ok(v1::TransactResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, offset)),
         settled: transacted
             .settled
             .into_iter()
-            .map(convert::settled_result)
+            .map(|settled| convert::settled_result(settled, offset))
             .collect(),
         published: transacted
             .published
             .into_iter()
-            .map(|published| convert::published(position, published))
+            .map(|published| convert::published(position, published, offset))
             .collect(),
     })
 }

@@ -1,7 +1,7 @@
 //! Findings, rates, history and cluster events.
 
 use quorate_node::monitoring::{Range, Sample};
-use quorate_node::types::{QueueName, QueueView, VhostName};
+use quorate_node::types::{QueueName, QueueView, VhostName, WallOffset};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 
@@ -36,8 +36,8 @@ pub(crate) async fn queue_activity(
             drain_ms: rates
                 .time_to_drain(&queue.counts)
                 .map(|span| span.as_millis() as u64),
-            oldest_ready_due_at_ms: queue.oldest_ready_due.map_or(0, |at| at.0),
-            oldest_leased_due_at_ms: queue.oldest_leased_due.map_or(0, |at| at.0),
+            oldest_ready_due_at_ms: broker.wall_offset().show(queue.oldest_ready_due),
+            oldest_leased_due_at_ms: broker.wall_offset().show(queue.oldest_leased_due),
         };
         if queue.name.vhost() == vhost.as_str() && activity != v1::QueueActivity::default() {
             response.queues.insert(queue.name.as_str().to_owned(), activity);
@@ -66,11 +66,14 @@ pub(crate) async fn history(
     let samples = broker.history(queue.as_ref(), range).await?;
     Ok(v1::GetHistoryResponse {
         step_ms: range.step().as_millis() as u64,
-        samples: samples.iter().map(sample).collect(),
+        samples: samples
+            .iter()
+            .map(|it| sample(it, broker.wall_offset()))
+            .collect(),
     })
 }
 
-fn sample(sample: &Sample) -> v1::HistorySample {
+fn sample(sample: &Sample, offset: WallOffset) -> v1::HistorySample {
     let [
         in_per_second,
         out_per_second,
@@ -79,7 +82,7 @@ fn sample(sample: &Sample) -> v1::HistorySample {
     ] = sample.rates;
     let [ready, delayed, leased, dead] = sample.depths;
     v1::HistorySample {
-        at_ms: sample.at.0,
+        at_ms: offset.show(sample.at),
         in_per_second,
         out_per_second,
         acked_per_second,

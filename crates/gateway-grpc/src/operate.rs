@@ -18,12 +18,16 @@ pub(crate) async fn browse(
     request: v1::BrowseRequest,
 ) -> Answer<v1::BrowseResponse> {
     let is_grouped = request.group_dead_letters;
-    let browse = convert::browse(&vhost, request)?;
+    let browse = convert::browse(&vhost, request, broker.wall_offset())?;
     if is_grouped {
         return dead_letter_groups(&broker, browse).await;
     }
     let (read_index, page) = broker.browse(&browse).await?;
-    let mut messages = page.messages.into_iter().map(convert::message_info).collect();
+    let mut messages = page
+        .messages
+        .into_iter()
+        .map(|message| convert::message_info(message, broker.wall_offset()))
+        .collect();
     let cut = answer_size::truncate(&mut messages);
     Ok(v1::BrowseResponse {
         messages,
@@ -41,7 +45,7 @@ async fn dead_letter_groups(broker: &Broker, browse: Browse) -> Answer<v1::Brows
         error_pattern: group.pattern.as_str().to_owned(),
         common_error: group.common_error,
         count: group.count,
-        latest_at_ms: group.latest_at.0,
+        latest_at_ms: broker.wall_offset().show(group.latest_at),
         examples: group.examples.iter().map(ToString::to_string).collect(),
     };
     Ok(v1::BrowseResponse {
@@ -63,7 +67,7 @@ pub(crate) async fn get_message(
         .message(&queue, &selector, request.with_content, request.local)
         .await?;
     Ok(v1::GetMessageResponse {
-        message: Some(convert::message_info(seen)),
+        message: Some(convert::message_info(seen, broker.wall_offset())),
         read_index,
     })
 }
@@ -90,7 +94,7 @@ pub(crate) async fn operate_messages(
             Err(why) => refused(named, why),
         });
     Ok(v1::OperateMessagesResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         results: answer_size::shorten(results.collect()),
     })
 }
@@ -105,7 +109,7 @@ pub(crate) async fn redrive(
     let redrive = Redrive {
         queue: convert::queue_name(&vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
-        filter: convert::filter(&vhost, wanted)?,
+        filter: convert::filter(&vhost, wanted, broker.wall_offset())?,
         count_max: match request.max_messages {
             0 => REDRIVE_DEFAULT,
             count => count as usize,
@@ -116,7 +120,9 @@ pub(crate) async fn redrive(
     };
     let redriven = broker.redrive(id, redrive).await?;
     Ok(v1::RedriveResponse {
-        commit: redriven.position.map(convert::commit),
+        commit: redriven
+            .position
+            .map(|position| convert::commit(position, broker.wall_offset())),
         redriven: redriven.count,
         refused: refusals(redriven.refused),
         next: redriven.next.unwrap_or_default(),
@@ -139,7 +145,9 @@ pub(crate) async fn undo_redrive(
         .undo_redrive(id, queue, request.redrive, request.from)
         .await?;
     Ok(v1::UndoRedriveResponse {
-        commit: undone.position.map(convert::commit),
+        commit: undone
+            .position
+            .map(|position| convert::commit(position, broker.wall_offset())),
         undone: undone.count,
         refused: refusals(undone.refused),
         next: undone.next.unwrap_or_default(),

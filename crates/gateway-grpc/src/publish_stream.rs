@@ -201,7 +201,7 @@ fn parse(
 /// Submits as much of a frame as fits into one entry. Returns the future of its confirms, and the rest of the
 /// frame.
 async fn submit<'a>(
-    broker: &Broker,
+    broker: &'a Broker,
     addresses: &'a Addresses,
     mut frame: Frame,
     ordering: &Sequence,
@@ -224,7 +224,11 @@ async fn submit<'a>(
             confirms.push(match answer {
                 Ok((position, published)) => v1::Confirm {
                     sequence,
-                    outcome: Some(Outcome::Confirmed(convert::published(position, published))),
+                    outcome: Some(Outcome::Confirmed(convert::published(
+                        position,
+                        published,
+                        broker.wall_offset(),
+                    ))),
                 },
                 Err(error) => refused(sequence, &error, addresses),
             });

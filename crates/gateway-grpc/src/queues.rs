@@ -18,7 +18,7 @@ pub(crate) async fn declare_queue(
     let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, created) = broker.declare_queue(id, name, settings).await?;
     Ok(v1::DeclareQueueResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         created,
     })
 }
@@ -33,7 +33,7 @@ pub(crate) async fn update_queue(
     let settings = convert::settings_patch(&vhost, request.settings)?;
     let (position, ()) = broker.update_queue(id, name, settings).await?;
     Ok(v1::UpdateQueueResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
     })
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn describe_queue(
     let name = convert::queue_name(&vhost, &request.name)?;
     let (read_index, queue) = broker.queue(&name).await?;
     Ok(v1::DescribeQueueResponse {
-        queue: Some(convert::queue_info(&queue)),
+        queue: Some(convert::queue_info(&queue, broker.wall_offset())),
         read_index,
         exclusive: queue.settings.owner.is_some(),
         auto_delete: queue.settings.auto_delete,
@@ -65,7 +65,11 @@ pub(crate) async fn list_consumers(
     let (count, mut all) = (consumers.len(), Vec::new());
     for (session, node, consumer) in consumers {
         let held = holders.remove(&(session, consumer.id));
-        all.push(convert::consumer_info((session, node, consumer), held));
+        all.push(convert::consumer_info(
+            (session, node, consumer),
+            held,
+            broker.wall_offset(),
+        ));
     }
     for ((session, consumer), held) in holders {
         all.push(v1::ConsumerInfo {
@@ -73,7 +77,7 @@ pub(crate) async fn list_consumers(
             consumer: consumer.0,
             node_id: held.node.0,
             in_flight: held.count,
-            held_since_ms: held.since.0,
+            held_since_ms: broker.wall_offset().show(held.since),
             ..Default::default()
         });
     }
@@ -98,7 +102,10 @@ pub(crate) async fn list_queues(
     let (read_index, mut queues) = broker.queues(&vhost, after.as_ref(), size + 1).await?;
     let more = queues.len() > size;
     queues.truncate(size);
-    let mut queues: Vec<_> = queues.iter().map(convert::queue_info).collect();
+    let mut queues: Vec<_> = queues
+        .iter()
+        .map(|queue| convert::queue_info(queue, broker.wall_offset()))
+        .collect();
     let more = answer_size::truncate(&mut queues).is_some() || more;
     let last = queues.last().filter(|_| more);
     Ok(v1::ListQueuesResponse {
@@ -118,7 +125,7 @@ pub(crate) async fn purge_queue(
     let states = convert::purge_states(&request.states)?;
     let (position, purged) = broker.purge_queue(id, name, states).await?;
     Ok(v1::PurgeQueueResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         purged,
     })
 }
@@ -132,7 +139,7 @@ pub(crate) async fn pause_queue(
     let name = convert::queue_name(&vhost, &request.name)?;
     let (position, ()) = broker.pause_queue(id, name, request.paused).await?;
     Ok(v1::PauseQueueResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
     })
 }
 
@@ -143,7 +150,11 @@ pub(crate) async fn explain_queue(
 ) -> Answer<v1::ExplainQueueResponse> {
     let name = convert::queue_name(&vhost, &request.name)?;
     let (read_index, explanation) = broker.explain_queue(&name).await?;
-    Ok(convert::explanation(read_index, &explanation))
+    Ok(convert::explanation(
+        read_index,
+        &explanation,
+        broker.wall_offset(),
+    ))
 }
 
 pub(crate) async fn delete_queue(
@@ -157,7 +168,7 @@ pub(crate) async fn delete_queue(
         .delete_queue(id, name, request.if_empty, request.if_unused)
         .await?;
     Ok(v1::DeleteQueueResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         deleted,
     })
 }

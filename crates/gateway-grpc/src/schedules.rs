@@ -18,7 +18,7 @@ pub(crate) async fn set(
     let new = convert::new_schedule(&broker, &vhost, request.schedule.unwrap_or_default())?;
     let (position, (created, view)) = broker.set_schedule(id, new, request.replace).await?;
     Ok(v1::SetScheduleResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         created,
         schedule: view.map(schedule_info),
     })
@@ -32,7 +32,7 @@ pub(crate) async fn delete(
     let id = convert::request_id(request.request_id)?;
     let name = schedule_name(&vhost, &request.name)?;
     let (position, ()) = broker.delete_schedule(id, &name).await?;
-    let commit = Some(convert::commit(position));
+    let commit = Some(convert::commit(position, broker.wall_offset()));
     Ok(v1::DeleteScheduleResponse { commit })
 }
 
@@ -45,7 +45,7 @@ pub(crate) async fn pause(
     let name = schedule_name(&vhost, &request.name)?;
     let (position, view) = broker.pause_schedule(id, &name, request.paused).await?;
     Ok(v1::PauseScheduleResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         schedule: view.map(schedule_info),
     })
 }
@@ -59,7 +59,7 @@ pub(crate) async fn run(
     let name = schedule_name(&vhost, &request.name)?;
     let (position, occurrence) = broker.run_schedule(id, &name).await?;
     Ok(v1::RunScheduleResponse {
-        commit: Some(convert::commit(position)),
+        commit: Some(convert::commit(position, broker.wall_offset())),
         occurrence: Some(convert::occurrence(occurrence, None)),
     })
 }

@@ -16,8 +16,14 @@ pub(crate) async fn trace(
         from: *gap.start(),
         to: *gap.end(),
     };
-    let (begins_at_index, begins_at_ms) = trace.begins.map_or((0, 0), |(index, at)| (index, at.0));
-    let mut events = trace.events.into_iter().map(convert::traced).collect();
+    let (begins_at_index, begins_at_ms) = trace
+        .begins
+        .map_or((0, 0), |(index, at)| (index, broker.wall_offset().show(at)));
+    let mut events = trace
+        .events
+        .into_iter()
+        .map(|event| convert::traced(event, broker.wall_offset()))
+        .collect();
     let truncated = answer_size::truncate(&mut events).is_some() || trace.truncated;
     Ok(v1::TraceResponse {
         gaps: trace.gaps.iter().map(gap).collect(),

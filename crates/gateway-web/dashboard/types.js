@@ -81,6 +81,8 @@
  * @property {string | null} diverged
  * @property {string | null} not_ready
  * @property {string | null} alarm
+ * @property {string | null} [catching_up]
+ * @property {{ kind: string, problem: string, repair: string }[]} [findings]
  * @property {Member[]} members
  *
  * @typedef {{ leader: string | null, nodes: NodeStatus[] }} Cluster

@@ -1,6 +1,6 @@
 //! The status of the nodes.
 
-use quorate_client::{DiskUse, Error, Member, NodeAddress, NodeDetails, NodeStatus};
+use quorate_client::{CriticalGroup, DiskUse, Error, Member, NodeAddress, NodeDetails, NodeStatus};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -79,12 +79,63 @@ struct Node {
     not_ready: Option<String>,
     /// The reason, while it has a disk or memory alarm.
     alarm: Option<String>,
+    /// The reason, while it serves but has not caught up in all its Raft groups since its start.
+    catching_up: Option<String>,
+    /// What an operator should repair on it.
+    findings: Vec<NodeFinding>,
     /// The time since its start.
     uptime_ms: u64,
     /// The time since a quorum last answered. Only a leader reports it.
     quorum_ack_age_ms: Option<u64>,
     /// The members that it knows.
     members: Vec<ClusterMember>,
+}
+
+/// Something that an operator should repair on a node.
+#[derive(Serialize, ToSchema)]
+struct NodeFinding {
+    /// Such as `slow-disk` or `clock-offset`.
+    kind: String,
+    /// What is wrong, as the words that follow the node's name.
+    problem: String,
+    /// What to do about it.
+    repair: String,
+}
+
+/// Whether every Raft group on a member keeps a caught-up majority without it.
+#[derive(Serialize, ToSchema)]
+pub struct SafeToStop {
+    /// The member's id.
+    node_id: String,
+    /// True if it does.
+    safe: bool,
+    /// The groups that would have none.
+    critical_groups: Vec<GroupWithoutMajority>,
+}
+
+/// A Raft group that would have no caught-up majority.
+#[derive(Serialize, ToSchema)]
+struct GroupWithoutMajority {
+    /// The id of a shard, or 0 for the root.
+    shard: u32,
+    /// How many voters would be left, for people.
+    problem: String,
+}
+
+impl SafeToStop {
+    /// The result for a member with these critical groups.
+    #[must_use]
+    pub fn new(node_id: u64, groups: &[CriticalGroup]) -> Self {
+        let critical = groups.iter().map(|group| GroupWithoutMajority {
+            shard: group.shard,
+            problem: group.problem.clone(),
+        });
+        Self {
+            node_id: id(node_id),
+            safe: groups.is_empty(),
+            critical_groups: critical.collect(),
+        }
+    }
 }
 
 /// The node that leads.
@@ -171,6 +222,12 @@ fn node(address: &str, status: &NodeDetails) -> Node {
         diverged: status.diverged.clone(),
         not_ready: status.not_ready.clone(),
         alarm: status.alarm.clone(),
+        catching_up: status.catching_up.clone(),
+        findings: Vec::from_iter(status.findings.iter().map(|finding| NodeFinding {
+            kind: finding.kind.clone(),
+            problem: finding.problem.clone(),
+            repair: finding.repair.clone(),
+        })),
         uptime_ms: millis(status.uptime),
         quorum_ack_age_ms: status.quorum_ack_age.map(millis),
         members: status.members.iter().map(Into::into).collect(),
@@ -195,6 +252,13 @@ pub fn machine_version(answers: &Answers) -> Option<u32> {
         .iter()
         .filter_map(|(_, node)| Some(node.as_ref().ok()?.machine_version))
         .max()
+}
+
+/// The status of the node that has applied the most, whose members are the latest. Fails if no node has answered.
+pub fn latest_status(mut answers: Answers) -> Result<NodeStatus, Error> {
+    answers.sort_by_key(|(_, node)| std::cmp::Reverse(node.as_ref().ok().map(|node| node.applied_index)));
+    let best = answers.into_iter().next().map(|(_, node)| Ok(node?.status));
+    best.unwrap_or_else(|| Ok(NodeStatus::default()))
 }
 
 /// The one member that has this id, name or client address.

@@ -1,26 +1,31 @@
-//! Cluster time: the timestamps that a leader puts on entries.
+//! Cluster time, which a leader puts on entries, and its offset to wall time (ADR 0003).
 //!
-//! Within one leadership, a timestamp is a base plus the time elapsed on the node's monotonic clock, so
-//! wall-clock jumps have no effect. The base is the later of the last applied timestamp and the lower median
-//! of a quorum's wall clocks, so one node with a wrong clock cannot expire all messages when it becomes
-//! leader. Of two samples the lower one is used, because expiring late is safe and expiring early is not.
+//! Within one leadership, a timestamp is a base plus the time elapsed on the node's monotonic clock, so wall-clock jumps
+//! have no effect. The base [continues](quorate_raft::Consensus::sample_time) the time of the previous leader. Wall time is
+//! cluster time plus an offset, which the leader keeps in step with the clocks of a majority.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_core::ids::{Millis, Timestamp};
-use quorate_raft::Clock;
-use tokio::time::Instant;
+use quorate_core::command::Command;
+use quorate_core::ids::Timestamp;
+use quorate_core::{Broker as State, MachineVersion, WallOffset};
+use quorate_raft::{Clock, RunningTime};
+
+use crate::broker::Broker;
+use crate::shard::Shard;
+
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const PROPOSE_WITHIN: Duration = Duration::from_secs(10);
+/// Wall time may differ from the quorum's clocks by this much. A smaller difference may be the error of a sample.
+const OFFSET_ERROR_MAX_MS: u64 = 1_000;
 
 /// The clock of this node's leadership; stopped while it does not lead.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterClock {
     own: Clock,
-    running: Mutex<Option<Running>>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Running {
-    base: Timestamp,
-    since: Instant,
+    running: Mutex<Option<RunningTime>>,
 }
 
 impl ClusterClock {
@@ -34,10 +39,7 @@ impl ClusterClock {
 
     /// Starts at a base.
     pub(crate) fn start(&self, base: Timestamp) {
-        *self.running.lock() = Some(Running {
-            base,
-            since: self.own.now(),
-        });
+        *self.running.lock() = Some(RunningTime::start(base, &self.own));
     }
 
     /// The leadership is over.
@@ -47,11 +49,69 @@ impl ClusterClock {
 
     /// None while this node does not lead.
     pub(crate) fn now(&self) -> Option<Timestamp> {
-        let running = *self.running.lock();
-        running.map(|Running { base, since }| {
-            let passed = self.own.now().saturating_duration_since(since).as_millis();
-            base.after(Millis(u64::try_from(passed).unwrap_or(u64::MAX)))
-        })
+        self.running.lock().map(|time| time.now(&self.own))
+    }
+}
+
+/// While this node leads a Raft group, replicates the offset to the wall clock on which a majority agrees.
+pub(crate) async fn follow_wall_clock(shard: Arc<Shard>) {
+    loop {
+        tokio::time::sleep(CHECK_EVERY).await;
+        let consensus = &shard.consensus;
+        let agreed = consensus.quorum_clock().filter(|quorum| quorum.is_agreed);
+        let (Some(now), Some(quorum)) = (shard.clock.now(), agreed) else {
+            continue;
+        };
+        let offset = WallOffset::between(now, quorum.time.now(consensus.clock()));
+        let (version, before) = consensus.with_state(|state| (state.machine_version(), state.wall_offset()));
+        if version >= MachineVersion::V4
+            && differs(offset, before)
+            && shard
+                .propose_as_leader(Command::SetWallOffset(offset), PROPOSE_WITHIN)
+                .await
+        {
+            tracing::info!(
+                step_ms = offset.0 - before.0,
+                "wall time follows the clocks of a majority"
+            );
+        }
+    }
+}
+
+/// Whether the difference is worth an entry.
+pub(crate) fn differs(offset: WallOffset, other: WallOffset) -> bool {
+    offset.0.abs_diff(other.0) > OFFSET_ERROR_MAX_MS
+}
+
+impl Broker {
+    /// Cluster time: the running clock on a leader, and the last applied timestamp on other nodes.
+    #[must_use]
+    pub fn cluster_time(&self) -> Timestamp {
+        self.shard().time()
+    }
+
+    /// [`cluster_time`](Self::cluster_time) as wall time.
+    #[must_use]
+    pub fn wall_time(&self) -> Timestamp {
+        self.wall_offset().to_wall(self.cluster_time())
+    }
+
+    /// Converts the times of all Raft groups, which share the root's cluster time. Read it once for a response, so that the
+    /// differences between the times in that are right. It takes no lock.
+    #[must_use]
+    pub fn wall_offset(&self) -> WallOffset {
+        self.root().observers.wall_offset()
+    }
+
+    /// Cluster time on any node, also while nothing is written.
+    pub(crate) fn running_time(&self, root: &State) -> Timestamp {
+        let consensus = &self.root().consensus;
+        let by_own_clock = || {
+            root.wall_offset()
+                .to_cluster(Timestamp(consensus.clock().wall_ms()))
+        };
+        root.now()
+            .max(consensus.estimated_time().unwrap_or_else(by_own_clock))
     }
 }
 

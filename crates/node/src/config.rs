@@ -48,6 +48,8 @@ pub struct Config {
     pub peers: Vec<String>,
     /// The node is the only entry of `peers`, and forms no cluster if an existing one calls its address.
     pub is_standalone: bool,
+    /// A node without data asks the cluster at `peers` to add it, in place of a member that had its address.
+    pub auto_join: bool,
     /// Overrides the address that is dialled for a peer: `advertised -> dialled`.
     pub peer_dial: BTreeMap<String, String>,
     /// Interval between a leader's heartbeats.
@@ -162,6 +164,7 @@ impl Default for Config {
             client_advertise: "127.0.0.1:7400".to_owned(),
             peers: Vec::new(),
             is_standalone: false,
+            auto_join: false,
             peer_dial: BTreeMap::new(),
             heartbeat: raft.heartbeat,
             election_timeout_min: raft.election_timeout_min,

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use quorate_core::command::{Command, Request};
 use quorate_core::ids::Timestamp;
-use quorate_core::{Broker as State, MachineVersion, batch};
+use quorate_core::{Broker as State, MachineVersion, WallOffset, batch};
 use quorate_raft::{Consensus, Epoch};
+
+use crate::clock;
 
 /// Pause after a refused first entry, which usually means that the leadership is ending.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -14,13 +16,19 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The same entry upgrades a new cluster to the newest machine version. None means that the caller should
 /// retry.
 pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timestamp> {
-    let at = consensus.quorum_clock().await?;
     let (index, mut version) = consensus.with_state(|state| (State::index(state), state.machine_version()));
     let mut commands = vec![Command::BeginLeadership];
     // If that fails, `upgrade::run` raises the version later.
     if index == 0 && consensus.allow_upgrade(MachineVersion::NEWEST).await.is_ok() {
         version = MachineVersion::NEWEST;
         commands.push(Command::Upgrade { to: version });
+    }
+    let offset = (version >= MachineVersion::V4).then(|| consensus.with_state(State::wall_offset));
+    let (at, wall) = consensus.sample_time(offset).await?;
+    // A new shard begins at the root's cluster time, and needs its offset before the first delivery time.
+    let measured = WallOffset::between(at, wall);
+    if index == 0 && offset.is_some_and(|offset| clock::differs(measured, offset)) {
+        commands.push(Command::SetWallOffset(measured));
     }
     if version < Command::BeginLeadership.machine_version() {
         return Some(at);

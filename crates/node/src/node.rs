@@ -18,7 +18,7 @@ use crate::pipeline::Pipeline;
 use crate::schedule::scheduler;
 use crate::shard::Shard;
 use crate::watermarks::{Watermarks, memory_limit};
-use crate::{connection, forward, liveness, monitoring, placed, socket, ticker, upgrade};
+use crate::{clock, connection, forward, liveness, monitoring, placed, socket, ticker, upgrade};
 
 pub use quorate_raft::{Failure, StartError};
 
@@ -52,6 +52,7 @@ impl Node {
             name: config.name.clone(),
             peers: config.peers,
             is_standalone: config.is_standalone,
+            auto_join: config.auto_join,
             peer_dial: config.peer_dial,
             heartbeat: config.heartbeat,
             election_timeout_min: config.election_timeout_min,
@@ -103,6 +104,7 @@ impl Node {
         let (watched, down_after) = (broker.clone(), config.node_down_after);
         let mut tasks = vec![
             tokio::spawn(ticker::run(root.clone())),
+            tokio::spawn(clock::follow_wall_clock(root.clone())),
             tokio::spawn(scheduler::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone(), None)),
             tokio::spawn(socket::supervise(broker.clone())),

@@ -1,11 +1,11 @@
 //! Passes applied entries, in log order, to dispatch, the journal, metrics, pub/sub, the scheduler and the audit log.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use parking_lot::Mutex;
-use quorate_core::Broker as State;
 use quorate_core::ids::{NodeId, Timestamp};
+use quorate_core::{Broker as State, WallOffset};
 use quorate_raft::{BeforeReply, Journal as Chunks, Observed, Observer, Payload};
 use tokio::sync::watch;
 
@@ -27,12 +27,14 @@ pub(crate) struct Observers {
     pub(crate) history: Mutex<History>,
     pub(crate) progress: Mutex<Progress>,
     pub(crate) subscriptions: Subscriptions,
-    /// Signals a change of [`State::next_advance`].
+    /// Signals a change of [`State::next_advance`], in cluster time.
     pub(crate) next_advance: watch::Sender<Option<Timestamp>>,
     /// Signals a change of the placements. 0 while there has never been one.
     pub(crate) placements_changed_at: watch::Sender<u64>,
     /// There has been a placement.
     pub(crate) has_placements: AtomicBool,
+    /// A copy of [`State::wall_offset`].
+    wall_offset: AtomicI64,
     audit: Audit,
 }
 
@@ -49,6 +51,7 @@ impl Observers {
             next_advance: watch::Sender::new(None),
             placements_changed_at: watch::Sender::new(0),
             has_placements: AtomicBool::new(false),
+            wall_offset: AtomicI64::new(0),
             audit,
         }
     }
@@ -57,6 +60,10 @@ impl Observers {
     pub(crate) fn start(&self, node: NodeId) {
         self.dispatch.set_node(node);
         self.flow.start();
+    }
+
+    pub(crate) fn wall_offset(&self) -> WallOffset {
+        WallOffset(self.wall_offset.load(Ordering::Relaxed))
     }
 
     /// Runs before an entry is answered, so that its caller's next request is routed by it.
@@ -69,8 +76,9 @@ impl Observers {
         }
     }
 
-    fn follow_schedules(&self, state: &State) {
-        let next = state.next_advance();
+    fn follow_times(&self, state: &State) {
+        self.wall_offset.store(state.wall_offset().0, Ordering::Relaxed);
+        let next = state.next_advance().map(|at| state.wall_offset().to_cluster(at));
         self.next_advance
             .send_if_modified(|known| std::mem::replace(known, next) != next);
     }
@@ -106,7 +114,7 @@ impl Observer for Observers {
         self.flow.applied(entry.events);
         self.meter.applied(position.at, entry.events);
         self.journal.applied(entry.index, entry.events, state);
-        self.follow_schedules(state);
+        self.follow_times(state);
     }
 
     fn restored(&self, index: u64, term: u64, state: &State) {
@@ -114,7 +122,7 @@ impl Observer for Observers {
         self.follow_placements(state);
         self.dispatch.restored(index);
         self.journal.restored(index);
-        self.follow_schedules(state);
+        self.follow_times(state);
     }
 
     fn keep(&self, index: u64) {

@@ -2,7 +2,7 @@
 //!
 //! If a member does not respond at its known peer address, this node probes the addresses in its peer list
 //! and the one that the member announced in its own `Hello`. An address is accepted only if the response has
-//! the member's node id and this cluster's id. This needs no leader, so all nodes may move at once. The
+//! the member's node id and this cluster's id, and the member has moved: a stale name leads to it too. This needs no leader, so all nodes may move at once. The
 //! leader then writes the new peer address, and any new name or client address, into the membership.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -60,7 +60,10 @@ impl Addresses {
             .iter()
             .map(|address| self.cluster.ask(peer.id, None, address));
         let answers = join_all(asked).await;
-        let found = candidates.iter().zip(answers).find(|(_, hello)| hello.is_some());
+        let found = candidates.iter().zip(answers).find(|(address, hello)| {
+            let advertised = hello.as_ref().and_then(|hello| hello.node.as_ref());
+            advertised.is_some_and(|node| self.is_address_of(peer, address, &node.peer_address))
+        });
         // It may have started again since the survey, and answer under several names.
         if let Some((address, _)) = found
             && self.cluster.ask(peer.id, Some(peer.id), &current).await.is_none()
@@ -73,6 +76,15 @@ impl Addresses {
             );
             pool.set_address(peer.id, address);
         }
+    }
+
+    /// Whether an address at which a member has answered is its own. A peer list may spell an address otherwise than the
+    /// member advertises it.
+    fn is_address_of(&self, peer: &Peer, address: &str, advertised: &str) -> bool {
+        let recorded = &peer.member.peer_address;
+        let members = members(&self.cluster.effective());
+        let is_taken = members.values().any(|member| member.peer_address == address);
+        address == advertised || address == recorded || (advertised != recorded && !is_taken)
     }
 
     /// Where it is dialled.

@@ -6,11 +6,12 @@
 //!   generates the cluster id and initializes the whole set as voters. The others take the cluster id from
 //!   the first Raft message of a node that they have seen.
 //! - If one of them belongs to a cluster, this node waits. If it is not a member of that cluster, it logs
-//!   what the operator has to do. It does not vote meanwhile, because no node requests its vote.
+//!   what the operator has to do, or with `auto_join` asks the leader to add it. It does not vote meanwhile, because no node requests its vote.
 //! - If the list is empty, the node waits to be added.
 //! - A standalone node may replace the first member of a cluster that has grown since. The members of that cluster call
 //!   its address once a second, so it listens for them first, and then waits to be added. If they start later,
-//!   `second_cluster` detects the mistake.
+//!   `second_cluster` detects the mistake. A node with `auto_join` listens too, because its list may name only a part
+//!   of a cluster that has grown.
 //!
 //! The nodes must agree on the set, because otherwise two nodes with different lists could each have the
 //! lowest id and form two clusters.
@@ -23,6 +24,7 @@ use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
 use parking_lot::Mutex;
 use quorate_proto::internal as wire;
+use tonic::Code;
 
 use crate::config::Config;
 use crate::identity::{ClusterId, Identity};
@@ -42,6 +44,8 @@ pub(crate) struct SeenPeers {
 
 const ASK_EVERY: Duration = Duration::from_millis(100);
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_000);
+/// The pause after a request to join has failed.
+const JOIN_PAUSE: Duration = Duration::from_millis(500);
 /// How long a new standalone node listens for an existing cluster: longer than a round of its members' monitors.
 const LISTEN_FOR: Duration = Duration::from_millis(1_300);
 
@@ -54,7 +58,7 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Runs until the node is a member of a cluster.
+    /// Runs until the node is a member of a cluster, and with `auto_join` until it is a voter.
     pub(crate) async fn run(self) {
         if self.config.peers.is_empty() && !self.is_member() {
             tracing::info!(
@@ -63,11 +67,11 @@ impl Bootstrap {
                 self.identity.member.peer_address
             );
         }
-        if self.config.is_standalone && !self.is_member() {
+        if self.listens() && !self.is_member() {
             tokio::time::sleep(LISTEN_FOR).await;
         }
         let mut said = String::new();
-        while !self.is_member() {
+        while !self.is_member() || (self.config.auto_join && !self.is_voter()) {
             if !self.config.peers.is_empty() {
                 let state = self.look_around().await;
                 if said != state {
@@ -81,6 +85,17 @@ impl Bootstrap {
         self.seen.lock().ids.clear();
     }
 
+    fn listens(&self) -> bool {
+        self.config.is_standalone || self.config.auto_join
+    }
+
+    fn is_voter(&self) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        let mut voters = metrics.membership_config.voter_ids();
+        voters.any(|id| id == self.identity.node_id)
+    }
+
     fn is_member(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -90,18 +105,17 @@ impl Bootstrap {
     /// Polls the peers once. Returns a description of what this node is waiting for.
     async fn look_around(&self) -> String {
         let caller = self.seen.lock().caller.clone();
-        if let Some(address) = caller.filter(|_| self.config.is_standalone) {
-            return match hello(&self.pool, &self.identity, None, &address, ANSWER_WITHIN).await {
-                Ok(hello) => self.meet(&address, &hello).await,
-                Err(_) => format!(
-                    "waiting for an answer from {address}, whose cluster had a member at this address"
-                ),
-            };
+        let mut called_by = None;
+        if let Some(address) = caller.filter(|_| self.listens()) {
+            called_by = Some((
+                address.clone(),
+                hello(&self.pool, &self.identity, None, &address).await,
+            ));
         }
         let asked = self.config.peers.iter().map(|address| async move {
             (
                 address.clone(),
-                hello(&self.pool, &self.identity, None, address, ANSWER_WITHIN).await,
+                hello(&self.pool, &self.identity, None, address).await,
             )
         });
         let mut found = BTreeMap::new();
@@ -113,6 +127,12 @@ impl Bootstrap {
                     found.insert(id, (address, hello));
                 }
                 Err(_) => silent.push(address),
+            }
+        }
+        // Two names that lead to one node may be stale.
+        if found.len() + silent.len() < self.config.peers.len() {
+            for address in &self.config.peers {
+                self.pool.disconnect(None, address);
             }
         }
         let own = self.identity.node_id;
@@ -127,14 +147,27 @@ impl Bootstrap {
         }
         self.identity.trust(found.keys().copied());
 
-        let older = found.values().find(|(_, hello)| hello.initialized);
-        if let Some((address, hello)) = older {
-            return self.meet(address, hello).await;
+        let callers = called_by
+            .iter()
+            .filter_map(|(address, hello)| Some((address, hello.as_ref().ok()?)));
+        let others = found.iter().filter(|(id, _)| **id != own);
+        let answers = others.clone().map(|(_, (address, hello))| (address, hello));
+        let older = answers.chain(callers).filter(|(_, hello)| hello.initialized);
+        let older = Vec::from_iter(older.map(|(address, _)| address));
+        if !older.is_empty() || self.is_member() {
+            let here = found
+                .get(&own)
+                .map_or(&self.identity.member.peer_address, |(address, _)| address);
+            return self.meet(&older, here).await;
+        }
+        if let Some((address, Err(_))) = &called_by {
+            return format!(
+                "waiting for an answer from {address}, whose cluster had a member at this address"
+            );
         }
         if !silent.is_empty() {
             return format!("waiting for an answer from {}", silent.join(", "));
         }
-        let others = found.iter().filter(|(id, _)| **id != own);
         for (_, (address, hello)) in others.clone() {
             let theirs: BTreeSet<u64> = hello.seen.iter().copied().collect();
             if theirs != ids {
@@ -187,28 +220,37 @@ impl Bootstrap {
         }
     }
 
-    /// A peer belongs to a cluster already.
-    async fn meet(&self, address: &str, hello: &wire::HelloResponse) -> String {
-        let Ok(info) = join_info(&self.pool, &self.identity, None, address).await else {
-            return format!("waiting for an answer from {address}");
+    /// These peers belong to a cluster already. `here` is the address at which they reach this node.
+    async fn meet(&self, addresses: &[&String], here: &str) -> String {
+        let asked = addresses
+            .iter()
+            .map(|address| join_info(&self.pool, self.identity.envelope(0), None, address));
+        let infos = join_all(asked).await.into_iter().flatten();
+        let Some(info) = infos.max_by_key(|info| (info.membership_index, info.leader != 0)) else {
+            return "waiting for an answer from a member".to_owned();
         };
         self.identity
             .trust(info.members.iter().map(|member| member.node_id));
         let own = self.identity.node_id;
-        if info.members.is_empty() || info.members.iter().any(|member| member.node_id == own) {
+        let listed = info.members.iter().find(|member| member.node_id == own);
+        if info.members.is_empty() || listed.is_some_and(|member| member.voter || !self.config.auto_join) {
             return "waiting for the leader to send the log".to_owned();
         }
-        let here = &self.identity.member.peer_address;
-        let cluster = hello
-            .cluster_id
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>();
+        let cluster = String::from_iter(info.cluster_id.iter().map(|byte| format!("{byte:02x}")));
+        if self.config.auto_join {
+            return match self.join(&info, here).await {
+                Ok(()) => format!("joined cluster {cluster}"),
+                Err(why) => {
+                    tokio::time::sleep(JOIN_PAUSE).await;
+                    format!("waiting to join cluster {cluster}: {why}")
+                }
+            };
+        }
         let mut text = format!(
             "cluster {cluster} exists and this node ({own}) is not a member of it: add it with `quorate cluster add \
              {here}`"
         );
-        if let Some(old) = info.members.iter().find(|member| member.peer_address == *here) {
+        if let Some(old) = info.members.iter().find(|member| member.peer_address == here) {
             text += &format!(
                 "; it then replaces node {}, which had this address and whose data is gone",
                 old.node_id
@@ -216,25 +258,63 @@ impl Bootstrap {
         }
         text
     }
+
+    /// Asks the leader to add this node. The call lasts as long as catching up; keepalives end it if the leader is lost.
+    async fn join(&self, info: &wire::JoinInfoResponse, here: &str) -> Result<(), String> {
+        let leader = info.members.iter().find(|member| member.node_id == info.leader);
+        let leader = leader.ok_or("it has no leader")?;
+        let client = self
+            .pool
+            .client(Some(leader.node_id), &leader.peer_address, ChannelKind::Forward);
+        let request = wire::JoinRequest {
+            envelope: Some(self.identity.envelope(leader.node_id)),
+            peer_address: here.to_owned(),
+        };
+        match client
+            .ok_or("its leader has no valid address")?
+            .join(request)
+            .await
+        {
+            Ok(_) => Ok(()),
+            Err(status) if status.code() == Code::Unimplemented => Err(format!(
+                "its leader runs an older release; add this node with `quorate cluster add {here}`"
+            )),
+            Err(status) => {
+                self.pool.disconnect(Some(leader.node_id), &leader.peer_address);
+                Err(status.message().to_owned())
+            }
+        }
+    }
 }
 
-/// Sends `Hello` to an address.
+/// Sends `Hello` to an address, and announces this node's.
 pub(crate) async fn hello(
     pool: &Pool,
     identity: &Identity,
     node: Option<u64>,
     address: &str,
-    within: Duration,
+) -> Result<wire::HelloResponse, String> {
+    let own_address = identity.member.peer_address.clone();
+    hello_with(pool, identity.envelope(0), own_address, node, address).await
+}
+
+/// Sends `Hello` to the group that the envelope names.
+pub(crate) async fn hello_with(
+    pool: &Pool,
+    envelope: wire::Envelope,
+    peer_address: String,
+    node: Option<u64>,
+    address: &str,
 ) -> Result<wire::HelloResponse, String> {
     let mut client = pool
         .client(node, address, ChannelKind::Forward)
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::HelloRequest {
-        envelope: Some(identity.envelope(0)),
-        peer_address: identity.member.peer_address.clone(),
+        envelope: Some(envelope),
+        peer_address,
     };
-    match tokio::time::timeout(within, client.hello(request)).await {
-        Err(_) => Err(format!("no answer from {address} within {within:?}")),
+    match tokio::time::timeout(ANSWER_WITHIN, client.hello(request)).await {
+        Err(_) => Err(format!("no answer from {address} within {ANSWER_WITHIN:?}")),
         Ok(Err(status)) => Err(format!("{address}: {}", status.message())),
         Ok(Ok(response)) => {
             let response = response.into_inner();
@@ -249,7 +329,7 @@ pub(crate) async fn hello(
 /// Asks an address what it knows of its cluster.
 pub(crate) async fn join_info(
     pool: &Pool,
-    identity: &Identity,
+    envelope: wire::Envelope,
     node: Option<u64>,
     address: &str,
 ) -> Result<wire::JoinInfoResponse, String> {
@@ -257,7 +337,7 @@ pub(crate) async fn join_info(
         .client(node, address, ChannelKind::Forward)
         .ok_or_else(|| format!("{address:?} is not an address"))?;
     let request = wire::JoinInfoRequest {
-        envelope: Some(identity.envelope(0)),
+        envelope: Some(envelope),
     };
     match tokio::time::timeout(ANSWER_WITHIN, client.join_info(request)).await {
         Err(_) => Err(format!("no answer from {address}")),

@@ -37,6 +37,8 @@ pub struct Config {
     /// The node is the only entry of `peers`. Before it forms a cluster, it waits for calls from an existing one that
     /// had a member at its address.
     pub is_standalone: bool,
+    /// A node without data asks the cluster at `peers` to add it, in place of a member that had its address.
+    pub auto_join: bool,
     /// Overrides the address that is dialled for a node, by node id (decimal) or by peer address. For address
     /// translation, and for tests that put a faulty proxy between two nodes.
     pub peer_dial: BTreeMap<String, String>,
@@ -92,6 +94,7 @@ impl Default for Config {
             name: String::new(),
             peers: Vec::new(),
             is_standalone: false,
+            auto_join: false,
             peer_dial: BTreeMap::new(),
             heartbeat: Duration::from_millis(125),
             election_timeout_min: Duration::from_millis(250),

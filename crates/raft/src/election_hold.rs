@@ -31,15 +31,27 @@ enum State {
     Until(Instant),
 }
 
+impl State {
+    fn after(write: Duration) -> Self {
+        Self::Until(Instant::now() + (write * WRITES_HELD).min(HOLD_MAX))
+    }
+}
+
 impl ElectionHold {
     /// Runs a write for which openraft's core waits.
     pub(crate) async fn during<T>(&self, write: impl Future<Output = T>) -> T {
         let began = Instant::now();
         *self.0.lock() = State::Writing;
         let result = write.await;
-        let hold = (began.elapsed() * WRITES_HELD).min(HOLD_MAX);
-        *self.0.lock() = State::Until(Instant::now() + hold);
+        *self.0.lock() = State::after(began.elapsed());
         result
+    }
+
+    /// Another node is about to stand for election, and its write will take about this long.
+    pub(crate) fn expect_election(&self, write: Duration) {
+        if !self.is_held() {
+            *self.0.lock() = State::after(write);
+        }
     }
 
     /// Makes or answers a pre-vote request. None if the hold is in force before the call or after it: the core

@@ -27,7 +27,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `bootstrap` | forms a cluster |
+//! | `bootstrap` | forms a cluster, or joins one |
 //! | `membership` | adds and removes nodes |
 //! | `leadership` | reports the current leader |
 //! | `epoch` | identifies a leadership and its leader |
@@ -38,6 +38,8 @@
 //! | `contents` | reads message bodies |
 //! | `codec` | the on-disk encodings |
 //! | `survey` | queries the other members, for `versions` and `monitor` |
+//! | `redundancy` | finds the voters of a group that have caught up |
+//! | `time` | estimates the cluster time and the wall clock of a quorum |
 //! | `versions` | keeps the machine version within what every member supports |
 //! | `monitor` | runs `divergence`, which compares state hashes, `addresses`, which tracks moved nodes, and `second_cluster` |
 //! | `history` | refuses a leader that lacks applied entries |
@@ -101,6 +103,7 @@ mod network;
 mod openraft_contract;
 mod reads;
 mod recovery;
+mod redundancy;
 mod second_cluster;
 #[cfg(feature = "simulation")]
 pub mod simulation;
@@ -109,6 +112,7 @@ pub mod snapshot;
 pub mod state_machine;
 mod status;
 mod survey;
+mod time;
 pub mod transport;
 pub mod types;
 mod versions;
@@ -129,6 +133,8 @@ pub use quorate_storage::{
     Coverage, DiskSpace, DiskUse, Journal, JournalStats, LogEngine, OpenError, ShardDirs, panic_is_caught,
 };
 pub use recovery::Recovery;
+pub use redundancy::Redundancy;
 pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};
+pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
 pub use transport::Transport;

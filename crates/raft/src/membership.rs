@@ -16,10 +16,12 @@ use quorate_core::ids::{NodeId, ShardId};
 use tokio::time::Instant;
 
 use crate::bootstrap;
+use crate::clock::Clock;
 use crate::error::MembershipError;
 use crate::failover::Contact;
 use crate::identity::Identity;
 use crate::leadership::describe;
+use crate::network::groups::Groups;
 use crate::network::pool::Pool;
 use crate::state_machine::{Shared, members};
 use crate::types::{LogId, Member, Raft, StoredMembership, TypeConfig};
@@ -34,7 +36,6 @@ const CAUGHT_UP_ENTRIES: u64 = 100;
 /// Handing over takes two round trips, and the flushes of an election.
 const TRANSFER_WITHIN: Duration = Duration::from_millis(1_500);
 const FLUSHES_PER_CHANGE: u32 = 6;
-const HELLO_WITHIN: Duration = Duration::from_secs(3);
 /// A running voter responds to its leader many times within this time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -45,6 +46,8 @@ pub(crate) struct Membership {
     pub(crate) pool: Pool,
     pub(crate) state: Arc<Shared>,
     pub(crate) versions: Arc<Versions>,
+    pub(crate) groups: Groups,
+    pub(crate) clock: Clock,
 }
 
 impl Membership {
@@ -53,7 +56,7 @@ impl Membership {
     }
 
     /// Extends a timeout by the flushes that an election or a change of the voters waits for.
-    fn with_flushes(&self, timeout: Duration) -> Duration {
+    pub(crate) fn with_flushes(&self, timeout: Duration) -> Duration {
         timeout + FLUSHES_PER_CHANGE * self.state.store.log.stats().flush_last
     }
 
@@ -69,6 +72,11 @@ impl Membership {
                 return Ok(done);
             }
         }
+    }
+
+    /// The latest membership in this node's log.
+    pub(crate) fn effective(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.raft.server_metrics().borrow_watched().membership_config)
     }
 
     /// The effective membership, if this node leads.
@@ -130,7 +138,9 @@ impl Membership {
     pub(crate) async fn add(&self, address: &str) -> Result<NodeId, MembershipError> {
         let membership = self.lead()?;
         let refused = |text: String| Err(MembershipError::Refused(text));
-        let hello = bootstrap::hello(&self.pool, &self.identity, None, address, HELLO_WITHIN)
+        // A kept connection may lead to a node that had this name earlier.
+        self.pool.disconnect(None, address);
+        let hello = bootstrap::hello(&self.pool, &self.identity, None, address)
             .await
             .map_err(MembershipError::Unreachable)?;
         let node = hello.node.clone().unwrap_or_default();
@@ -159,6 +169,12 @@ impl Membership {
             .filter(|(old, member)| **old != id && member.peer_address == address)
             .map(|(old, _)| *old)
             .collect();
+
+        let lost_learners = &replaced - &voters;
+        if !lost_learners.is_empty() {
+            self.change(ChangeMembers::RemoveNodes(lost_learners), *membership.log_id())
+                .await?;
+        }
 
         let no_upgrade = self.admit_version(address, &hello).await?;
         if !known.contains_key(&id) {
@@ -414,7 +430,8 @@ impl Membership {
             others.remove(&self.own());
             for (id, member) in others {
                 let address = &member.peer_address;
-                let Ok(info) = bootstrap::join_info(&self.pool, &self.identity, Some(id), address).await
+                let Ok(info) =
+                    bootstrap::join_info(&self.pool, self.identity.envelope(0), Some(id), address).await
                 else {
                     continue;
                 };

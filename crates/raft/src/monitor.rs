@@ -1,5 +1,5 @@
-//! Surveys the other members once a second, to detect lag, alarms, a stuck disk, divergence, address changes and a second
-//! cluster.
+//! Surveys the other members once a second, to detect lag, alarms, a slow or stuck disk, wrong clocks, divergence,
+//! address changes and a second cluster.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,12 +8,14 @@ use quorate_core::UnsupportedVersion;
 use quorate_core::ids::NodeId;
 use quorate_storage::LogStats;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::addresses::Addresses;
 use crate::divergence::{self, Divergence};
 use crate::membership::Membership;
 use crate::second_cluster::SecondCluster;
 use crate::survey::Survey;
+use crate::time::QuorumClock;
 
 const ASK_EVERY: Duration = Duration::from_secs(1);
 /// A node is behind if it has not applied what the leader had applied this many rounds ago.
@@ -26,6 +28,11 @@ const HAND_OVER_AFTER_ROUNDS: u32 = 3;
 /// own was pending.
 const DISK_STUCK_ROUNDS: u32 = 3;
 
+/// The duration of a flush is the median of this many rounds, so one stalled flush does not count.
+const FLUSH_ROUNDS: usize = 3;
+/// Older flushes say nothing about the disk now.
+const FLUSH_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// What the last round found.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
@@ -37,6 +44,18 @@ pub(crate) struct Findings {
     pub(crate) is_alarm_outvoted: bool,
     /// See [`Status::second_cluster`](crate::Status::second_cluster).
     pub(crate) second_cluster: Option<String>,
+    pub(crate) quorum_clock: Option<QuorumClock>,
+    /// See [`Consensus::recent_flush`](crate::Consensus::recent_flush).
+    pub(crate) recent_flush: Option<Duration>,
+}
+
+/// Measures how long flushes have taken lately.
+#[derive(Default)]
+struct FlushTimes {
+    flushes: u64,
+    total: Duration,
+    /// The mean of each of the last rounds that had a flush, with the round's end.
+    means: VecDeque<(Instant, Duration)>,
 }
 
 /// Notices that this node's disk is stuck while those of a majority work.
@@ -57,7 +76,7 @@ pub(crate) async fn run(
 ) -> UnsupportedVersion {
     let mut addresses = Addresses::new(cluster.clone(), peer_list);
     let mut leader_indexes = VecDeque::new();
-    let (mut alarm_rounds, mut disk) = (0, DiskWatch::default());
+    let (mut alarm_rounds, mut disk, mut flushes) = (0, DiskWatch::default(), FlushTimes::default());
     loop {
         tokio::time::sleep(ASK_EVERY).await;
         let survey = cluster.survey().await;
@@ -77,6 +96,8 @@ pub(crate) async fn run(
             alarm: alarms.next().filter(|_| !majority_has_room).cloned(),
             is_alarm_outvoted: has_alarm && majority_has_room,
             second_cluster: second_cluster.update(&cluster, &survey).await,
+            quorum_clock: cluster.quorum_clock(&survey),
+            recent_flush: flushes.update(&cluster.state.store.log.stats()),
         });
 
         if let Err(unsupported) = divergence::update(&cluster, &survey, &diverged).await {
@@ -98,6 +119,21 @@ pub(crate) async fn run(
                 tracing::warn!(%error, "hand over the leadership of a node whose disk is stuck");
             }
         }
+    }
+}
+
+impl FlushTimes {
+    /// Called once in each round. None unless most of the last rounds with a flush are recent.
+    fn update(&mut self, log: &LogStats) -> Option<Duration> {
+        let count = u32::try_from(log.flushes - self.flushes).unwrap_or(u32::MAX);
+        let mean = log.flush_total.saturating_sub(self.total).checked_div(count);
+        (self.flushes, self.total) = (log.flushes, log.flush_total);
+        self.means.extend(mean.map(|mean| (Instant::now(), mean)));
+        self.means.drain(..self.means.len().saturating_sub(FLUSH_ROUNDS));
+        self.means.retain(|(at, _)| at.elapsed() < FLUSH_AGE_MAX);
+        let mut means = Vec::from_iter(self.means.iter().map(|(_, mean)| *mean));
+        means.sort_unstable();
+        means.into_iter().rev().nth(FLUSH_ROUNDS / 2)
     }
 }
 

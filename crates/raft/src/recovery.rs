@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
@@ -26,8 +25,6 @@ use crate::log_store::{self, LogStore};
 use crate::network::pool::Pool;
 use crate::types::{Entry, LeaderId, LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::{backup, blocking, bootstrap, codec, snapshot};
-
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// Where a new cluster takes its data from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,8 +193,7 @@ impl Stopped {
         let addresses: Vec<_> = addresses
             .filter(|address| **address != self.identity.member.peer_address)
             .collect();
-        let ask =
-            |address: &&'a String| bootstrap::hello(&self.pool, &self.identity, None, address, ANSWER_WITHIN);
+        let ask = |address: &&'a String| bootstrap::hello(&self.pool, &self.identity, None, address);
         let answers = join_all(addresses.iter().map(ask).collect::<Vec<_>>()).await;
         let found = answers
             .iter()

@@ -52,7 +52,7 @@ impl SecondCluster {
 /// cluster that was recovered or restored here has no leader, and must not stop its successor.
 async fn has_lost_member_here(cluster: &Membership, caller: &str) -> bool {
     let identity = &cluster.identity;
-    let Ok(other) = bootstrap::join_info(&cluster.pool, identity, None, caller).await else {
+    let Ok(other) = bootstrap::join_info(&cluster.pool, identity.envelope(0), None, caller).await else {
         return false;
     };
     other.members.iter().any(|member| {

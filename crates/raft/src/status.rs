@@ -64,6 +64,8 @@ pub struct Status {
     pub uptime: Duration,
     /// The members, as this node knows them.
     pub members: Vec<MemberStatus>,
+    /// A change of the voters has begun, and its last entry is not in this node's log.
+    pub is_changing_voters: bool,
     /// Write statistics of its log.
     pub log: quorate_storage::LogStats,
     /// Statistics of its journal.

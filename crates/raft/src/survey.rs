@@ -1,20 +1,19 @@
-//! Asks every other member for its addresses, machine versions, state hash and alarm.
+//! Asks every other member for its addresses, machine versions, state hash, alarm and clocks.
 //!
 //! The request is `Hello`, which every release supports. Fields that a node's release does not have are zero.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver as _;
+use quorate_core::ids::{ShardId, Timestamp};
 use quorate_proto::internal as wire;
 
 use crate::bootstrap;
 use crate::membership::Membership;
 use crate::state_machine::members;
+use crate::time::{QuorumClock, RunningTime, millis};
 use crate::types::Member;
-
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The answers of one round.
 pub(crate) struct Survey {
@@ -31,6 +30,8 @@ pub(crate) struct Peer {
     pub(crate) member: Member,
     /// None if it did not answer, or another node did at its address.
     pub(crate) hello: Option<wire::HelloResponse>,
+    /// Its wall clock, if its release reports that.
+    wall: Option<RunningTime>,
 }
 
 impl Peer {
@@ -49,13 +50,39 @@ impl Membership {
         dial_as: Option<u64>,
         address: &str,
     ) -> Option<wire::HelloResponse> {
-        let hello = bootstrap::hello(&self.pool, &self.identity, dial_as, address, ANSWER_WITHIN).await;
-        hello.ok().filter(|hello| {
-            let is_that_node = hello.node.as_ref().is_some_and(|node| node.node_id == id);
-            is_that_node && (hello.cluster_id.is_empty() || self.identity.is_own_cluster(&hello.cluster_id))
-        })
+        let hello = bootstrap::hello(&self.pool, &self.identity, dial_as, address)
+            .await
+            .ok()?;
+        let is_that_node = hello.node.as_ref().is_some_and(|node| node.node_id == id);
+        if is_that_node && (hello.cluster_id.is_empty() || self.identity.is_own_cluster(&hello.cluster_id)) {
+            return Some(hello);
+        }
+        self.pool.disconnect(dial_as, address);
+        None
     }
 
+    /// This node's sample of the wall clock and of the cluster time.
+    pub(crate) fn clocks(&self) -> wire::ClockResponse {
+        wire::ClockResponse {
+            wall_ms: self.clock.wall_ms(),
+            cluster_ms: self.groups.time.now().map_or(0, |now| now.0),
+        }
+    }
+
+    /// The wall clocks of the voters that have answered a survey, and this node's.
+    pub(crate) fn quorum_clock(&self, survey: &Survey) -> Option<QuorumClock> {
+        let voters = survey
+            .peers
+            .iter()
+            .filter(|peer| survey.voters.contains(&peer.id));
+        let mut samples = Vec::from_iter(voters.filter_map(|peer| Some(peer.wall?.now(&self.clock))));
+        if survey.voters.contains(&self.identity.node_id) {
+            samples.push(Timestamp(self.clock.wall_ms()));
+        }
+        QuorumClock::of(samples, survey.voters.len(), &self.clock)
+    }
+
+    /// The answer of the root's leader also corrects this node's estimate of the cluster time.
     pub(crate) async fn survey(&self) -> Survey {
         let (membership, leader) = {
             let metrics = self.raft.server_metrics();
@@ -65,8 +92,22 @@ impl Membership {
         let mut others = members(&membership);
         others.remove(&self.identity.node_id);
         let asked = others.into_iter().map(|(id, member)| async move {
+            let asked = self.clock.now();
             let hello = self.ask(id, Some(id), &member.peer_address).await;
-            Peer { id, member, hello }
+            let (clocks, delay) = (hello.as_ref().and_then(|it| it.clock), self.clock.now() - asked);
+            let sets_time =
+                Some(id) == leader && self.identity.shard == ShardId::ROOT && self.lead().is_err();
+            if let Some(clocks) = clocks.filter(|it| sets_time && it.cluster_ms != 0) {
+                self.groups.time.correct(Timestamp(clocks.cluster_ms), delay);
+            }
+            let wall = clocks
+                .map(|it| RunningTime::start(Timestamp(it.wall_ms).after(millis(delay / 2)), &self.clock));
+            Peer {
+                id,
+                member,
+                hello,
+                wall,
+            }
         });
         Survey {
             voters: membership.voter_ids().collect(),

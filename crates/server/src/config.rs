@@ -250,6 +250,10 @@ impl Config {
         if known(settings.standalone, "standalone")? {
             make_standalone(&mut node)?;
         }
+        node.auto_join = known(settings.auto_join, "auto-join")?;
+        if node.auto_join && node.peers.is_empty() {
+            return refuse("auto-join", "needs peers, at which the node finds its cluster");
+        }
         let rabbitmq_defaults = match settings.rabbitmq_defaults {
             Some(true) if !node.is_standalone => return refuse("rabbitmq-defaults", "needs standalone"),
             Some(true) => Some(RabbitmqDefaults::from_environment()?),
@@ -666,6 +670,7 @@ mod tests {
                 "standalone = true\npeers = [\"127.0.0.1:7401\"]",
                 "standalone: cannot be combined with peers",
             ),
+            ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
             ("machine-version-max = 0", "machine-version-max: must be 1 to "),
             ("machine-version-max = 200", "machine-version-max: must be 1 to "),

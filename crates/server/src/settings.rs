@@ -140,6 +140,10 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "HOST:PORT,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) peers: Option<Vec<String>>,
+    /// If this node has no data and its peers have formed a cluster, join that without `cluster add`, in place of a
+    /// member that had this address. It waits until a majority runs [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    pub(crate) auto_join: Option<bool>,
     /// Form a single-node cluster if there is no data. It
     /// survives restarts, but not the loss of its disk [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
@@ -250,6 +254,7 @@ impl Settings {
             http_port: Some(7480),
             client_alias: Some(Vec::new()),
             peers: Some(Vec::new()),
+            auto_join: Some(false),
             standalone: Some(false),
             peer_dial: Some(Vec::new()),
             heartbeat: Some(Duration(node.heartbeat)),

@@ -103,6 +103,25 @@ tests:
             exp_annotations: { summary: a has a disk or memory alarm. Publishes may be refused. }
       - { alertname: QuorateDiskOrMemoryLow, eval_time: 3m }
 
+  - name: a slow disk and a wrong clock, but not for a moment
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="slow-disk"}', values: 1x6 }
+      - { series: 'quorate_node_finding{instance="b", kind="slow-disk"}', values: 1 1 stale }
+      - { series: 'quorate_node_finding{instance="b", kind="clock-offset"}', values: 1x6 }
+    alert_rule_test:
+      - { alertname: QuorateSlowDisk, eval_time: 1m }
+      - alertname: QuorateSlowDisk
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: slow-disk }
+            exp_annotations: { summary: The disk of a is slow. Check whether its volume is throttled. }
+      - alertname: QuorateClockOffset
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b, kind: clock-offset }
+            exp_annotations: { summary: "The clock of b differs from the other nodes'. Synchronise the clocks." }
+
   - name: a hash mismatch
     interval: 1m
     input_series:

@@ -87,6 +87,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a disk or memory alarm. Publishes may be refused."
 
+      - alert: QuorateSlowDisk
+        expr: quorate_node_finding{kind="slow-disk"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is slow. Check whether its volume is throttled."
+
+      - alert: QuorateClockOffset
+        expr: quorate_node_finding{kind="clock-offset"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from the other nodes'. Synchronise the clocks."
+
       # The nodes compare their hashes themselves, at the same log index. Scrapes rarely see the same index.
       - alert: QuorateHashMismatch
         expr: quorate_diverged == 1

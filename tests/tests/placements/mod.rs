@@ -5,6 +5,7 @@ pub(crate) mod load;
 mod moves;
 mod partitions;
 mod poison;
+mod replacements;
 
 use anyhow::{Context, Result};
 use quorate_client::placement::Shard;

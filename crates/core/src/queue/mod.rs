@@ -35,15 +35,18 @@ use crate::outcome::RemovalReason;
 use crate::poison::Period;
 use crate::quantum::Burst;
 use crate::rate_limit::Bucket;
+use crate::wall_time::DeliveryTime;
 
-/// A queue. `head`, `records`, `due_times`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the heads of groups are
-/// its state; the rest are indexes that are rebuilt from the state of the broker.
+/// A queue. `head`, `records`, `due_times`, `delivery_times`, `dedup`, `buckets`, `isolated`, `suspects_wait` and the
+/// heads of groups are its state; the rest are indexes that are rebuilt from the state of the broker.
 #[derive(Debug)]
 pub(crate) struct Queue {
     pub(crate) head: Head,
     pub(crate) records: Pages<Record>,
     /// Of the messages whose [age](crate::due_times) does not start at their publish.
     pub(crate) due_times: Pages<Timestamp>,
+    /// Of the delayed messages that wait for a [wall time](crate::wall_time).
+    pub(crate) delivery_times: Pages<DeliveryTime>,
     pub(crate) order: Order,
     pub(crate) groups: Groups,
     /// The deduplication window.
@@ -150,6 +153,7 @@ impl Queue {
             buckets: Pages::default(),
             records: Pages::default(),
             due_times: Pages::default(),
+            delivery_times: Pages::default(),
             order: Order::default(),
             groups: Groups::default(),
             dedup: Window::default(),

@@ -126,7 +126,7 @@ impl Broker {
                     schedule.next = if *paused {
                         Next::Paused
                     } else {
-                        Next::After(self.now)
+                        Next::After(self.wall_now())
                     };
                     schedule.revision = self.index;
                 }
@@ -135,7 +135,7 @@ impl Broker {
             ScheduleChange::Run { planned, publish } => {
                 let mut schedule = existing?;
                 let result = self.publish_occurrence(&schedule, publish, contents)?;
-                let occurrence = schedule.record(*planned, self.now, Ok(result));
+                let occurrence = schedule.record(*planned, self.wall_now(), Ok(result));
                 (schedule, Reply::Occurred(occurrence))
             }
             ScheduleChange::Advance(advance) => {
@@ -154,7 +154,7 @@ impl Broker {
                     self.advance(&mut schedule, advance, contents)?;
                 }
                 schedule.counts.missed = schedule.counts.missed.saturating_add(*missed);
-                let occurrence = schedule.record(*planned, self.now, Ok(*result));
+                let occurrence = schedule.record(*planned, self.wall_now(), Ok(*result));
                 (schedule, Reply::Occurred(occurrence))
             }
         };
@@ -189,7 +189,7 @@ impl Broker {
                 definition,
                 owner: None,
                 revision: self.index,
-                next: Next::After(self.now),
+                next: Next::After(self.wall_now()),
                 counts: ScheduleCounts::default(),
                 last: None,
                 last_refused: None,
@@ -197,7 +197,7 @@ impl Broker {
             });
         };
         if schedule.definition.timing != definition.timing && schedule.next != Next::Paused {
-            schedule.next = Next::After(self.now);
+            schedule.next = Next::After(self.wall_now());
         }
         schedule.definition = definition;
         Ok(schedule)
@@ -250,7 +250,7 @@ impl Broker {
             return Err(invalid("revision", "the schedule has changed".to_owned()));
         }
         let planned = advance.attempt.as_ref().map_or(due, |attempt| attempt.planned);
-        if !(due..=self.now).contains(&planned) || advance.next.is_some_and(|next| next <= planned) {
+        if !(due..=self.wall_now()).contains(&planned) || advance.next.is_some_and(|next| next <= planned) {
             return Err(invalid("planned", "the times are out of order".to_owned()));
         }
         let is_first_of_leadership = || {
@@ -272,7 +272,7 @@ impl Broker {
                         .map_err(Refusal::Rejected)
                 });
             schedule.counts.missed = schedule.counts.missed.saturating_add(attempt.missed);
-            schedule.record(planned, self.now, result)
+            schedule.record(planned, self.wall_now(), result)
         }))
     }
 }

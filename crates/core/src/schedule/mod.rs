@@ -22,6 +22,10 @@ use crate::broker::Broker;
 use crate::command::Publish;
 use crate::ids::{MessageId, Millis, ScheduleName, Timestamp, UserName, VhostName};
 use crate::outcome::Rejection;
+use crate::wall_time::shifted;
+
+/// If the clock is set back by no more than this, the occurrence that was just published is not repeated.
+const STEP_BACK_IGNORED_MS: i64 = 60_000;
 
 /// What is published, and when. Persisted in entries and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +86,7 @@ pub struct Schedule {
     pub last_message: Option<MessageId>,
 }
 
-/// The next occurrence of a schedule.
+/// The next occurrence of a schedule. All times of schedules are [wall times](crate::wall_time).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Next {
     /// The first one after this time. The leader has not computed it yet.
@@ -135,13 +139,13 @@ impl Broker {
             .take_while(|schedule| schedule.name.vhost() == vhost.as_str())
     }
 
-    /// The time at which the leader must next propose an [`Advance`].
+    /// The wall time at which the leader must next propose an [`Advance`].
     #[must_use]
     pub fn next_advance(&self) -> Option<Timestamp> {
         self.schedules.by_time.first().map(|(at, _)| *at)
     }
 
-    /// The schedules that need an [`Advance`] at this time, the most overdue first.
+    /// The schedules that need an [`Advance`] at this wall time, the most overdue first.
     pub fn due_schedules(&self, now: Timestamp) -> impl Iterator<Item = &Arc<Schedule>> {
         let due = self
             .schedules
@@ -175,6 +179,28 @@ impl Schedules {
         }
         self.bytes -= schedule.definition.bytes();
         Some(schedule)
+    }
+
+    /// Wall time has changed by a step. An interval keeps the rest of its duration. An expression keeps its next time,
+    /// unless the clock was set back far: that time may then be months away.
+    ///
+    /// No revision changes, because the occurrence of a placed schedule that is in flight must keep its request id.
+    pub(crate) fn follow_clock(&mut self, step_ms: i64, wall_now: Timestamp) {
+        for schedule in Vec::from_iter(self.by_name.values().cloned()) {
+            let next = match (schedule.next, &schedule.definition.timing) {
+                (Next::Paused, _) => continue,
+                (Next::After(since), _) => Next::After(shifted(since, step_ms)),
+                (Next::At(at), Timing::Every(_)) => Next::At(shifted(at, step_ms)),
+                (Next::At(at), _) if step_ms < -STEP_BACK_IGNORED_MS && at > wall_now => {
+                    Next::After(wall_now)
+                }
+                (Next::At(_), _) => continue,
+            };
+            self.insert(Schedule {
+                next,
+                ..Schedule::clone(&schedule)
+            });
+        }
     }
 
     /// The indexes are what the schedules say.

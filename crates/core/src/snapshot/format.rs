@@ -27,6 +27,7 @@ use crate::requests::{ClientHead, Executed};
 use crate::schedule::Schedule;
 use crate::session::{Consumer, SessionHead};
 use crate::vhost::VhostInfo;
+use crate::wall_time::{DeliveryTime, WallOffset};
 
 /// Maximum frame length in bytes. Real frames are far shorter, so a longer one is corrupt.
 pub(super) const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -123,6 +124,10 @@ pub(super) enum Frame<'a> {
     ShardRole(ShardRole),
     /// Where unknown clients are accepted: the last sequences of evicted ones.
     Evicted(Cow<'a, VecDeque<(ClientId, u64)>>),
+    /// Unless it is 0.
+    WallOffset(WallOffset),
+    /// The number and the items of a page of the delivery times of the queue before it.
+    DeliveryTimes(u64, Cow<'a, Page<DeliveryTime>>),
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -259,6 +259,10 @@ impl Restoring {
             Frame::DueTimes(number, page) => self
                 .queue()
                 .is_some_and(|queue| queue.due_times.restore(number, page.into_owned())),
+            Frame::DeliveryTimes(number, page) => self
+                .queue()
+                .is_some_and(|queue| queue.delivery_times.restore(number, page.into_owned())),
+            Frame::WallOffset(offset) => std::mem::replace(&mut self.broker.wall_offset, offset).0 == 0,
             Frame::Buckets(number, page) => self
                 .queue()
                 .is_some_and(|queue| queue.buckets.restore(number, page.into_owned())),

@@ -36,6 +36,7 @@ impl Snapshot {
             groups,
             records,
             due_times,
+            delivery_times,
             dedup,
             buckets,
             isolated,
@@ -69,6 +70,9 @@ impl Snapshot {
             }
             for (number, page) in due_times.pages() {
                 writer.frame(&Frame::DueTimes(number, Cow::Borrowed(page)))?;
+            }
+            for (number, page) in delivery_times.pages() {
+                writer.frame(&Frame::DeliveryTimes(number, Cow::Borrowed(page)))?;
             }
             for (number, page) in buckets.pages() {
                 writer.frame(&Frame::Buckets(number, Cow::Borrowed(page)))?;
@@ -160,6 +164,9 @@ impl Snapshot {
         }
         if let Some(evicted) = &self.evicted {
             writer.frame(&Frame::Evicted(Cow::Borrowed(evicted)))?;
+        }
+        if self.wall_offset.0 != 0 {
+            writer.frame(&Frame::WallOffset(self.wall_offset))?;
         }
         for start in &self.leaderships {
             writer.frame(&Frame::Leadership(*start))?;

@@ -30,6 +30,7 @@ use quorate_core::{Broker, MachineVersion, RestoreError, UnsupportedVersion};
 const V1: MachineVersion = MachineVersion::V1;
 const V2: MachineVersion = MachineVersion::V2;
 const V3: MachineVersion = MachineVersion::V3;
+const V4: MachineVersion = MachineVersion::V4;
 /// The newest version that a release has.
 const RELEASED: MachineVersion = V3;
 
@@ -1073,6 +1074,34 @@ fn the_outcomes_that_version_3_adds_stay_readable() {
     let kept = kept("outcomes-v3.bin", &written);
     assert_eq!(batch::decode_outcomes(&kept).unwrap(), outcomes);
     assert_eq!(kept, written, "outcomes are written otherwise than they were");
+}
+
+#[test]
+fn version_4_can_be_read_and_its_snapshot_restored() {
+    let name = QueueName::new("later").unwrap();
+    let message = NewMessage {
+        deliver_at: Timestamp(90_000),
+        ..NewMessage::default()
+    };
+    let commands = [
+        Command::DeclareQueue {
+            name: name.clone(),
+            settings: SettingsPatch::default(),
+        },
+        Command::Publish(Publish::to_queue(name, vec![message])),
+        Command::SetWallOffset(quorate_core::WallOffset(-7_000)),
+    ];
+    let requests = commands.map(|command| Request { id: None, command });
+    let written = batch::encode(V4, Timestamp(20_000), &requests, &[Bytes::from_static(b"x")]);
+    let broker = replay([
+        batch::encode(V1, Timestamp(1), &[upgrade(V4)], &[]),
+        written.clone(),
+    ]);
+
+    let kept = kept("batch-v4.bin", &written);
+    assert_eq!(Batch::decode(kept.clone()).unwrap().requests, requests);
+    assert_eq!(kept, written, "version 4 is written otherwise than it was");
+    check_kept_snapshot("snapshot-v4.bin", &broker, V4);
 }
 
 #[test]

@@ -5,12 +5,12 @@ use quorate_node::broker::AccessView;
 use quorate_node::connection::{Availability, ChannelInfo, ChannelMode, ConnectionInfo};
 use quorate_node::types::{
     ApiToken, ConsumerView, HeldLeases, NodeId, Permissions, Quota, QuotaOwner, Role, SessionId, User,
-    UserName, VhostName,
+    UserName, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::quota::Owner;
 
-use super::{at_ms, named};
+use super::named;
 use crate::error::invalid;
 
 pub(crate) fn connection_info(node: NodeId, connection: ConnectionInfo) -> v1::ConnectionInfo {
@@ -76,6 +76,7 @@ fn channel_info(channel: ChannelInfo) -> v1::ChannelInfo {
 pub(crate) fn consumer_info(
     (session, node, consumer): (SessionId, NodeId, ConsumerView),
     held: Option<HeldLeases>,
+    offset: WallOffset,
 ) -> v1::ConsumerInfo {
     v1::ConsumerInfo {
         session: session.0,
@@ -85,7 +86,7 @@ pub(crate) fn consumer_info(
         credit: consumer.credit,
         in_flight: consumer.in_flight,
         lease_ms: consumer.lease.map_or(0, |lease| lease.0),
-        held_since_ms: at_ms(held.map(|held| held.since)),
+        held_since_ms: offset.show(held.map(|held| held.since)),
     }
 }
 
@@ -145,11 +146,11 @@ pub(crate) fn quota(quota: Option<v1::Quota>) -> Result<(QuotaOwner, Quota), Bro
     ))
 }
 
-pub(crate) fn access(read_index: u64, view: AccessView) -> v1::DescribeAccessResponse {
+pub(crate) fn access(read_index: u64, view: AccessView, offset: WallOffset) -> v1::DescribeAccessResponse {
     let token = |token: ApiToken| v1::TokenInfo {
         user: token.user.to_string(),
         name: token.name.to_string(),
-        expires_at_ms: at_ms(token.expires_at),
+        expires_at_ms: offset.show(token.expires_at),
     };
     let quota = |(
         owner,

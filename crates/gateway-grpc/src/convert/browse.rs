@@ -4,21 +4,25 @@ use quorate_node::BrokerError;
 use quorate_node::broker::{Browse, BrowsedMessage, CopyId, ErrorPattern};
 use quorate_node::types::{
     DeadReason, Filter, LeaseView, LeasedBy, MessageId, MessageState, Millis, Operation, QueueName, Selector,
-    Timestamp, VhostName,
+    Timestamp, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 use quorate_proto::v1::operate_messages_request::Operation as WireOperation;
 use quorate_rabbitmq::message::json_of_browsed;
 
-use super::{at, at_ms, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
+use super::{at, dead_letter, dead_reason, log_index, named, optional, page_size, queue_name, state};
 use crate::error::invalid;
 
-pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Browse, BrokerError> {
+pub(crate) fn browse(
+    vhost: &VhostName,
+    request: v1::BrowseRequest,
+    offset: WallOffset,
+) -> Result<Browse, BrokerError> {
     let mut wanted = request.filter.unwrap_or_default();
     Ok(Browse {
         queue: queue_name(vhost, &request.queue)?,
         headers: std::mem::take(&mut wanted.headers),
-        filter: filter(vhost, wanted)?,
+        filter: filter(vhost, wanted, offset)?,
         from: request.from,
         count_max: page_size(request.page_size)?,
         with_content: request.with_content,
@@ -27,7 +31,11 @@ pub(crate) fn browse(vhost: &VhostName, request: v1::BrowseRequest) -> Result<Br
 }
 
 /// Converts a filter without its headers, which the state machine does not match.
-pub(crate) fn filter(vhost: &VhostName, wanted: v1::MessageFilter) -> Result<Filter, BrokerError> {
+pub(crate) fn filter(
+    vhost: &VhostName,
+    wanted: v1::MessageFilter,
+    offset: WallOffset,
+) -> Result<Filter, BrokerError> {
     let text = |text: String| Some(text).filter(|text| !text.is_empty());
     let dead_lettered = i32::from(v1::MessageState::DeadLettered);
     let states = wanted
@@ -48,8 +56,8 @@ pub(crate) fn filter(vhost: &VhostName, wanted: v1::MessageFilter) -> Result<Fil
         .map(|name| named("origin_queue", &name, |name| QueueName::in_vhost(vhost, name)));
     Ok(Filter {
         states: states.collect::<Result<_, _>>()?,
-        published_before: at(wanted.published_before_ms),
-        published_from: at(wanted.published_from_ms),
+        published_before: at(wanted.published_before_ms, offset),
+        published_from: at(wanted.published_from_ms, offset),
         group: text(wanted.group),
         dedup_id: text(wanted.dedup_id),
         reason: optional(&wanted.reason, parse_dead_reason)?,
@@ -142,7 +150,7 @@ pub(crate) fn target_queue(vhost: &VhostName, name: &str) -> Result<QueueName, B
     named("to", name, |name| QueueName::in_vhost(vhost, name))
 }
 
-pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
+pub(crate) fn message_info(browsed: BrowsedMessage, offset: WallOffset) -> v1::MessageInfo {
     let properties_json = json_of_browsed(&browsed);
     let BrowsedMessage {
         view,
@@ -157,22 +165,22 @@ pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
         queue: view.queue.to_string(),
         position: view.position,
         state: state(view.state).into(),
-        ready_at_ms: at_ms(view.ready_at),
-        lease: view.lease.map(lease_info),
+        ready_at_ms: offset.show(view.ready_at),
+        lease: view.lease.map(|lease| lease_info(lease, offset)),
         priority: view.priority.into(),
         group: view.group,
         dedup_id: view.dedup_id,
         attempts: view.failures,
         grants: view.grants,
-        published_at_ms: view.published_at.0,
-        expires_at_ms: at_ms(view.expires_at),
+        published_at_ms: offset.show(view.published_at),
+        expires_at_ms: offset.show(view.expires_at),
         content_bytes: view.content_bytes.into(),
         first_error: view.first_error,
         last_error: view.last_error,
         dead_reason: reason.map_or_else(String::new, dead_reason),
-        dead_since_ms: at_ms(since),
+        dead_since_ms: offset.show(since),
         dead_letter_backlog: view.backlog,
-        dead_letter: view.dead_letter.map(dead_letter),
+        dead_letter: view.dead_letter.map(|dead| dead_letter(dead, offset)),
         redrive: view.redrive.unwrap_or_default(),
         body: content.body,
         headers: content.headers,
@@ -183,7 +191,7 @@ pub(crate) fn message_info(browsed: BrowsedMessage) -> v1::MessageInfo {
     }
 }
 
-fn lease_info(lease: LeaseView) -> v1::LeaseInfo {
+fn lease_info(lease: LeaseView, offset: WallOffset) -> v1::LeaseInfo {
     let (session, consumer, node_id) = match lease.holder {
         LeasedBy::Puller(_) => (0, 0, 0),
         LeasedBy::Consumer {
@@ -196,8 +204,8 @@ fn lease_info(lease: LeaseView) -> v1::LeaseInfo {
         session,
         consumer,
         node_id,
-        since_ms: lease.since.0,
-        until_ms: lease.until.0,
+        since_ms: offset.show(lease.since),
+        until_ms: offset.show(lease.until),
         fence: lease.grant,
     }
 }
@@ -207,13 +215,15 @@ mod tests {
     use super::*;
 
     fn problem(wanted: v1::MessageFilter) -> String {
-        filter(&VhostName::default(), wanted).unwrap_err().to_string()
+        filter(&VhostName::default(), wanted, WallOffset(0))
+            .unwrap_err()
+            .to_string()
     }
 
     #[test]
     fn an_empty_filter_lets_everything_pass() {
         assert_eq!(
-            filter(&VhostName::default(), v1::MessageFilter::default()).unwrap(),
+            filter(&VhostName::default(), v1::MessageFilter::default(), WallOffset(0)).unwrap(),
             Filter::default()
         );
     }
@@ -269,6 +279,7 @@ mod tests {
                     page_size,
                     ..v1::BrowseRequest::default()
                 },
+                WallOffset(0),
             )
         };
         assert_eq!(sized(0).unwrap().count_max, 100);

@@ -2,12 +2,12 @@
 
 use quorate_node::broker::Position;
 use quorate_node::content::Content;
-use quorate_node::types::{Leased, Millis, Rejection, Settled, Settlement, Verdict};
+use quorate_node::types::{Leased, Millis, Rejection, Settled, Settlement, Verdict, WallOffset};
 use quorate_node::{Broker, BrokerError};
 use quorate_proto::v1;
 use quorate_rabbitmq::message::json_of_delivery;
 
-use super::{at_ms, commit, dead_letter, nonzero};
+use super::{commit, dead_letter, nonzero};
 use crate::error::{self, invalid};
 
 pub(crate) fn settlements(
@@ -41,24 +41,28 @@ fn settlement(broker: &Broker, settlement: v1::Settlement) -> Result<Settlement,
     Ok(Settlement { token, verdict })
 }
 
-pub(crate) fn settled(position: Position, results: Vec<Result<Settled, Rejection>>) -> v1::SettleResponse {
+pub(crate) fn settled(
+    position: Position,
+    results: Vec<Result<Settled, Rejection>>,
+    offset: WallOffset,
+) -> v1::SettleResponse {
     let result = |result: Result<Settled, Rejection>| match result {
-        Ok(settled) => settled_result(settled),
+        Ok(settled) => settled_result(settled, offset),
         Err(rejection) => v1::SettleResult {
             error: Some(error::rejection(rejection)),
             leased_until_ms: 0,
         },
     };
     v1::SettleResponse {
-        commit: Some(commit(position)),
+        commit: Some(commit(position, offset)),
         results: results.into_iter().map(result).collect(),
     }
 }
 
-pub(crate) fn settled_result(settled: Settled) -> v1::SettleResult {
+pub(crate) fn settled_result(settled: Settled, offset: WallOffset) -> v1::SettleResult {
     v1::SettleResult {
         error: None,
-        leased_until_ms: at_ms(settled.leased_until),
+        leased_until_ms: offset.show(settled.leased_until),
     }
 }
 
@@ -69,6 +73,7 @@ pub(crate) fn delivery(
     position: Position,
     with_properties: bool,
 ) -> v1::Delivery {
+    let offset = broker.wall_offset();
     v1::Delivery {
         properties_json: if with_properties {
             json_of_delivery(broker, &leased, &content)
@@ -81,17 +86,17 @@ pub(crate) fn delivery(
         fence: leased.token.grant,
         attempt: leased.token.attempt,
         redelivered: leased.redelivered,
-        leased_until_ms: leased.leased_until.0,
-        published_at_ms: leased.published_at.0,
+        leased_until_ms: offset.show(leased.leased_until),
+        published_at_ms: offset.show(leased.published_at),
         body: content.body,
         headers: content.headers,
         last_error: leased.last_error,
-        dead_letter: leased.dead_letter.map(dead_letter),
+        dead_letter: leased.dead_letter.map(|dead| dead_letter(dead, offset)),
         exchange: content.exchange,
         routing_key: content.routing_key,
         priority: content.priority.into(),
         group: content.group,
         dedup_id: content.dedup_id,
-        commit: Some(commit(position)),
+        commit: Some(commit(position, offset)),
     }
 }

@@ -15,7 +15,7 @@ use quorate_node::BrokerError;
 use quorate_node::broker::Position;
 use quorate_node::types::{
     ClientId, DeadLetter, DeadReason, ExchangeName, MessageState, Millis, ParseError, QueueName,
-    RemovalReason, RequestId, Timestamp, VhostName,
+    RemovalReason, RequestId, Timestamp, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 
@@ -87,11 +87,11 @@ pub(crate) fn page_size(size: u32) -> Result<usize, BrokerError> {
     }
 }
 
-pub(crate) fn commit(position: Position) -> v1::Commit {
+pub(crate) fn commit(position: Position, offset: WallOffset) -> v1::Commit {
     v1::Commit {
         log_index: position.index,
         term: position.term,
-        cluster_time_ms: position.at.0,
+        cluster_time_ms: offset.show(position.at),
     }
 }
 
@@ -114,14 +114,14 @@ fn dead_reason(reason: DeadReason) -> String {
     reason.name().to_owned()
 }
 
-fn dead_letter(dead: DeadLetter) -> v1::DeadLetterInfo {
+fn dead_letter(dead: DeadLetter, offset: WallOffset) -> v1::DeadLetterInfo {
     v1::DeadLetterInfo {
         origin_queue: dead.origin.to_string(),
         reason: dead_reason(dead.reason),
         attempts: dead.attempts,
         first_error: dead.first_error,
         last_error: dead.last_error,
-        at_ms: dead.at.0,
+        at_ms: offset.show(dead.at),
     }
 }
 
@@ -131,18 +131,13 @@ pub(crate) fn nonzero(ms: u64) -> Option<Millis> {
 }
 
 /// Zero on the wire means "no time".
-fn at(ms: u64) -> Option<Timestamp> {
-    (ms != 0).then_some(Timestamp(ms))
+fn at(ms: u64, offset: WallOffset) -> Option<Timestamp> {
+    (ms != 0).then(|| offset.to_cluster(Timestamp(ms)))
 }
 
 /// Zero on the wire means "none".
 pub(crate) fn log_index(index: u64) -> Option<u64> {
     (index != 0).then_some(index)
-}
-
-/// Zero on the wire means "no time".
-fn at_ms(at: Option<Timestamp>) -> u64 {
-    at.map_or(0, |at| at.0)
 }
 
 /// An id as text, in one allocation: `to_string` grows to it in several.

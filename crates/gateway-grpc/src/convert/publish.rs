@@ -3,7 +3,7 @@
 use quorate_node::BrokerError;
 use quorate_node::broker::{Position, Publication, Publish, Published};
 use quorate_node::content::Content;
-use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName};
+use quorate_node::types::{Duplicate, Millis, Target, Timestamp, VhostName, WallOffset};
 use quorate_proto::v1;
 
 use super::{commit, exchange_name, queue_name, request_id, state};
@@ -63,13 +63,13 @@ pub(super) fn publication(message: v1::OutgoingMessage) -> Result<Publication, B
     })
 }
 
-pub(crate) fn published(position: Position, published: Published) -> v1::PublishResponse {
+pub(crate) fn published(position: Position, published: Published, offset: WallOffset) -> v1::PublishResponse {
     let duplicate = |duplicate: Duplicate| v1::Duplicate {
         place: duplicate.place,
         state: state(duplicate.state).into(),
     };
     v1::PublishResponse {
-        commit: Some(commit(position)),
+        commit: Some(commit(position, offset)),
         message_ids: published.ids.iter().map(super::text).collect(),
         unroutable: published.unroutable,
         duplicates: published.duplicates.into_iter().map(duplicate).collect(),

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use quorate_node::BrokerError;
 use quorate_node::types::{
     ExchangeName, Millis, Overflow, PlacementName, PurgeStates, QueueCounts, QueueName, QueueView, Rate,
-    Settings, SettingsPatch, VhostName,
+    Settings, SettingsPatch, VhostName, WallOffset,
 };
 use quorate_proto::v1;
 
 use super::policies::applied;
-use super::{at_ms, named, optional};
+use super::{named, optional};
 use crate::error::invalid;
 
 /// Each row pairs a field of the API with the field of the core.
@@ -159,7 +159,7 @@ fn wire_overflow(overflow: Overflow) -> v1::Overflow {
     }
 }
 
-pub(crate) fn queue_info(view: &QueueView) -> v1::QueueInfo {
+pub(crate) fn queue_info(view: &QueueView, offset: WallOffset) -> v1::QueueInfo {
     v1::QueueInfo {
         name: view.name.to_string(),
         id: view.id.0,
@@ -167,8 +167,8 @@ pub(crate) fn queue_info(view: &QueueView) -> v1::QueueInfo {
         counts: Some(counts(&view.counts)),
         paused: view.paused,
         policies: Some(applied(&view.policies, view.settings.sources())),
-        oldest_ready_published_at_ms: at_ms(view.oldest_ready),
-        oldest_leased_published_at_ms: at_ms(view.oldest_leased),
+        oldest_ready_published_at_ms: offset.show(view.oldest_ready),
+        oldest_leased_published_at_ms: offset.show(view.oldest_leased),
         active_consumer: view.active_consumer.clone().unwrap_or_default(),
     }
 }

@@ -2,7 +2,7 @@
 
 use quorate_node::BrokerError;
 use quorate_node::journal::{TraceOf, Traced};
-use quorate_node::types::{Change, Event, LeasedBy, MessageState, QueueName, Timestamp};
+use quorate_node::types::{Change, Event, LeasedBy, MessageState, QueueName, WallOffset};
 use quorate_proto::v1;
 use quorate_rabbitmq::message::has_field;
 
@@ -32,7 +32,7 @@ pub(crate) fn trace_of(request: v1::TraceRequest) -> Result<TraceOf, BrokerError
     }
 }
 
-pub(crate) fn traced(traced: Traced) -> v1::TraceEvent {
+pub(crate) fn traced(traced: Traced, offset: WallOffset) -> v1::TraceEvent {
     let Event {
         message,
         queue_name,
@@ -43,15 +43,15 @@ pub(crate) fn traced(traced: Traced) -> v1::TraceEvent {
         message_id: message.to_string(),
         log_index: traced.index,
         ordinal: traced.ordinal,
-        at_ms: traced.at.0,
+        at_ms: offset.show(traced.at),
         queue: queue_name.to_string(),
         consumer_name: traced.consumer_name,
-        ..described(change)
+        ..described(change, offset)
     }
 }
 
 /// The fields that belong to a change.
-fn described(change: Change) -> v1::TraceEvent {
+fn described(change: Change, offset: WallOffset) -> v1::TraceEvent {
     let named = v1::TraceEvent {
         change: change.name().to_owned(),
         ..v1::TraceEvent::default()
@@ -63,7 +63,7 @@ fn described(change: Change) -> v1::TraceEvent {
             dedup_id,
         } => v1::TraceEvent {
             exchange: exchange.map_or_else(String::new, |exchange| exchange.to_string()),
-            until_ms: until(delayed_until),
+            until_ms: offset.show(delayed_until),
             dedup_id,
             ..named
         },
@@ -95,23 +95,23 @@ fn described(change: Change) -> v1::TraceEvent {
         } => v1::TraceEvent {
             attempt,
             fence: grant,
-            until_ms: until.0,
+            until_ms: offset.show(until),
             took_ms: waited.map(|waited| waited.0),
             ..held_by(holder, named)
         },
         Change::Extended { until } => v1::TraceEvent {
-            until_ms: until.0,
+            until_ms: offset.show(until),
             ..named
         },
         Change::Returned {
             error, until: ready, ..
         } => v1::TraceEvent {
             error,
-            until_ms: until(ready),
+            until_ms: offset.show(ready),
             ..named
         },
         Change::Rescheduled { until: ready } => v1::TraceEvent {
-            until_ms: until(ready),
+            until_ms: offset.show(ready),
             ..named
         },
         Change::Died { reason, error } => v1::TraceEvent {
@@ -155,48 +155,51 @@ fn held_by(holder: LeasedBy, event: v1::TraceEvent) -> v1::TraceEvent {
     }
 }
 
-/// Zero on the wire means "at once".
-fn until(at: Option<Timestamp>) -> u64 {
-    at.map_or(0, |at| at.0)
-}
-
 #[cfg(test)]
 mod tests {
-    use quorate_node::types::{ConsumerId, DeadReason, MessageId, Millis, NodeId, RemovalReason, SessionId};
+    use quorate_node::types::{
+        ConsumerId, DeadReason, MessageId, Millis, NodeId, RemovalReason, SessionId, Timestamp,
+    };
 
     use super::*;
 
     #[test]
     fn a_lease_says_who_holds_it_and_until_when() {
-        let event = described(Change::Leased {
-            grant: 9,
-            attempt: 2,
-            holder: LeasedBy::Consumer {
-                session: SessionId(3),
-                consumer: ConsumerId(1),
-                node: NodeId(4),
+        let event = described(
+            Change::Leased {
+                grant: 9,
+                attempt: 2,
+                holder: LeasedBy::Consumer {
+                    session: SessionId(3),
+                    consumer: ConsumerId(1),
+                    node: NodeId(4),
+                },
+                until: Timestamp(500),
+                waited: Some(Millis(0)),
             },
-            until: Timestamp(500),
-            waited: Some(Millis(0)),
-        });
+            WallOffset(100),
+        );
         assert_eq!(
             (event.change.as_str(), event.attempt, event.fence),
             ("leased", 2, 9)
         );
         assert_eq!((event.session, event.consumer, event.node_id), (3, 1, 4));
-        assert_eq!((event.until_ms, event.took_ms), (500, Some(0)));
+        assert_eq!((event.until_ms, event.took_ms), (600, Some(0)));
     }
 
     #[test]
     fn a_dead_letter_says_why_it_left_and_where_to() {
         let to = QueueName::new("dead").unwrap();
-        let event = described(Change::Left {
-            removal: RemovalReason::DeadLettered,
-            reason: Some(DeadReason::DeliveriesMax),
-            error: "no disk".to_owned(),
-            to: vec![to],
-            held: None,
-        });
+        let event = described(
+            Change::Left {
+                removal: RemovalReason::DeadLettered,
+                reason: Some(DeadReason::DeliveriesMax),
+                error: "no disk".to_owned(),
+                to: vec![to],
+                held: None,
+            },
+            WallOffset(0),
+        );
         assert_eq!(
             (&*event.change, &*event.reason, &*event.error),
             ("dead-lettered", "max-deliveries", "no disk")

@@ -126,8 +126,11 @@ function clusterProblems(cluster, rows) {
     else if (status.alarm) problems.push(alert("danger", `Node ${name} reports an alarm. ${sentence(status.alarm)}`));
     else if (status.not_ready && cluster.leader)
       problems.push(alert("warning", `Node ${name} is not ready. ${sentence(status.not_ready)}`));
+    else if (status.catching_up) problems.push(alert("warning", `Node ${name} ${status.catching_up}.`));
     else if (lag && lag > LAG_MAX)
       problems.push(alert("warning", `Node ${name} is ${number(lag)} log entries behind the leader.`));
+    for (const { problem, repair } of status.findings ?? [])
+      problems.push(alert("warning", `Node ${name} ${problem}. ${sentence(repair)}`));
   }
   return problems;
 }

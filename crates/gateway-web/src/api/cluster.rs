@@ -9,8 +9,8 @@ use axum::extract::Path;
 use axum::http::header;
 use axum::response::IntoResponse;
 use futures_util::stream;
-use quorate_client::{Client, DeleteVhost, Error};
-use quorate_json::{ClusterStatus, ConnectionList, FailedNode, ImportReport, Leader, Position};
+use quorate_client::{Client, DeleteVhost, Error, NodeStatus};
+use quorate_json::{ClusterStatus, ConnectionList, FailedNode, ImportReport, Leader, Position, SafeToStop};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -183,6 +183,7 @@ pub(super) fn routes() -> Routes {
         .routes(routes!(cluster_status))
         .routes(routes!(add_node))
         .routes(routes!(remove_node))
+        .routes(routes!(safe_to_stop))
         .routes(routes!(transfer_leader))
         .routes(routes!(snapshot))
         .routes(utoipa_axum::routes!(backup))
@@ -206,7 +207,7 @@ async fn cluster_status(ClusterCaller(client): ClusterCaller) -> Answer<ClusterS
     }
 }
 
-/// Add a node, and wait until it is a voter.
+/// Add a node, and wait until it is a voter and all shards have their replicas.
 #[utoipa::path(post, path = "/api/v1/cluster/nodes", request_body = NewNode)]
 async fn add_node(
     ClusterCaller(client): ClusterCaller,
@@ -232,6 +233,15 @@ async fn remove_node(ClusterCaller(client): ClusterCaller, Path(node): Path<Stri
     Ok(Json(NodeRemoved {
         node_id: node_id.to_string(),
     }))
+}
+
+/// Check whether every Raft group on a member keeps a caught-up majority without it. It needs no leader.
+#[utoipa::path(get, path = "/api/v1/cluster/nodes/{node}/safe-to-stop")]
+async fn safe_to_stop(ClusterCaller(client): ClusterCaller, Path(node): Path<String>) -> Answer<SafeToStop> {
+    let status = quorate_json::latest_status(client.cluster().details_all().await)?;
+    let node_id = find_member(&node, &status)?;
+    let groups = client.cluster().critical_groups(node_id).await?;
+    Ok(Json(SafeToStop::new(node_id, &groups)))
 }
 
 /// Transfer leadership to the given member, or to the most up-to-date one.
@@ -391,8 +401,11 @@ async fn delete_vhost(
 }
 
 pub(super) async fn member_id(client: &Client, node: &str) -> Result<u64> {
-    let found = quorate_json::member_id(node, &client.cluster().status().await?);
-    found.ok_or_else(|| {
+    find_member(node, &client.cluster().status().await?)
+}
+
+fn find_member(node: &str, status: &NodeStatus) -> Result<u64> {
+    quorate_json::member_id(node, status).ok_or_else(|| {
         Problem::invalid(format_args!(
             "no single member is called {node:?}; GET /api/v1/cluster lists them"
         ))

@@ -249,6 +249,7 @@ fn lease_of(lease_ms: Option<u64>) -> Option<Millis> {
 
 pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> json::Delivery {
     let given = |text: String| (!text.is_empty()).then_some(text);
+    let offset = broker.wall_offset();
     json::Delivery {
         properties: Properties::parse(&json_of_delivery(broker, &leased, &content)),
         message_id: leased.message.to_string(),
@@ -257,8 +258,8 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
         fence: leased.token.grant,
         attempt: leased.token.attempt,
         redelivered: leased.redelivered,
-        leased_until_ms: leased.leased_until.0,
-        published_at_ms: leased.published_at.0,
+        leased_until_ms: offset.show(leased.leased_until),
+        published_at_ms: offset.show(leased.published_at),
         headers: content.headers,
         exchange: given(content.exchange),
         routing_key: given(content.routing_key),
@@ -272,7 +273,7 @@ pub(crate) fn delivery(broker: &Broker, leased: Leased, content: Content) -> jso
             attempts: dead.attempts,
             first_error: given(dead.first_error),
             last_error: given(dead.last_error),
-            at_ms: dead.at.0,
+            at_ms: offset.show(dead.at),
         }),
         body: content.body.into(),
     }
@@ -341,7 +342,12 @@ impl Settle {
         let results = tokens.into_iter().zip(results).map(|(token, result)| {
             let (leased_until_ms, outcome) = match result.map_err(BrokerError::from) {
                 Ok(settled) => (
-                    Some(settled.leased_until.map(|at| at.0).into()),
+                    Some(
+                        settled
+                            .leased_until
+                            .map(|at| broker.wall_offset().show(at))
+                            .into(),
+                    ),
                     Outcome::done(done),
                 ),
                 Err(error) => (None, Outcome::refused(error.reason().name(), &error.to_string())),

@@ -119,9 +119,9 @@ impl Routes {
 }
 
 /// Where a change by the node's handle stands in the log.
-fn position(position: Position) -> quorate_json::Position {
+fn position(position: Position, broker: &quorate_node::Broker) -> quorate_json::Position {
     quorate_json::Position {
-        cluster_time_ms: position.at.0,
+        cluster_time_ms: broker.wall_offset().show(position.at),
         log_index: position.index,
         term: position.term,
     }

@@ -115,7 +115,7 @@ async fn to_topic(
     };
     Ok((
         StatusCode::CREATED,
-        Json(Confirm::new(at, &published, Some(name))),
+        Json(Confirm::new(position(at, broker), &published, Some(name))),
     ))
 }
 
@@ -169,7 +169,7 @@ async fn transact(
     let (at, done) = broker.transact(None, acks, publishes).await?;
     Ok(Json(json::Transacted {
         acked: done.settled.len(),
-        position: position(at),
+        position: position(at, broker),
         published: done.published.iter().map(results).collect(),
     }))
 }
@@ -180,16 +180,16 @@ impl Publish {
         let (at, published) = messenger.broker.publish(self.resolve(messenger, key)?).await?;
         Ok(Confirm {
             exchange,
-            ..Confirm::new(at, &published, queue)
+            ..Confirm::new(position(at, &messenger.broker), &published, queue)
         })
     }
 }
 
 impl Confirm {
-    fn new(at: broker::Position, published: &Published, queue: Option<String>) -> Self {
+    fn new(position: Position, published: &Published, queue: Option<String>) -> Self {
         let published = results(published);
         Self {
-            position: position(at),
+            position,
             exchange: None,
             message_id: published.message_ids.first().cloned().unwrap_or_default(),
             published,

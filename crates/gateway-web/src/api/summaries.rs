@@ -313,7 +313,13 @@ fn finding(finding: &QueueFinding) -> Finding {
 
 impl QueueSummary {
     fn new(broker: &Broker, queue: &QueueView) -> Self {
-        let earliest = |times: [Option<Timestamp>; 2]| times.into_iter().flatten().min().map(|at| at.0);
+        let earliest = |times: [Option<Timestamp>; 2]| {
+            times
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|at| broker.wall_offset().show(at))
+        };
         let rates = broker.rates(queue);
         Self {
             vhost: queue.name.vhost().to_owned(),

@@ -34,14 +34,15 @@ pub(super) async fn ready(call: &Call) -> Answer {
 }
 
 pub(super) async fn quorum_critical(call: &Call) -> Answer {
-    let (mut voters, own) = (nodes::selected(call).await?, call.broker.status().node_id.0);
-    voters.retain(|node| node.is_voter);
-    let others = voters.iter().filter_map(|node| node.details.as_ref());
-    let others = others.filter(|(_, details)| details.node_id != own && details.not_ready.is_none());
+    let status = call.broker.status();
     // As in RabbitMQ, a single node passes.
-    let is_critical = voters.len() > 1 && others.count() <= voters.len() / 2;
-    let reason = "all queues would lose their quorum if this node were shut down";
-    verdict(is_critical.then(|| json!({ "reason": reason, "queues": [] })))
+    if status.members.len() <= 1 {
+        return verdict(None);
+    }
+    let groups = call.broker.critical_groups(status.node_id).await?;
+    let problems = Vec::from_iter(groups.iter().map(|group| group.problem.as_str())).join("; ");
+    let reason = format!("queues would lose their quorum if this node were shut down: {problems}");
+    verdict((!groups.is_empty()).then(|| json!({ "reason": reason, "queues": [] })))
 }
 
 pub(super) async fn port_listener(call: &Call) -> Answer {
@@ -88,9 +89,7 @@ pub(super) async fn aliveness(call: &Call) -> Answer {
 fn why_not_ready(node: &Node) -> Option<&str> {
     node.details
         .as_ref()
-        .map_or(Some("does not answer"), |(_, details)| {
-            details.not_ready.as_deref()
-        })
+        .map_or(Some("does not answer"), |(_, details)| details.why_not_ready())
 }
 
 fn without_alarms(nodes: Vec<(String, Option<String>)>) -> Answer {

@@ -24,7 +24,6 @@ const ERLANG_MEMORY: &str = "allocated_unused atom binary code connection_channe
 
 pub(super) struct Node {
     pub(super) name: String,
-    pub(super) is_voter: bool,
     /// Its address and its answer. None if it did not answer.
     pub(super) details: Option<(String, NodeDetails)>,
 }
@@ -78,7 +77,6 @@ pub(super) async fn selected(call: &Call) -> Result<Vec<Node>> {
             .iter()
             .find(|(_, details)| details.node_id == member.node_id.0)
             .cloned(),
-        is_voter: member.voter,
         name: member.name,
     });
     Ok(nodes.collect())

@@ -348,11 +348,9 @@ impl Broker {
         if principal.password.is_some() && principal.password != password_digest(user) {
             return Err(refused(WRONG_PASSWORD));
         }
-        // Cluster time does not advance while nothing is written.
-        let now = || state.now().0.max(self.consensus().clock().wall_ms());
         match principal.token.map(|digest| state.api_tokens().get(&digest)) {
             Some(None) => Err(refused(WRONG_TOKEN)),
-            Some(Some(token)) if token.expires_at.is_some_and(|at| at.0 <= now()) => {
+            Some(Some(token)) if token.expires_at.is_some_and(|at| at <= self.running_time(state)) => {
                 Err(refused(WRONG_TOKEN))
             }
             _ => Ok(Some(user)),

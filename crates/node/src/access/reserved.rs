@@ -85,6 +85,7 @@ impl Rights<'_> {
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }
             | Command::NodeGone { .. }
+            | Command::SetWallOffset(_)
             | Command::Upgrade { .. }
             | Command::BeginLeadership => Ok(()),
         }

@@ -262,6 +262,7 @@ impl Rights<'_> {
             | Command::NodeDown { .. }
             | Command::NodeSilent { .. }
             | Command::NodeGone { .. }
+            | Command::SetWallOffset(_)
             | Command::Upgrade { .. }
             | Command::BeginLeadership => self.role(Role::Admin),
         }

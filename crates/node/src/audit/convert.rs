@@ -279,6 +279,7 @@ fn command(command: &Command, outcome: &Outcome, state: &State) -> AuditCommand 
             node: node.0.to_string(),
             incarnation: incarnation.0,
         },
+        Command::SetWallOffset(offset) => AuditCommand::SetWallOffset { offset_ms: offset.0 },
         Command::Tick => AuditCommand::Tick,
         Command::SetSharedCredit {
             session,

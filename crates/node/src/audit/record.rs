@@ -228,6 +228,10 @@ pub enum Command {
         node: String,
         incarnation: u64,
     },
+    /// Wall time is this much ahead of cluster time from now on.
+    SetWallOffset {
+        offset_ms: i64,
+    },
     /// Only advances cluster time.
     Tick,
     /// The machine version is raised.

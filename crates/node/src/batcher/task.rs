@@ -159,6 +159,7 @@ impl Task {
         let base = applied.max(sample);
         info!(term = leadership.term, cluster_time_ms = base.0, "leading");
         self.clock.start(base);
+        self.consensus.set_time(base);
         self.role = Role::Leading(leadership);
     }
 

@@ -156,7 +156,10 @@ impl Broker {
     /// a placed queue come with its content, and only for a redelivery or a dead letter.
     #[must_use]
     pub fn lease_details(&self, token: Token, content: &Content) -> Option<LeaseDetails> {
-        let sent = content.lease_details.as_deref().cloned();
+        let sent = content.lease_details.as_deref().map(|details| LeaseDetails {
+            wall_offset: self.wall_offset(),
+            ..details.clone()
+        });
         sent.or_else(|| self.consensus().with_state(|state| state.lease_details(token)))
     }
 

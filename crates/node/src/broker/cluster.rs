@@ -1,9 +1,9 @@
-//! Cluster status, readiness, membership changes, snapshots and backups.
+//! Cluster status, membership changes, snapshots and backups.
 
 use futures_util::StreamExt as _;
 
 use quorate_core::access::Role;
-use quorate_core::ids::{NodeId, Timestamp};
+use quorate_core::ids::NodeId;
 use quorate_core::outcome::Rejection;
 use quorate_raft::{Backup, MembershipError, SnapshotError, Status};
 
@@ -63,47 +63,17 @@ impl Broker {
         }
     }
 
-    /// Ok if the node can serve or redirect; otherwise why not.
-    pub fn ready(&self) -> Result<(), String> {
-        if self.is_draining() {
-            return Err("shutting down".to_owned());
-        }
-        let status = self.status();
-        if status.cluster_id.is_none() {
-            return Err("belongs to no cluster yet".to_owned());
-        }
-        if let Some(found) = status.diverged {
-            return Err(format!("diverged: {found}"));
-        }
-        if let Some(problem) = status.second_cluster {
-            return Err(problem);
-        }
-        if self.consensus().leadership().borrow().leader.is_none() {
-            return Err("knows no leader".to_owned());
-        }
-        if !self.consensus().hears_leader() {
-            return Err(match status.role {
-                quorate_raft::Role::Leader => "is elected, but no majority of the voters answers it",
-                _ => "does not hear from a leader that has a majority",
-            }
-            .to_owned());
-        }
-        if let Some(entries) = status.behind {
-            return Err(format!("is {entries} entries behind the leader"));
-        }
-        if status.state_index == 0 {
-            return Err("has applied no command yet".to_owned());
-        }
-        Ok(())
-    }
-
-    /// Adds the node at a peer address to the cluster.
+    /// Adds the node at a peer address to the cluster, and waits until the shards that lacked a replica have one again.
     pub async fn add_node(&self, peer_address: &str) -> MembershipChange<NodeId> {
-        self.change_members(
-            &format!("add the node at {peer_address}"),
+        let (what, add) = (
+            format!("add the node at {peer_address}"),
             self.consensus().add_node(peer_address),
-        )
-        .await
+        );
+        let added = self.change_members(&what, add).await?;
+        if added.is_ok() {
+            Box::pin(self.wait_for_repairs()).await;
+        }
+        Ok(added)
     }
 
     /// Removes a member.
@@ -181,12 +151,6 @@ impl Broker {
             .backup()
             .await
             .map_err(|error| BrokerError::Internal(error.to_string()))
-    }
-
-    /// Cluster time: the running clock on a leader, and the last applied timestamp on other nodes.
-    #[must_use]
-    pub fn cluster_time(&self) -> Timestamp {
-        self.shard().time()
     }
 
     /// This node's buffer and batching limits.

@@ -32,6 +32,7 @@ mod policies;
 mod propose;
 mod publish;
 mod queues;
+mod readiness;
 mod retries;
 mod schedules;
 mod transact;
@@ -58,6 +59,7 @@ pub(crate) use self::propose::{Proposed, Route, is_refused_by_alarm};
 pub(crate) use self::publish::Encoder;
 pub use self::publish::{Publication, Publish, Published, SubmittedPublishes};
 pub use self::queues::Explanation;
+pub use self::readiness::CriticalGroup;
 pub use self::schedules::{NewSchedule, ScheduleView};
 pub use self::transact::Transacted;
 use crate::access::{Caller, Checks, Login, Rights};
@@ -97,6 +99,8 @@ struct NodeState {
     /// Counts the connections that have published to placements.
     publishers: AtomicU64,
     limits: Limits,
+    /// See [`Broker::caught_up`].
+    has_caught_up: AtomicBool,
     draining: AtomicBool,
     /// Set after the attempt to transfer leadership on shutdown. Streams then end.
     closing: watch::Sender<bool>,
@@ -123,6 +127,7 @@ impl Broker {
                 shards: Shards::default(),
                 publishers: AtomicU64::new(0),
                 limits,
+                has_caught_up: AtomicBool::new(false),
                 draining: AtomicBool::new(false),
                 closing: watch::Sender::new(false),
                 stalls: Stalls::new(),
@@ -176,6 +181,7 @@ impl Broker {
     /// Stops serving: new requests are refused or redirected.
     pub(crate) fn start_draining(&self) {
         self.node.draining.store(true, Ordering::Release);
+        self.consensus().announce_stop();
     }
 
     /// Ends the streams that are still open.

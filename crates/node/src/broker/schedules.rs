@@ -52,7 +52,7 @@ impl Broker {
         new: NewSchedule,
         replace: bool,
     ) -> Answered<(bool, Option<ScheduleView>)> {
-        let (name, now) = (new.name, self.cluster_time());
+        let (name, now) = (new.name, self.wall_time());
         let calendar = Calendar::new(&new.timing, now)?;
         calendar.first_after(now).ok_or_else(calendar::never_occurs)?;
         let (publish, content) = message::encode(new.target, new.message, self.limits())?;
@@ -105,7 +105,7 @@ impl Broker {
             }
             error => error,
         })?;
-        let planned = self.cluster_time();
+        let planned = self.wall_time();
         let (publish, content) = message::occurrence(name, &schedule.definition, planned, self.limits())?;
         let (change, content) = if self.is_schedule_placed(&schedule) {
             self.rights_on_leader()?.schedule(Action::Configure, &schedule)?;

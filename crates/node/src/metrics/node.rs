@@ -35,6 +35,14 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     families.number(metric::UPTIME, &[], status.uptime.as_secs_f64());
     let leading = broker.shard().clock.now().is_some();
     families.count(metric::LEADING, &[], u64::from(leading));
+    for finding in broker.node_findings() {
+        families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
+    }
+    if let Some(ms) = broker.clock_offset_ms() {
+        families.number(metric::CLOCK_OFFSET, &[], ms as f64 / 1e3);
+    }
+    let applied = broker.wall_offset().to_wall(status.cluster_time);
+    families.number(metric::CLUSTER_TIME, &[], seconds(applied.0));
     let counters = &broker.shard().counters;
     families.count(metric::ENTRIES, &[], load(&counters.entries));
     families.count(metric::REQUESTS, &[], load(&counters.requests));
@@ -60,7 +68,6 @@ fn consensus(status: &Status, families: &mut Families) {
     families.count(metric::WATERMARK_ALARM, &[], u64::from(status.alarm.is_some()));
     families.count(metric::DIVERGED, &[], u64::from(status.diverged.is_some()));
     families.count(metric::MACHINE_VERSION, &[], status.machine_version.0.into());
-    families.number(metric::CLUSTER_TIME, &[], seconds(status.cluster_time.0));
     if let Some(age) = status.quorum_ack_age {
         families.number(metric::QUORUM_ACK_AGE, &[], age.as_secs_f64());
     }

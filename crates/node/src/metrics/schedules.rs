@@ -32,7 +32,7 @@ pub(super) fn collect(broker: &Broker, families: &mut Families) {
     families.count(metric::SCHEDULES_WITHOUT, &[], all.saturating_sub(series_max));
 
     // The time is read first, so that a wait for the lock does not count.
-    let now = broker.cluster_time();
+    let now = broker.wall_time();
     let due = broker.consensus().with_state(quorate_core::Broker::next_advance);
     let overdue_ms = due.map_or(0, |due| now.since(due).0);
     families.number(metric::SCHEDULES_OVERDUE, &[], seconds(overdue_ms));

@@ -18,8 +18,10 @@ metrics! {
         "Index of the last entry applied here.";
     BINDINGS = Gauge "quorate_bindings":
         "Bindings of all exchanges.";
+    CLOCK_OFFSET = Gauge "quorate_clock_offset_seconds":
+        "By how much this node's wall clock is ahead of the median of the voters'. Absent while no majority answers.";
     CLUSTER_TIME = Gauge "quorate_cluster_time_seconds":
-        "Cluster time, since the Unix epoch, as last applied here.";
+        "Wall time of the last entry applied here, since the Unix epoch.";
     COMMITTED_INDEX = Gauge "quorate_committed_index":
         "Index of the last entry known to be committed.";
     CONNECTIONS = Gauge "quorate_connections":
@@ -92,6 +94,8 @@ metrics! {
         "Messages of all queues by state.";
     MESSAGE_BYTES = Gauge "quorate_messages_bytes":
         "Bytes of the messages of all queues.";
+    NODE_FINDING = Gauge "quorate_node_finding":
+        "1 while this node needs attention, by kind of finding.";
     PROCESS_CPU = Counter "quorate_process_cpu_seconds_total":
         "Processor time of this process, in user and system mode.";
     PROCESS_RESIDENT = Gauge "quorate_process_resident_bytes":

@@ -1,4 +1,4 @@
-//! What an operator watches: queues that need attention, the last day's rates and depths, and cluster events.
+//! What an operator watches: queues and nodes that need attention, the last day's rates and depths, and cluster events.
 //!
 //! Each node derives all of it from its own state and [rates](crate::rates), and keeps it in memory. Nothing is written
 //! to the log or the disk, so a node that restarts has no history.
@@ -6,6 +6,7 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | `findings` | the rules by which a queue needs attention |
+//! | `node_findings` | the rules by which a node needs attention |
 //! | `progress` | how long the workers of each queue have gone without an ack |
 //! | `history` | the time series of all queues, within a memory budget |
 //! | `series` | one time series, at three resolutions |
@@ -14,6 +15,7 @@
 mod events;
 mod findings;
 mod history;
+mod node_findings;
 mod progress;
 mod series;
 
@@ -27,6 +29,7 @@ pub(crate) use self::events::{EventLog, watch_cluster};
 pub use self::findings::{FindingKind, QueueFinding};
 pub(crate) use self::history::History;
 pub use self::history::Sample;
+pub use self::node_findings::{NodeFinding, NodeFindingKind};
 pub(crate) use self::progress::Progress;
 pub use self::series::Range;
 use crate::broker::Broker;
@@ -36,7 +39,7 @@ const PAGE_SIZE: usize = 500;
 /// How long after its end a period is sampled, so that a follower has applied its last entries.
 pub(crate) const SAMPLE_DELAY: Duration = Duration::from_millis(300);
 
-/// Samples all queues after each period of the meter. A node that is not ready takes no sample, because its state is stale.
+/// Samples all queues after each period of the meter. A node that cannot serve takes no sample, because its state is stale.
 pub(crate) async fn sample(broker: Broker, memory_max: usize) {
     let observers = &broker.shard().observers;
     observers.history.lock().fit(memory_max);
@@ -47,7 +50,7 @@ pub(crate) async fn sample(broker: Broker, memory_max: usize) {
         if broker.routes_to_shards() {
             broker.add_partition_traffic(period, &mut traffic);
         }
-        if period <= last || broker.ready().is_err() {
+        if period <= last || broker.can_serve().is_err() {
             continue;
         }
         last = period;

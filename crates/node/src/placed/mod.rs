@@ -20,6 +20,7 @@
 //! | `thread` | replica | keeps a long apply in one shard from delaying the others |
 //! | `leader` | replica | applies the root's definitions and its wanted members to a shard |
 //! | `planner`, `controller` | root's leader | decides where replicas go, one move at a time |
+//! | `readiness` | any | tells whether this node's replicas have caught up, and whether a shard is being repaired |
 //! | `status` | any | describes placements, and what a shard needs from an operator |
 
 mod backup;
@@ -33,6 +34,7 @@ mod messages;
 mod planner;
 mod queries;
 mod queues;
+mod readiness;
 mod replicas;
 mod reports;
 mod router;

@@ -26,7 +26,7 @@ use crate::dispatch::Dispatch;
 use crate::observers::Observers;
 use crate::pipeline::Pipeline;
 use crate::shard::Shard;
-use crate::{liveness, monitoring, ticker, upgrade};
+use crate::{clock, liveness, monitoring, ticker, upgrade};
 
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_WITHIN: Duration = Duration::from_secs(2);
@@ -310,6 +310,7 @@ impl Replicas {
             .insert(shard, replica.clone());
         let mut tasks = vec![
             Task::spawn(ticker::run(replica.clone())),
+            Task::spawn(clock::follow_wall_clock(replica.clone())),
             Task::spawn(upgrade::run(replica.clone())),
             Task::spawn(liveness::announce(replica.clone())),
             Task::spawn(liveness::watch(replica.clone(), down_after)),

@@ -37,6 +37,8 @@ pub(super) struct Reports {
     leaderless_since: Mutex<BTreeMap<ShardId, Instant>>,
     /// Of this node's replicas.
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
+    /// The members that this node reports to, and since when.
+    members: Mutex<Option<(Vec<NodeId>, Instant)>>,
     /// This node's report has changed.
     changed: Notify,
 }
@@ -68,6 +70,9 @@ pub(super) struct ReplicaReport {
     pub(super) alarm: Option<String>,
     /// The bytes of the owners that have a byte quota.
     quota_bytes: Vec<(QuotaOwner, u64)>,
+    /// It is a voter that keeps up. Known only on its own node.
+    #[serde(skip)]
+    votes: bool,
 }
 
 pub(super) async fn run(broker: Broker) {
@@ -78,15 +83,10 @@ pub(super) async fn run(broker: Broker) {
         let payload = wire::encode(&report);
         broker.take_report(own, report);
         while calls.try_join_next().is_some() {}
-        for member in broker
-            .root()
-            .consensus
-            .status()
-            .members
-            .iter()
-            .filter(|member| member.node_id != own)
-        {
-            let (broker, node, payload) = (broker.clone(), member.node_id, payload.clone());
+        let members = Vec::from_iter(broker.status().members.iter().map(|member| member.node_id));
+        broker.shards().reports.note_members(&members);
+        for node in members.into_iter().filter(|node| *node != own) {
+            let (broker, payload) = (broker.clone(), payload.clone());
             calls.spawn(tokio::time::timeout(REPORT_EVERY, async move {
                 let (mut client, message) = broker.call_node(node, ShardId::ROOT, payload).ok()?;
                 broker
@@ -120,6 +120,26 @@ pub(super) async fn describe(replica: Broker) {
 }
 
 impl Reports {
+    /// Whether this node's replica of a shard is a voter that keeps up.
+    pub(super) fn votes_in(&self, shard: ShardId) -> bool {
+        self.own.lock().get(&shard).is_some_and(|report| report.votes)
+    }
+
+    /// Whether this node has exchanged reports with its present members for long enough to know all that run.
+    fn is_complete(&self) -> bool {
+        let members = self.members.lock();
+        members
+            .as_ref()
+            .is_some_and(|(_, since)| since.elapsed() >= VALID_FOR)
+    }
+
+    fn note_members(&self, members: &[NodeId]) {
+        let mut known = self.members.lock();
+        if known.as_ref().is_none_or(|(known, _)| known != members) {
+            *known = Some((members.to_vec(), Instant::now()));
+        }
+    }
+
     /// This node has stopped its replica of a shard.
     pub(super) fn forget(&self, shard: ShardId) {
         self.own.lock().remove(&shard);
@@ -146,6 +166,7 @@ impl Broker {
             bytes: 0,
             alarm: None,
             quota_bytes: Vec::new(),
+            votes: self.votes().is_ok(),
         };
         let mut owners = Vec::new();
         if is_leading {
@@ -251,6 +272,11 @@ impl Broker {
     pub(super) fn leaderless_since(&self, shard: ShardId) -> Instant {
         let since = self.shards().reports.leaderless_since.lock().get(&shard).copied();
         since.unwrap_or_else(Instant::now)
+    }
+
+    /// Whether a node reports, or may not have had the time to.
+    pub(super) fn may_be_up(&self, node: NodeId) -> bool {
+        self.report_of(node).is_some() || !self.shards().reports.is_complete()
     }
 
     /// None if the node is down.

@@ -6,7 +6,6 @@ use quorate_core::ids::{NodeId, PlacementName, ShardId, VhostName};
 use quorate_core::placement::{Placements, Replica, ShardRecord};
 use quorate_raft::MemberStatus;
 
-use super::planner::REPLICAS;
 use crate::broker::Broker;
 use crate::error::BrokerError;
 
@@ -259,6 +258,13 @@ impl Broker {
                 let repair = format!("{start}, or replace their replicas with `quorate cluster remove`");
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
+            Some(_) if self.lacks_replica(shard, record, members) => {
+                let repair = "wait until it has one, and stop no node meanwhile".to_owned();
+                (
+                    ShardState::Degraded,
+                    Some(("is getting a new replica".to_owned(), repair)),
+                )
+            }
             Some(_) if let Some((node, found)) = diverged => {
                 let repair =
                     format!("stop node {node}, delete shards/{shard}-* in its data directory, and start it");
@@ -277,9 +283,7 @@ impl Broker {
                 )
             }
             Some(_) if !record.is_ready => (ShardState::Starting, None),
-            Some(_) if !record.is_settled || replicas.len() < REPLICAS.min(members.len()) => {
-                (ShardState::Moving, None)
-            }
+            Some(_) if !record.is_settled => (ShardState::Moving, None),
             Some(_) => (ShardState::Ok, None),
         };
         let (messages, bytes) = leader.map_or((latest.1, latest.2), |(_, report)| {

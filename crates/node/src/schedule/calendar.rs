@@ -117,7 +117,7 @@ impl Calendar {
             Self::Every(interval) => Some(planned.after(*interval)),
             Self::Cron(cron, zone) => {
                 let next = cron.find_next_occurrence(&whole_second(planned, zone), false);
-                cluster_time(&next.ok()?).filter(|next| *next > planned)
+                timestamp(&next.ok()?).filter(|next| *next > planned)
             }
         }
     }
@@ -139,7 +139,7 @@ impl Calendar {
             }
         }
         let last = cron.find_previous_occurrence(&whole_second(now, zone), true);
-        let last = last.ok().as_ref().and_then(cluster_time).unwrap_or(planned);
+        let last = last.ok().as_ref().and_then(timestamp).unwrap_or(planned);
         (last.clamp(planned, now), MISSED_COUNTED_MAX)
     }
 }
@@ -224,7 +224,7 @@ fn whole_second(time: Timestamp, zone: &TimeZone) -> ZonedDateTime {
     instant(Timestamp(time.0 - time.0 % SECOND.0)).to_zoned_datetime(zone.clone())
 }
 
-fn cluster_time(time: &ZonedDateTime) -> Option<Timestamp> {
+fn timestamp(time: &ZonedDateTime) -> Option<Timestamp> {
     time.timestamp().as_millisecond().try_into().ok().map(Timestamp)
 }
 

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
-use quorate_core::Broker as State;
 use quorate_core::command::{Command, Publish, Request};
 use quorate_core::ids::{ScheduleName, Timestamp};
 use quorate_core::schedule::{Advance, Attempt, Next, Refusal, Schedule, ScheduleChange};
@@ -46,8 +45,7 @@ pub(crate) async fn run(broker: Broker) {
     let mut leadership = shard.consensus.leadership();
     let mut in_flight = InFlight::default();
     loop {
-        next_advance.mark_unchanged();
-        let next = shard.consensus.with_state(State::next_advance);
+        let next = *next_advance.borrow_and_update();
         let mut left = ticker::time_until(shard, next, shard.clock.now());
         if left.is_zero() {
             left = match Box::pin(advance_due(&broker, &mut in_flight)).await {
@@ -82,11 +80,12 @@ async fn advance_due<'a>(broker: &'a Broker, in_flight: &mut InFlight<'a>) -> Re
     shard.check_not_diverged()?;
     let alarm = broker.alarm().await?;
     let now = shard.clock.now().ok_or(BrokerError::NoLeader)?;
-    let due: Vec<_> = shard.consensus.with_state(|state| {
+    let (now, due): (_, Vec<_>) = shard.consensus.with_state(|state| {
+        let now = state.wall_offset().to_wall(now);
         let due = state
             .due_schedules(now)
             .filter(|schedule| !in_flight.names.contains(&schedule.name));
-        due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect()
+        (now, due.take(ADVANCES_PER_ENTRY_MAX).cloned().collect())
     });
     let count = due.len();
     let (placed, due): (Vec<_>, Vec<_>) = due

@@ -33,7 +33,7 @@ impl<'a> Published<'a> {
     }
 }
 
-/// A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
+/// The history in wall time. A queue that was not declared over AMQP keeps no history, and only its dead letter's last death is known.
 pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) -> History {
     let mut history = details.history.clone().unwrap_or_default();
     if let Some(letter) = dead_letter.filter(|_| history.deaths.is_empty()) {
@@ -45,6 +45,9 @@ pub(super) fn history(dead_letter: Option<&DeadLetter>, details: &LeaseDetails) 
             route: Route::default(),
             recency: 0,
         });
+    }
+    for death in &mut history.deaths {
+        death.at = details.wall_offset.to_wall(death.at);
     }
     history
 }

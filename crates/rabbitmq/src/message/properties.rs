@@ -329,7 +329,7 @@ mod tests {
         let details = LeaseDetails {
             deliveries: 3,
             is_durable: true,
-            history: None,
+            ..LeaseDetails::default()
         };
         let delivered = outbound(&dead_letter_of("jobs"), publication.content, &details).properties;
         let properties = PropertyList::parse(&delivered).unwrap();

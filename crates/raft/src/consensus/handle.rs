@@ -17,7 +17,7 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use quorate_core::ids::{Incarnation, MessageId, NodeId, ShardId, Timestamp};
 use quorate_core::outcome::Outcome;
-use quorate_core::{Broker, MachineVersion, Repeated};
+use quorate_core::{Broker, MachineVersion, Repeated, WallOffset};
 use quorate_mutants::mutant;
 use quorate_proto::internal as wire;
 use quorate_storage::{DiskSpace, StorageError, Store};
@@ -37,8 +37,10 @@ use crate::leadership::{Leadership, describe};
 use crate::log_store::Appended;
 use crate::network::pool::ChannelKind;
 use crate::reads;
+use crate::redundancy::Redundancy;
 use crate::state_machine::members;
 use crate::status::{Alarm, Status};
+use crate::time::{QuorumClock, lower_median};
 use crate::types::Batch;
 
 /// How long replication to a follower stays unbatched: a few consensus rounds.
@@ -230,10 +232,12 @@ impl Consensus {
         Box::pin(self.inner.contents.batch(index))
     }
 
-    /// The lower median of the wall clocks of a quorum of voters, so that one fast clock cannot advance the
-    /// time. Includes this node if it is a voter. None if no quorum responds in time.
+    /// The cluster time at which a leadership begins, and the wall time then. None if no quorum responds in time.
+    ///
+    /// The cluster time is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started, or
+    /// if the state cannot record an `offset` yet, it follows from the lower median of their wall clocks.
     #[inline(never)]
-    pub fn quorum_clock(&self) -> BoxFuture<'_, Option<Timestamp>> {
+    pub fn sample_time(&self, offset: Option<WallOffset>) -> BoxFuture<'_, Option<(Timestamp, Timestamp)>> {
         Box::pin(async move {
             let inner = &self.inner;
             let membership = {
@@ -263,21 +267,63 @@ impl Consensus {
                         envelope: Some(inner.identity.envelope(id)),
                     };
                     match tokio::time::timeout(within, client.clock(request)).await {
-                        Ok(Ok(response)) => Some(response.into_inner().wall_ms),
+                        Ok(Ok(response)) => Some(response.into_inner()),
                         _ => None,
                     }
                 })
                 .collect();
             let mut samples = Vec::with_capacity(quorum);
             if voters.contains(&own) {
-                samples.push(inner.config.clock.wall_ms());
+                samples.push(inner.membership.clocks());
             }
             while samples.len() < quorum {
                 samples.extend(asked.next().await?);
             }
-            samples.sort_unstable();
-            Some(Timestamp(samples[(samples.len() - 1) / 2]))
+            let median = |of: fn(&wire::ClockResponse) -> u64| {
+                let known = samples.iter().map(of).filter(|ms| *ms != 0);
+                lower_median(&mut Vec::from_iter(known.map(Timestamp)))
+            };
+            let wall = median(|sample| sample.wall_ms).unwrap_or_default();
+            let cluster =
+                |offset: WallOffset| median(|sample| sample.cluster_ms).unwrap_or(offset.to_cluster(wall));
+            Some((offset.map_or(wall, cluster), wall))
         })
+    }
+
+    /// Tells the cluster time of this node's leadership. The other nodes learn that of the root within a second.
+    pub fn set_time(&self, now: Timestamp) {
+        if self.shard() == ShardId::ROOT {
+            self.inner.groups.time.correct(now, Duration::ZERO);
+        }
+    }
+
+    /// This node's estimate of the cluster time, if it has led the root or heard from its leader since its start.
+    #[must_use]
+    pub fn estimated_time(&self) -> Option<Timestamp> {
+        self.inner.groups.time.now()
+    }
+
+    /// The wall clocks of the voters, as of the last second. None if no majority answers.
+    #[must_use]
+    pub fn quorum_clock(&self) -> Option<QuorumClock> {
+        self.inner.findings.borrow().quorum_clock
+    }
+
+    /// How long a flush of the log has taken lately. None if there have been too few in the last minute.
+    #[must_use]
+    pub fn recent_flush(&self) -> Option<Duration> {
+        self.inner.findings.borrow().recent_flush
+    }
+
+    /// On the root: asks these nodes about their replicas of a group. It takes a second if one of them lags.
+    #[inline(never)]
+    pub fn redundancy<'a>(&'a self, shard: ShardId, nodes: &'a [NodeId]) -> BoxFuture<'a, Redundancy> {
+        Box::pin(self.inner.membership.redundancy(shard, nodes))
+    }
+
+    /// From now on this node counts towards no group's [redundancy](Self::redundancy).
+    pub fn announce_stop(&self) {
+        self.inner.groups.is_stopping.store(true, Ordering::Relaxed);
     }
 
     /// A connection to another member's peer port, for the services that were

@@ -68,7 +68,8 @@ impl Consensus {
             if let Some(recovery) = &config.recovery {
                 recovery.check().await?;
             }
-            let root = Self::open_and_join(config, observer, listener.address, Groups::default()).await?;
+            let groups = Groups::new(config.clock.clone());
+            let root = Self::open_and_join(config, observer, listener.address, groups).await?;
             let serving = serve(
                 listener,
                 root.inner.groups.clone(),
@@ -179,6 +180,15 @@ impl Consensus {
 
         let seen = Arc::new(Mutex::new(SeenPeers::default()));
         let contact = Arc::new(Contact::new());
+        let membership = Membership {
+            raft: raft.clone(),
+            identity: Arc::clone(&identity),
+            pool: pool.clone(),
+            state: Arc::clone(&shared),
+            versions: Arc::new(Versions::new(config.machine_version_max)),
+            groups: groups.clone(),
+            clock: config.clock.clone(),
+        };
         let service = PeerService {
             identity: Arc::clone(&identity),
             raft: raft.clone(),
@@ -186,20 +196,12 @@ impl Consensus {
             contact: Arc::clone(&contact),
             election_hold,
             receiver: Receiver::new(Arc::clone(&shared), config.snapshot_stall),
-            clock: config.clock.clone(),
-            pool: pool.clone(),
+            membership: membership.clone(),
             state: Arc::clone(&shared),
             machine_version_max: config.machine_version_max,
         };
         groups.insert(config.shard, service);
         let (leadership_in, leadership) = watch::channel(Leadership::default());
-        let membership = Membership {
-            raft: raft.clone(),
-            identity: Arc::clone(&identity),
-            pool: pool.clone(),
-            state: Arc::clone(&shared),
-            versions: Arc::new(Versions::new(config.machine_version_max)),
-        };
         let (divergence_in, divergence) = watch::channel(None);
         let (findings_in, findings) = watch::channel(Findings::default());
 

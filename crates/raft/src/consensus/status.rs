@@ -91,6 +91,7 @@ impl Inner {
                     leader: metrics.current_leader == Some(id),
                 })
                 .collect(),
+            is_changing_voters: membership.membership().get_joint_config().len() > 1,
             log: self.store.log.stats(),
             journal: self.store.journal.stats(),
             snapshot_bytes: self.store.snapshots.current().map_or(0, |image| image.bytes),

@@ -167,6 +167,7 @@ impl Peer {
         let unconnected = is_unconnected(status);
         let text = status.message().to_owned();
         if refused {
+            self.network.pool.disconnect(Some(self.target), &self.address);
             let mut complaints = self.network.complaints.lock();
             if complaints.get(&self.target) != Some(&text) {
                 tracing::warn!(

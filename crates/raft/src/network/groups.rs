@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
@@ -15,27 +16,63 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::server::PeerService;
+use crate::clock::Clock;
+use crate::time::TimeEstimate;
 
 /// The requests of a streaming call.
 pub(crate) type Frames<T> = BoxStream<'static, Result<T, Status>>;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// The groups that run on this node. Clones share them.
-#[derive(Clone, Default)]
-pub(crate) struct Groups(Arc<RwLock<BTreeMap<u32, Arc<PeerService>>>>);
+/// The groups that run on this node, and what they have in common. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Groups {
+    services: Arc<RwLock<BTreeMap<u32, Arc<PeerService>>>>,
+    pub(crate) time: TimeEstimate,
+    /// The node is shutting down.
+    pub(crate) is_stopping: Arc<AtomicBool>,
+}
 
 impl Groups {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self {
+            services: Arc::default(),
+            time: TimeEstimate::new(clock),
+            is_stopping: Arc::default(),
+        }
+    }
+
+    /// What this node's replica of a group answers to `Hello` and `JoinInfo`.
+    pub(crate) async fn describe(
+        &self,
+        shard: ShardId,
+    ) -> Option<(wire::HelloResponse, wire::JoinInfoResponse)> {
+        let envelope = Some(wire::Envelope {
+            shard: shard.0.into(),
+            ..wire::Envelope::default()
+        });
+        let hello = wire::HelloRequest {
+            envelope: envelope.clone(),
+            peer_address: String::new(),
+        };
+        let hello = self.hello(Request::new(hello)).await.ok()?;
+        let info = self.join_info(Request::new(wire::JoinInfoRequest { envelope }));
+        Some((hello.into_inner(), info.await.ok()?.into_inner()))
+    }
+
     pub(crate) fn insert(&self, shard: ShardId, service: PeerService) {
-        self.0.write().insert(shard.0.into(), Arc::new(service));
+        self.services.write().insert(shard.0.into(), Arc::new(service));
     }
 
     pub(crate) fn remove(&self, shard: ShardId) {
-        self.0.write().remove(&shard.0.into());
+        self.services.write().remove(&shard.0.into());
     }
 
     fn of(&self, envelope: Option<&wire::Envelope>) -> Result<Arc<PeerService>, Status> {
-        let (groups, shard) = (self.0.read(), envelope.map_or(0, |envelope| envelope.shard));
+        let (groups, shard) = (
+            self.services.read(),
+            envelope.map_or(0, |envelope| envelope.shard),
+        );
         groups.get(&shard).cloned().ok_or_else(|| match groups.get(&0) {
             Some(root) => root.identity.refuse_shard(shard),
             None => Status::unavailable("this node has stopped"),
@@ -60,12 +97,13 @@ impl Groups {
 impl Peer for Groups {
     async fn hello(&self, request: Request<wire::HelloRequest>) -> Answer<wire::HelloResponse> {
         let group = self.of(request.get_ref().envelope.as_ref())?;
+        let host_node = self.of(None)?.identity.node_id;
         // It reads the state.
         let answer = group
             .state
             .runtime
             .clone()
-            .spawn(async move { group.hello(request).await });
+            .spawn(async move { group.hello(request, host_node).await });
         answer
             .await
             .map_err(|_| Status::unavailable("this node has stopped"))?
@@ -75,6 +113,10 @@ impl Peer for Groups {
         self.of(request.get_ref().envelope.as_ref())?
             .join_info(request)
             .await
+    }
+
+    async fn join(&self, request: Request<wire::JoinRequest>) -> Answer<wire::JoinResponse> {
+        self.of(None)?.join(request.into_inner()).await
     }
 
     async fn clock(&self, request: Request<wire::ClockRequest>) -> Answer<wire::ClockResponse> {

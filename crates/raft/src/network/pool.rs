@@ -12,6 +12,9 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::{Config, KEEPALIVE, MESSAGE_BYTES_MAX};
 use crate::transport::{Connector, Transport};
 
+/// The least age of a connection that is dropped for reaching the wrong node. A wiped node refuses every heartbeat.
+const RECONNECT_AFTER: Duration = Duration::from_secs(1);
+
 /// What a connection is for. Heartbeats and snapshots have their own, so that
 /// neither waits behind a large append, nor appends behind a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,7 +45,7 @@ struct Shared {
     runtime: tokio::runtime::Handle,
     /// Several node ids may share an address, when one replaces another: what
     /// they share is a connection, and the envelope tells them apart.
-    channels: Mutex<HashMap<(String, ChannelKind), Channel>>,
+    channels: Mutex<HashMap<(String, ChannelKind), (Channel, Instant)>>,
 }
 
 impl Pool {
@@ -108,7 +111,7 @@ impl Pool {
     pub(crate) fn channel(&self, node: Option<u64>, address: &str, usage: ChannelKind) -> Option<Channel> {
         let dialed = self.dial(node, address);
         let mut channels = self.shared.channels.lock();
-        if let Some(channel) = channels.get(&(dialed.clone(), usage)) {
+        if let Some((channel, _)) = channels.get(&(dialed.clone(), usage)) {
             return Some(channel.clone());
         }
         let _entered = self.shared.runtime.enter();
@@ -116,8 +119,16 @@ impl Pool {
             transport: Arc::clone(&self.shared.transport),
             address: dialed.clone(),
         });
-        channels.insert((dialed, usage), channel.clone());
+        channels.insert((dialed, usage), (channel.clone(), Instant::now()));
         Some(channel)
+    }
+
+    /// Drops the connections to a node, because another node has answered on one. Its name may have been stale, and the
+    /// next call resolves it again.
+    pub(crate) fn disconnect(&self, node: Option<u64>, address: &str) {
+        let dialed = self.dial(node, address);
+        let mut channels = self.shared.channels.lock();
+        channels.retain(|(to, _), (_, opened)| *to != dialed || opened.elapsed() < RECONNECT_AFTER);
     }
 
     /// A client on such a channel.

@@ -5,6 +5,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -19,14 +20,13 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use super::groups::Frames;
-use super::pool::Pool;
 use crate::bootstrap::SeenPeers;
-use crate::clock::Clock;
 use crate::codec::Malformed;
 use crate::election_hold::{ElectionHold, HELD};
 use crate::failover::Contact;
 use crate::history;
 use crate::identity::Identity;
+use crate::membership::Membership;
 use crate::snapshot::Receiver;
 use crate::state_machine::Shared;
 use crate::types::{Raft, Vote};
@@ -43,8 +43,7 @@ pub(crate) struct PeerService {
     pub(crate) contact: Arc<Contact>,
     pub(crate) election_hold: ElectionHold,
     pub(crate) receiver: Receiver,
-    pub(crate) clock: Clock,
-    pub(crate) pool: Pool,
+    pub(crate) membership: Membership,
     pub(crate) state: Arc<Shared>,
     pub(crate) machine_version_max: MachineVersion,
 }
@@ -75,8 +74,10 @@ impl PeerService {
         if !self.identity.is_own_cluster(&envelope.cluster_id) || request.peer_address.is_empty() {
             return None;
         }
-        self.pool.set_announced(envelope.from_node, request.peer_address);
-        let found = self.pool.address(envelope.from_node);
+        self.membership
+            .pool
+            .set_announced(envelope.from_node, request.peer_address);
+        let found = self.membership.pool.address(envelope.from_node);
         found.filter(|address| *address != member.peer_address)
     }
 
@@ -91,10 +92,12 @@ impl PeerService {
     pub(super) async fn hello(
         &self,
         request: Request<wire::HelloRequest>,
+        host_node: u64,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let request = request.into_inner();
         let cluster = request.envelope.as_ref().map(|envelope| &envelope.cluster_id);
-        if cluster.is_some_and(|id| !id.is_empty() && !self.identity.is_own_cluster(id)) {
+        let is_foreign = cluster.is_some_and(|id| !id.is_empty() && !self.identity.is_own_cluster(id));
+        if is_foreign && !request.peer_address.is_empty() {
             self.seen.lock().caller = Some(request.peer_address.clone());
         }
         let sender_found_at = self.meet(request).unwrap_or_default();
@@ -133,7 +136,31 @@ impl PeerService {
                 .unwrap_or_default(),
             state_index: state.index(),
             state_hash: state.state_hash().to_le_bytes().to_vec().into(),
+            clock: Some(self.membership.clocks()),
+            stopping: self.membership.groups.is_stopping.load(Ordering::Relaxed),
+            host_node,
         }))
+    }
+
+    /// Adds the sender, if it is the node that answers at its address. Behind a stale name, another one would replace the
+    /// member there.
+    pub(super) async fn join(
+        &self,
+        request: wire::JoinRequest,
+    ) -> Result<Response<wire::JoinResponse>, Status> {
+        let (sender, address) = (
+            request.envelope.unwrap_or_default().from_node,
+            request.peer_address,
+        );
+        if self.membership.ask(sender, None, &address).await.is_none() {
+            return Err(Status::unavailable(format!(
+                "the leader does not reach this node at {address}"
+            )));
+        }
+        match self.membership.add(&address).await {
+            Ok(_) => Ok(Response::new(wire::JoinResponse {})),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
     }
 
     pub(super) async fn join_info(
@@ -173,9 +200,7 @@ impl PeerService {
         request: Request<wire::ClockRequest>,
     ) -> Result<Response<wire::ClockResponse>, Status> {
         self.identity.admit(request.get_ref().envelope.as_ref()).await?;
-        Ok(Response::new(wire::ClockResponse {
-            wall_ms: self.clock.wall_ms(),
-        }))
+        Ok(Response::new(self.membership.clocks()))
     }
 
     fn own_vote(&self) -> Vote {
@@ -244,6 +269,8 @@ impl PeerService {
         let request = request.into_inner();
         self.identity.admit(request.envelope.as_ref()).await?;
         let request = convert::transfer_back(&request)?;
+        self.election_hold
+            .expect_election(self.state.store.log.stats().flush_last);
         let result = self
             .raft
             .handle_transfer_leader(request)

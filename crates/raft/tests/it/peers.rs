@@ -98,14 +98,14 @@ async fn a_quorum_of_clocks_is_near_this_one() {
     let leader = cluster.leader().await;
     let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
     let before = wall();
-    let sampled = cluster.places[leader].node().quorum_clock().await.unwrap();
+    let (sampled, _) = cluster.places[leader].node().sample_time(None).await.unwrap();
     assert!((before..=wall()).contains(&sampled.0));
 
     // One of three is no quorum.
     for other in (0..3).filter(|at| *at != leader) {
         cluster.places[other].kill().await;
     }
-    assert_eq!(cluster.places[leader].node().quorum_clock().await, None);
+    assert_eq!(cluster.places[leader].node().sample_time(None).await, None);
     cluster.shutdown().await;
 }
 

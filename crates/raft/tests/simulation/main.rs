@@ -1,6 +1,7 @@
 //! Simulates a cluster in one thread, with virtual time and an in-memory network and disks. Requires the
 //! feature `simulation`.
 
+mod joining;
 mod network;
 mod openraft_defects;
 mod timing;
@@ -49,6 +50,9 @@ struct Place {
 struct Cluster {
     network: Network,
     places: Vec<Place>,
+    /// How many places the peer list of a starting node names.
+    listed: usize,
+    auto_join: bool,
 }
 
 impl Cluster {
@@ -71,6 +75,8 @@ impl Cluster {
         let mut cluster = Self {
             network: Network::default(),
             places: places.collect(),
+            listed: count.into(),
+            auto_join: false,
         };
         for at in 0..cluster.places.len() {
             cluster.start_node(at).await;
@@ -82,6 +88,7 @@ impl Cluster {
         let peers = self
             .places
             .iter()
+            .take(self.listed)
             .map(|place| place.address.to_string())
             .collect();
         let place = &mut self.places[at];
@@ -89,6 +96,7 @@ impl Cluster {
             listen: place.address,
             name: format!("n{at}"),
             peers,
+            auto_join: self.auto_join,
             transport: Arc::new(self.network.socket(place.address)),
             clock: place.clock.clone(),
             log_keep_bytes: 0,

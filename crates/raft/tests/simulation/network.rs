@@ -30,6 +30,8 @@ struct State {
     listeners: BTreeMap<String, mpsc::UnboundedSender<io::Result<Connection>>>,
     /// The wires of each node's connections.
     wires: BTreeMap<String, Vec<AbortHandle>>,
+    /// Names that lead to another address than their own.
+    stale_names: BTreeMap<String, String>,
     refused: u64,
     /// How long bytes travel, in each direction.
     delay: Duration,
@@ -57,6 +59,12 @@ impl Network {
 
     pub(crate) fn set_delay(&self, delay: Duration) {
         self.0.lock().unwrap().delay = delay;
+    }
+
+    /// As stale DNS records do, this affects new connections only.
+    pub(crate) fn set_stale_names(&self, names: &[(SocketAddr, SocketAddr)]) {
+        let names = names.iter().map(|(name, to)| (name.to_string(), to.to_string()));
+        self.0.lock().unwrap().stale_names = names.collect();
     }
 
     /// Carries one direction of a connection until it is closed.
@@ -99,6 +107,7 @@ impl Transport for Socket {
             // The way there and back.
             tokio::time::sleep(LATENCY).await;
             let state = &mut *network.0.lock().unwrap();
+            let address = state.stale_names.get(&address).cloned().unwrap_or(address);
             let State {
                 listeners, refused, ..
             } = state;

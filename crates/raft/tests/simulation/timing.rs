@@ -31,6 +31,26 @@ fn slow_disks_cause_no_election_also_while_the_log_is_purged() {
 }
 
 #[test]
+fn a_slow_disk_is_measured_but_one_slow_flush_is_not() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        cluster.propose(declare(), &[]).await;
+        let mut measured = Vec::new();
+        for flush_ms in [2, 2, 2, 900, 2, 2, 500, 500] {
+            cluster.places[0].latency.store(flush_ms, Ordering::SeqCst);
+            cluster.publish("one flush").await;
+            tokio::time::sleep(Duration::from_secs(3)).await;
+            measured.extend(cluster.nodes().filter_map(Consensus::recent_flush));
+        }
+        assert_eq!(measured.pop(), Some(Duration::from_millis(500)));
+        assert!(
+            measured.iter().all(|flush| flush.as_millis() <= 2),
+            "{measured:?}"
+        );
+    });
+}
+
+#[test]
 fn elections_on_slow_disks_end_within_fifteen_flushes() {
     for (nodes, flush_ms) in [3, 5]
         .into_iter()

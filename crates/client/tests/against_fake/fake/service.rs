@@ -254,6 +254,10 @@ impl Cluster for Node {
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
+    async fn safe_to_stop(&self, _: Request<v1::SafeToStopRequest>) -> Answer<v1::SafeToStopResponse> {
+        Err(Status::unimplemented("the fake has no Raft groups"))
+    }
+
     async fn transfer_leader(
         &self,
         _: Request<v1::TransferLeaderRequest>,

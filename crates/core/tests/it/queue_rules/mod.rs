@@ -9,6 +9,7 @@ mod rabbitmq;
 mod random;
 mod rate_limits;
 mod schedules;
+mod wall_time;
 
 use quorate_core::MachineVersion;
 use quorate_core::access::AccessChange;

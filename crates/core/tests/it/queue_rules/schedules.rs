@@ -19,11 +19,11 @@ fn log() -> Log {
     log
 }
 
-fn name(name: impl ToString) -> ScheduleName {
+pub(super) fn name(name: impl ToString) -> ScheduleName {
     ScheduleName::new(name.to_string().as_str()).unwrap()
 }
 
-fn definition(change: impl FnOnce(&mut Definition)) -> Definition {
+pub(super) fn definition(change: impl FnOnce(&mut Definition)) -> Definition {
     let mut definition = Definition {
         timing: Timing::Every(Millis(1_000)),
         publish: Publish::to_queue(queue("jobs"), vec![NewMessage::default()]),
@@ -34,7 +34,7 @@ fn definition(change: impl FnOnce(&mut Definition)) -> Definition {
     definition
 }
 
-fn set(name: ScheduleName, definition: Definition) -> Command {
+pub(super) fn set(name: ScheduleName, definition: Definition) -> Command {
     change(
         name,
         ScheduleChange::Set {
@@ -45,7 +45,7 @@ fn set(name: ScheduleName, definition: Definition) -> Command {
     )
 }
 
-fn change(name: ScheduleName, change: ScheduleChange) -> Command {
+pub(super) fn change(name: ScheduleName, change: ScheduleChange) -> Command {
     Command::ChangeSchedule {
         name,
         change: change.into(),

@@ -586,6 +586,7 @@ impl Model {
             | Command::ChangePlacement(_)
             | Command::Define(_)
             | Command::SetCreditInEpoch { .. }
+            | Command::SetWallOffset(_)
             | Command::ChangeAccess(_) => unreachable!("random logs have none"),
             Command::PauseQueue { name, paused } => {
                 let q = self.queue(name)?;

@@ -1,0 +1,93 @@
+//! The rules by which a node needs attention, although it serves. `cluster status`, the dashboard and the alerts all show
+//! their results.
+
+use std::time::Duration;
+
+use quorate_core::ids::Millis;
+use quorate_raft::CLOCK_TOLERANCE;
+
+use crate::broker::Broker;
+use crate::words::span;
+
+/// A disk is slow if flushes take this long, which is then also the least time of a confirm.
+const SLOW_FLUSH: Duration = Duration::from_millis(200);
+
+/// Why a node needs attention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeFindingKind {
+    /// Its flushes are slow.
+    SlowDisk,
+    /// Its wall clock differs from the quorum's.
+    ClockOffset,
+}
+
+/// Something that an operator should repair on a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeFinding {
+    /// Why.
+    pub kind: NodeFindingKind,
+    /// What is wrong, as the words that follow the node's name.
+    pub problem: String,
+}
+
+impl NodeFindingKind {
+    /// As the APIs and the metric spell it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::SlowDisk => "slow-disk",
+            Self::ClockOffset => "clock-offset",
+        }
+    }
+
+    /// What to do about it.
+    #[must_use]
+    pub fn repair(self) -> &'static str {
+        match self {
+            Self::SlowDisk => "check whether its volume is throttled or shared, or give it a faster one",
+            Self::ClockOffset => "synchronise the clocks of the nodes, for example with NTP",
+        }
+    }
+}
+
+impl Broker {
+    /// The findings for this node.
+    #[must_use]
+    pub fn node_findings(&self) -> Vec<NodeFinding> {
+        let found = [
+            (NodeFindingKind::SlowDisk, self.slow_disk()),
+            (NodeFindingKind::ClockOffset, self.wrong_clock()),
+        ];
+        let findings = found.into_iter().filter_map(|(kind, problem)| {
+            Some(NodeFinding {
+                kind,
+                problem: problem?,
+            })
+        });
+        findings.collect()
+    }
+
+    fn slow_disk(&self) -> Option<String> {
+        let groups = self.in_replicas().into_iter().chain([self.clone()]);
+        let flush = groups
+            .filter_map(|group| group.consensus().recent_flush())
+            .max()?;
+        let ms = u64::try_from(flush.as_millis()).unwrap_or(u64::MAX);
+        (flush >= SLOW_FLUSH).then(|| format!("has a slow disk: a flush takes {}", span(Millis(ms))))
+    }
+
+    fn wrong_clock(&self) -> Option<String> {
+        let ahead_ms = self.clock_offset_ms()?;
+        let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
+        let off = Millis(ahead_ms.unsigned_abs());
+        (off > CLOCK_TOLERANCE)
+            .then(|| format!("has a clock that is {} {direction} the other nodes'", span(off)))
+    }
+
+    /// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.
+    pub(crate) fn clock_offset_ms(&self) -> Option<i64> {
+        let consensus = &self.root().consensus;
+        let median = consensus.quorum_clock()?.time.now(consensus.clock());
+        consensus.clock().wall_ms().checked_signed_diff(median.0)
+    }
+}

@@ -1,0 +1,72 @@
+//! The shards' part of a node's [readiness](Broker::ready).
+
+use std::time::Duration;
+
+use quorate_core::ids::ShardId;
+use quorate_core::placement::{Placements, ShardRecord};
+use quorate_raft::MemberStatus;
+
+use super::planner::REPLICAS;
+use crate::broker::Broker;
+
+/// A shard that has had no leader for this long is not waited for. It covers an election, and the first reports after a start.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(5);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+impl Broker {
+    /// Ok if this node's replicas are caught-up voters, and no shard is waiting for a new replica.
+    pub(crate) fn replicas_caught_up(&self) -> Result<(), String> {
+        if let Some(shard) = self.shard_under_repair() {
+            return Err(format!("waits for shard {shard} to get a new replica"));
+        }
+        let own = self.node_id();
+        let lagging = self.find_shard(|shard, record| {
+            record.wanted().any(|replica| replica.node == own) && !self.shards().reports.votes_in(shard)
+        });
+        lagging.map_or(Ok(()), |shard| Err(format!("has not caught up in shard {shard}")))
+    }
+
+    /// Waits until the shards that lack a replica have one again, as far as they can.
+    pub(crate) async fn wait_for_repairs(&self) {
+        while self.shard_under_repair().is_some() {
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// A shard that lacks a replica on a member, while enough members run to give it one.
+    fn shard_under_repair(&self) -> Option<ShardId> {
+        let members = self.root().consensus.status().members;
+        let running = members.iter().filter(|it| self.may_be_up(it.node_id)).count();
+        let can_repair = running >= REPLICAS.min(members.len());
+        self.find_shard(|shard, record| can_repair && self.lacks_replica(shard, record, &members))
+    }
+
+    /// Whether a shard has lost a replica with its node or its directory, or has fewer than the cluster's size allows, and
+    /// the change that repairs this has not ended.
+    pub(super) fn lacks_replica(
+        &self,
+        shard: ShardId,
+        record: &ShardRecord,
+        members: &[MemberStatus],
+    ) -> bool {
+        let wanted = REPLICAS.min(members.len());
+        let is_member = |node| members.iter().any(|member| member.node_id == node);
+        let is_voter = |node| {
+            let report = self.report_of(node);
+            // One that is down is not replaced.
+            report.is_none_or(|report| report.replicas.get(&shard).is_some_and(|it| it.is_voter))
+        };
+        let mut nodes = record.replicas.iter().map(|replica| replica.node);
+        let voters = nodes.clone().filter(|node| record.is_settled || is_voter(*node));
+        record.is_ready && (voters.count() < wanted || !nodes.all(is_member))
+    }
+
+    /// The first shard that meets a condition, of those that have a leader or may soon have one.
+    fn find_shard(&self, is_met: impl Fn(ShardId, &ShardRecord) -> bool) -> Option<ShardId> {
+        let is_alive = |shard| {
+            self.leader_of(shard).is_some() || self.leaderless_since(shard).elapsed() < LEADERLESS_AFTER
+        };
+        let mut shards = self.look_at_placements(Placements::clone).shards.into_iter();
+        shards.find_map(|(shard, record)| (is_met(shard, &record) && is_alive(shard)).then_some(shard))
+    }
+}

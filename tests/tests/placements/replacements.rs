@@ -1,0 +1,105 @@
+//! Nodes are replaced one after another, and the operator waits only for what the manual names.
+
+use anyhow::{Result, ensure};
+use quorate_test_cluster::Cluster;
+use quorate_tests::program;
+
+use super::{nodes_of, place, settled, spread};
+
+const MESSAGES: usize = 60;
+
+/// Replaces each node of three by an empty one, and goes on as soon as `wait` returns.
+async fn replace_in_turn(
+    mut cluster: Cluster,
+    wait: impl AsyncFn(&Cluster, usize) -> Result<()>,
+) -> Result<()> {
+    let client = place(&cluster, "jobs", 3).await?;
+    spread(&client, "jobs", MESSAGES).await?;
+    for node in 0..3 {
+        cluster.kill(node).await?;
+        cluster.wipe(node)?;
+        cluster.restart(node).await?;
+        wait(&cluster, node).await?;
+    }
+    settled(&cluster).await?;
+    let counts = cluster.client().await?.describe_queue("jobs").await?.counts;
+    ensure!(counts.ready == MESSAGES as u64, "{counts:?}");
+    ensure!(client.cluster().status().await?.members.len() == 3);
+    Ok(())
+}
+
+async fn is_ready(cluster: &Cluster, node: usize) -> Result<()> {
+    let ready = async || {
+        cluster
+            .http(node, "/readyz")
+            .await
+            .ok()
+            .filter(|(code, _)| *code == 200)
+    };
+    cluster.wait_until("the node to be ready", ready).await.map(drop)
+}
+
+async fn joining_by_themselves() -> Result<Cluster> {
+    Cluster::builder(3).setting("auto-join", "true").start().await
+}
+
+#[tokio::test]
+async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
+    replace_in_turn(Cluster::start(3).await?, async |cluster, node| {
+        let address = format!("127.0.0.1:{}", cluster.ports(node).peer);
+        program::run(cluster, &["cluster", "add", &address])?
+            .exits(0)
+            .map(drop)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn no_placed_message_is_lost_by_waiting_for_readiness() -> Result<()> {
+    replace_in_turn(joining_by_themselves().await?, is_ready).await
+}
+
+#[tokio::test]
+async fn no_placed_message_is_lost_by_waiting_until_the_next_node_is_safe_to_stop() -> Result<()> {
+    replace_in_turn(joining_by_themselves().await?, async |cluster, node| {
+        let next = format!("node-{}", (node + 1) % 3);
+        let wait = ["cluster", "safe-to-stop", &next, "--wait", "--timeout", "2m"];
+        program::run(cluster, &wait)?.exits(0).map(drop)
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_shard_decides_which_nodes_are_safe_to_stop_and_a_dead_one_leaves_the_others_ready() -> Result<()> {
+    let mut cluster = Cluster::start(5).await?;
+    place(&cluster, "jobs", 1).await?;
+    let holders = nodes_of(&settled(&cluster).await?[0])?;
+    let others = Vec::from_iter((0..5).filter(|node| !holders.contains(node)));
+    let check = |cluster: &Cluster, node: usize, wait: &[&str]| {
+        let name = format!("node-{node}");
+        program::run(
+            cluster,
+            &[&["cluster", "safe-to-stop", &name, "--json"], wait].concat(),
+        )
+    };
+    let wait = ["--wait", "--timeout", "2m"];
+    check(&cluster, holders[0], &wait)?.exits(0)?;
+
+    cluster.kill(holders[1]).await?;
+    let answer = check(&cluster, holders[0], &[])?.exits(1)?.json()?.remove(0);
+    ensure!(answer["safe"] == false, "{answer}");
+    let groups = answer["critical_groups"].as_array();
+    ensure!(
+        groups.is_some_and(|all| all.iter().any(|it| it["shard"] == 1)),
+        "{answer}"
+    );
+    check(&cluster, others[0], &wait)?.exits(0)?;
+
+    cluster.kill(holders[2]).await?;
+    for node in [holders[0], others[0]] {
+        cluster.kill(node).await?;
+        cluster.restart(node).await?;
+        is_ready(&cluster, node).await?;
+    }
+    Ok(())
+}
