@@ -96,7 +96,12 @@ pub(crate) async fn run(raft: Raft, shared: Arc<Shared>, config: Config) {
             }
             written_at = Instant::now();
         }
-        let index = shared.snapshot_index.load(Ordering::Acquire);
+        // openraft learns of a snapshot a moment after it is written, and until then ignores a purge behind it.
+        let index = raft
+            .data_metrics()
+            .borrow_watched()
+            .snapshot
+            .map_or(0, |id| id.index);
         if index == 0 || (index, is_under_pressure) <= purged_for {
             continue;
         }
