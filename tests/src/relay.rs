@@ -4,8 +4,8 @@
 //! disconnect after a given number of bytes.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,8 +24,16 @@ pub struct Relay {
 #[derive(Debug)]
 struct Switches {
     swallow: AtomicBool,
+    /// All bytes from the server.
+    answered: Mutex<Vec<u8>>,
     /// Bytes that may still pass from client to server.
     budget: AtomicU64,
+}
+
+impl Switches {
+    fn answered(&self) -> std::sync::MutexGuard<'_, Vec<u8>> {
+        self.answered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Relay {
@@ -41,6 +49,7 @@ impl Relay {
         let address = listener.local_addr().context("listen")?;
         let switches = Arc::new(Switches {
             swallow: AtomicBool::new(false),
+            answered: Mutex::default(),
             budget: AtomicU64::new(u64::MAX),
         });
         let mut connections = JoinSet::new();
@@ -61,6 +70,23 @@ impl Relay {
     /// From now on the client hears nothing, while the server hears everything.
     pub fn swallow_answers(&self) {
         self.switches.swallow.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether the server has begun a response on the relay's only HTTP/2 connection, swallowed or not.
+    #[must_use]
+    pub fn has_response(&self) -> bool {
+        const HEADERS: u8 = 1;
+        let answered = self.switches.answered();
+        let mut rest = &answered[..];
+        // A frame has nine bytes before its payload. They begin with its length and its type.
+        while let Some(&[high, middle, low, kind]) = rest.first_chunk() {
+            if kind == HEADERS {
+                return true;
+            }
+            let length = u32::from_be_bytes([0, high, middle, low]) as usize;
+            rest = rest.get(9 + length..).unwrap_or_default();
+        }
+        false
     }
 
     /// Hangs up, on both sides, when so many more bytes have come from clients.
@@ -106,6 +132,7 @@ async fn requests(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, switches: &Sw
 async fn answers(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, switches: &Switches) {
     let mut buffer = vec![0; 4096];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
+        switches.answered().extend(&buffer[..count]);
         let swallow = switches.swallow.load(Ordering::SeqCst);
         if !swallow && to.write_all(&buffer[..count]).await.is_err() {
             return;

@@ -146,7 +146,6 @@ async fn a_call_whose_answer_was_lost_can_be_repeated() -> Result<()> {
     let scene = Scene::set(&broker).await?;
     for call in scene.calls() {
         let call = requester.identify(call);
-        let applied = cluster.status(leader).await?.applied_index;
 
         // The node gets the call, and nobody gets its answer.
         let relay = Relay::to(&cluster.endpoint(leader)).await?;
@@ -157,8 +156,7 @@ async fn a_call_whose_answer_was_lost_can_be_repeated() -> Result<()> {
             async move { call.send(&deaf).await }
         });
         let done = cluster.wait_until("the call to be applied", async || {
-            let status = cluster.status(leader).await.ok()?;
-            (status.applied_index > applied).then_some(())
+            relay.has_response().then_some(())
         });
         done.await?;
         ensure!(!lost.is_finished(), "an answer came through: {:?}", lost.await?);
