@@ -63,7 +63,8 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
         .await?;
     let (_, metrics) = cluster.http(WRONG, "/metrics").await?;
     ensure!(
-        metrics.contains("\nquorate_clock_offset_seconds 3153"),
+        metrics.contains("\nquorate_clock_offset_seconds 3153")
+            && metrics.contains("\nquorate_node_finding{kind=\"clock-offset\"} 1\n"),
         "{metrics}"
     );
     Ok(())

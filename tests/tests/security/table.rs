@@ -187,6 +187,7 @@ fn rpcs(channel: &Channel, authorization: Option<String>, token: &str) -> Vec<Ro
         "a" admin.import_definitions ImportDefinitionsRequest { json: r#"{"queues":[{"name":"q"}]}"#, dry_run: true };
         "a" admin.export_definitions ExportDefinitionsRequest {};
         "orwcma" cluster.status StatusRequest {};
+        "orwcma" cluster.safe_to_stop SafeToStopRequest { node_id: 1_u64 };
         "ma" cluster.usage UsageRequest {};
         "ma" cluster.resources ResourcesRequest {};
         "a" cluster.add_node AddNodeRequest {};
