@@ -55,6 +55,20 @@ async fn the_version_waits_for_a_member_that_is_held_back_or_silent() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_shard_keeps_the_version_of_the_root_that_another_node_holds_back() -> Result<()> {
+    let mut cluster = Cluster::builder(4).setting_of(3, HOLD, "3").start().await?;
+    wait_for_version(&cluster, 3).await?;
+    let client = placements::place(&cluster, "placed", 4).await?;
+    placements::spread(&client, "placed", 1).await?;
+    wait_for_log(&cluster, "stays in force", "the root has version 3").await?;
+
+    // One of the shards has no replica on node 3, and its nodes can still be rolled back.
+    cluster.set_setting(0, HOLD, "3");
+    cluster.restart(0).await?;
+    cluster.ready().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_too_old_is_not_added() -> Result<()> {
     let mut cluster = Cluster::builder(3).setting_of(3, HOLD, "1").start().await?;
     let spare = cluster.start_spare().await?;

@@ -19,8 +19,9 @@ pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timesta
     let (index, mut version) = consensus.with_state(|state| (State::index(state), state.machine_version()));
     let mut commands = vec![Command::BeginLeadership];
     // If that fails, `upgrade::run` raises the version later.
-    if index == 0 && consensus.allow_upgrade(MachineVersion::NEWEST).await.is_ok() {
-        version = MachineVersion::NEWEST;
+    let newest = consensus.version_max();
+    if index == 0 && newest > version && consensus.allow_upgrade(newest).await.is_ok() {
+        version = newest;
         commands.push(Command::Upgrade { to: version });
     }
     let offset = (version >= MachineVersion::V4).then(|| consensus.with_state(State::wall_offset));

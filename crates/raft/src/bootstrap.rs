@@ -43,7 +43,7 @@ pub(crate) struct SeenPeers {
 }
 
 const ASK_EVERY: Duration = Duration::from_millis(100);
-const ANSWER_WITHIN: Duration = Duration::from_millis(1_000);
+pub(crate) const ANSWER_WITHIN: Duration = Duration::from_millis(1_000);
 /// The pause after a request to join has failed.
 const JOIN_PAUSE: Duration = Duration::from_millis(500);
 /// How long a new standalone node listens for an existing cluster: longer than a round of its members' monitors.
@@ -295,7 +295,15 @@ pub(crate) async fn hello(
     address: &str,
 ) -> Result<wire::HelloResponse, String> {
     let own_address = identity.member.peer_address.clone();
-    hello_with(pool, identity.envelope(0), own_address, node, address).await
+    hello_with(
+        pool,
+        identity.envelope(0),
+        own_address,
+        node,
+        address,
+        ANSWER_WITHIN,
+    )
+    .await
 }
 
 /// Sends `Hello` to the group that the envelope names.
@@ -305,6 +313,7 @@ pub(crate) async fn hello_with(
     peer_address: String,
     node: Option<u64>,
     address: &str,
+    within: Duration,
 ) -> Result<wire::HelloResponse, String> {
     let mut client = pool
         .client(node, address, ChannelKind::Forward)
@@ -313,8 +322,8 @@ pub(crate) async fn hello_with(
         envelope: Some(envelope),
         peer_address,
     };
-    match tokio::time::timeout(ANSWER_WITHIN, client.hello(request)).await {
-        Err(_) => Err(format!("no answer from {address} within {ANSWER_WITHIN:?}")),
+    match tokio::time::timeout(within, client.hello(request)).await {
+        Err(_) => Err(format!("no answer from {address} within {within:?}")),
         Ok(Err(status)) => Err(format!("{address}: {}", status.message())),
         Ok(Ok(response)) => {
             let response = response.into_inner();

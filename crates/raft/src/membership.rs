@@ -36,6 +36,7 @@ const CAUGHT_UP_ENTRIES: u64 = 100;
 /// Handing over takes two round trips, and the flushes of an election.
 const TRANSFER_WITHIN: Duration = Duration::from_millis(1_500);
 const FLUSHES_PER_CHANGE: u32 = 6;
+const HELLO_WITHIN: Duration = Duration::from_secs(3);
 /// A running voter responds to its leader many times within this time.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
@@ -140,7 +141,11 @@ impl Membership {
         let refused = |text: String| Err(MembershipError::Refused(text));
         // A kept connection may lead to a node that had this name earlier.
         self.pool.disconnect(None, address);
-        let hello = bootstrap::hello(&self.pool, &self.identity, None, address)
+        let (envelope, own_address) = (
+            self.identity.envelope(0),
+            self.identity.member.peer_address.clone(),
+        );
+        let hello = bootstrap::hello_with(&self.pool, envelope, own_address, None, address, HELLO_WITHIN)
             .await
             .map_err(MembershipError::Unreachable)?;
         let node = hello.node.clone().unwrap_or_default();

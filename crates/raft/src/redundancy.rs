@@ -11,7 +11,7 @@ use quorate_core::ids::{NodeId, ShardId};
 use quorate_proto::internal as wire;
 use tokio::time::Instant;
 
-use crate::bootstrap;
+use crate::bootstrap::{self, ANSWER_WITHIN};
 use crate::membership::Membership;
 use crate::state_machine::members;
 
@@ -96,7 +96,14 @@ impl Membership {
                 ..self.identity.envelope(0)
             };
             let (hello, info) = join(
-                bootstrap::hello_with(pool, envelope.clone(), String::new(), to, &known.peer_address),
+                bootstrap::hello_with(
+                    pool,
+                    envelope.clone(),
+                    String::new(),
+                    to,
+                    &known.peer_address,
+                    ANSWER_WITHIN,
+                ),
                 bootstrap::join_info(pool, envelope, to, &known.peer_address),
             )
             .await;

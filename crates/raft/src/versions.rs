@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use quorate_core::MachineVersion;
+use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -39,6 +40,15 @@ fn supported(hello: &wire::HelloResponse) -> RangeInclusive<MachineVersion> {
 }
 
 impl Membership {
+    /// The newest version that this node agrees to for its group. A shard's never passes the root's, because until that is
+    /// raised any node may be rolled back, or be given a replica.
+    pub(crate) fn version_max(&self) -> MachineVersion {
+        match self.identity.shard {
+            ShardId::ROOT => self.versions.own_max,
+            _ => self.versions.own_max.min(self.groups.root_version()),
+        }
+    }
+
     /// Succeeds if every member says now that it supports `version`. A member that is silent may have been rolled back.
     pub(crate) async fn allow_upgrade(&self, version: MachineVersion) -> Result<(), UpgradeBlocked> {
         let mut required = self.versions.required.lock().await;
@@ -47,6 +57,8 @@ impl Membership {
         if self.versions.own_max < version {
             let label = format!("{} ({})", self.identity.member.name, self.identity.node_id);
             reasons.push(too_old(&label, self.versions.own_max));
+        } else if self.version_max() < version {
+            reasons.push(format!("the root has version {}", self.version_max()));
         }
         for peer in self.survey().await.peers {
             match peer.hello.as_ref().map(supported) {

@@ -193,6 +193,12 @@ impl Consensus {
         Box::pin(self.inner.membership.allow_upgrade(to))
     }
 
+    /// The newest machine version that this node agrees to. For a shard it is at most the root's.
+    #[must_use]
+    pub fn version_max(&self) -> MachineVersion {
+        self.inner.membership.version_max()
+    }
+
     /// Watches whether this node's state has diverged from the cluster's.
     #[must_use]
     pub fn divergence(&self) -> &watch::Receiver<Option<Divergence>> {

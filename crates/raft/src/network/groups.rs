@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
+use quorate_core::MachineVersion;
 use quorate_core::ids::ShardId;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::Peer;
@@ -40,6 +41,14 @@ impl Groups {
             time: TimeEstimate::new(clock),
             is_stopping: Arc::default(),
         }
+    }
+
+    /// The machine version in force in the root.
+    pub(crate) fn root_version(&self) -> MachineVersion {
+        let root = self.of(None);
+        root.map_or(MachineVersion::V1, |root| {
+            root.state.broker.read().machine_version()
+        })
     }
 
     /// What this node's replica of a group answers to `Hello` and `JoinInfo`.
