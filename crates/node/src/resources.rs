@@ -1,6 +1,7 @@
 //! This node's limits, alarms and listeners, for monitoring.
 
 use std::fs;
+use std::sync::OnceLock;
 
 use parking_lot::Mutex;
 use quorate_core::access::Role;
@@ -9,6 +10,7 @@ use crate::broker::Broker;
 use crate::error::BrokerError;
 use crate::listener::ListenerInfo;
 use crate::monitoring::EventLog;
+use crate::tls::{Expiry, Tls};
 pub use crate::watermarks::Levels;
 
 /// See [`Broker::resources`].
@@ -34,6 +36,7 @@ pub struct Resources {
 #[derive(Default)]
 pub(crate) struct Reports {
     pub(crate) listeners: Mutex<Vec<ListenerInfo>>,
+    pub(crate) tls: OnceLock<Tls>,
     pub(crate) levels: Mutex<Levels>,
     pub(crate) events: EventLog,
 }
@@ -65,6 +68,12 @@ impl Broker {
     #[must_use]
     pub fn listeners(&self) -> Vec<ListenerInfo> {
         self.reports().listeners.lock().clone()
+    }
+
+    /// When the certificates of those listeners expire. Empty without TLS.
+    #[must_use]
+    pub fn certificate_expiries(&self) -> Vec<Expiry> {
+        self.reports().tls.get().map(Tls::expiries).unwrap_or_default()
     }
 }
 

@@ -223,6 +223,10 @@ impl Config {
             return refuse("machine-version-max", format!("must be 1 to {newest}"));
         };
 
+        let peer_host = advertise_peer
+            .as_deref()
+            .and_then(|address| address.rsplit_once(':'));
+        let peer_host = peer_host.map_or_else(|| bind.to_string(), |(host, _)| host.to_owned());
         let mut node = quorate_node::Config {
             machine_version_max,
             name: known(settings.name.clone(), "name")?,
@@ -286,7 +290,7 @@ impl Config {
             .or_else(|problem| refuse("web-origin", &problem))?
             .with_nodes(settings.web_nodes.iter().flatten())
             .or_else(|problem| refuse("web-nodes", &problem))?,
-            tls_settings: tls_settings(&settings)?,
+            tls_settings: tls_settings(&settings, peer_host)?,
             tls: None,
             reset_admin: None,
             rabbitmq_defaults,
@@ -363,7 +367,7 @@ fn sizes_without_unit(settings: &Settings) -> Vec<String> {
     warnings.collect()
 }
 
-fn tls_settings(settings: &Settings) -> Result<Option<TlsSettings>, Fatal> {
+fn tls_settings(settings: &Settings, host: String) -> Result<Option<TlsSettings>, Fatal> {
     let require_client_cert = settings.tls_require_client_cert == Some(true);
     let optional: Result<BTreeSet<Port>, _> = settings
         .tls_optional
@@ -373,16 +377,31 @@ fn tls_settings(settings: &Settings) -> Result<Option<TlsSettings>, Fatal> {
         .collect();
     let optional = optional.or_else(|problem| refuse("tls-optional", problem))?;
     let client_ca = settings.tls_client_ca.clone();
+    let client_ports =
+        match [&settings.tls_client_ports_cert, &settings.tls_client_ports_key].map(Clone::clone) {
+            [Some(cert), Some(key)] => Some((cert, key)),
+            [None, None] => None,
+            _ => {
+                return refuse(
+                    "tls-client-ports-cert",
+                    "set both it and tls-client-ports-key, or neither",
+                );
+            }
+        };
+    let needs_tls =
+        client_ca.is_some() || client_ports.is_some() || require_client_cert || !optional.is_empty();
     match [&settings.tls_cert, &settings.tls_key, &settings.tls_ca].map(Clone::clone) {
         [Some(cert), Some(key), Some(ca)] => Ok(Some(TlsSettings {
             cert,
             key,
             ca,
+            host,
+            client_ports,
             client_ca,
             require_client_cert,
             optional,
         })),
-        [None, None, None] if client_ca.is_none() && !require_client_cert && optional.is_empty() => Ok(None),
+        [None, None, None] if !needs_tls => Ok(None),
         _ => refuse(
             "tls-cert",
             "TLS needs all of tls-cert, tls-key and tls-ca; `quorate tls init` writes them",
@@ -669,6 +688,11 @@ mod tests {
             (
                 "standalone = true\npeers = [\"127.0.0.1:7401\"]",
                 "standalone: cannot be combined with peers",
+            ),
+            ("tls-client-ports-key = \"k\"", "tls-client-ports-cert: set both"),
+            (
+                "tls-client-ports-cert = \"c\"\ntls-client-ports-key = \"k\"",
+                "tls-cert: TLS needs all",
             ),
             ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),

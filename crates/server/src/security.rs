@@ -1,12 +1,17 @@
-//! Background security tasks: certificate reload on SIGHUP, `--reset-admin`, and warnings about insecure settings.
+//! Background security tasks: certificate reload, `--reset-admin`, and warnings about insecure settings.
+
+use std::time::Duration;
 
 use quorate_node::Node;
-use quorate_node::tls::Tls;
+use quorate_node::tls::{Reload, Tls};
 use tokio::signal::unix::Signal;
 use tokio::task::JoinSet;
-use tracing::{error, info, warn};
+use tracing::{error, warn};
 
 use crate::config::Config;
+
+/// How often the TLS files are read. They are small, and change notifications miss swapped symlinks and network file systems.
+const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// The tasks end when the set is dropped.
 pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()> {
@@ -37,10 +42,14 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
 }
 
 async fn reload_certificates(tls: Tls, mut hangups: Signal) {
-    while hangups.recv().await.is_some() {
-        match tls.reload() {
-            Ok(()) => info!("certificates reloaded"),
-            Err(why) => error!("certificates not reloaded, the previous ones stay in use: {why}"),
+    loop {
+        let when = tokio::select! {
+            Some(()) = hangups.recv() => Reload::Now,
+            () = tokio::time::sleep(READ_EVERY) => Reload::OnceSettled,
+        };
+        let tls = tls.clone();
+        if let Err(error) = tokio::task::spawn_blocking(move || tls.reload(when)).await {
+            error!(%error, "reload the certificates");
         }
     }
 }

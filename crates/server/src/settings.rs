@@ -92,7 +92,7 @@ pub(crate) struct Settings {
     pub(crate) metrics_queues_max: Option<u32>,
 
     /// This node's certificate chain (PEM). It turns on TLS on every port, mutual
-    /// between nodes. SIGHUP reloads the files [default: none]
+    /// between nodes. Renewed files are loaded automatically [default: none]
     #[arg(long, value_name = "FILE")]
     #[serde(deserialize_with = "path")]
     pub(crate) tls_cert: Option<PathBuf>,
@@ -104,6 +104,15 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "FILE")]
     #[serde(deserialize_with = "path")]
     pub(crate) tls_ca: Option<PathBuf>,
+    /// Another certificate chain for all ports but the peer port and the health port, such as one
+    /// of a public CA [default: tls-cert]
+    #[arg(long, value_name = "FILE")]
+    #[serde(deserialize_with = "path")]
+    pub(crate) tls_client_ports_cert: Option<PathBuf>,
+    /// Its private key
+    #[arg(long, value_name = "FILE")]
+    #[serde(deserialize_with = "path")]
+    pub(crate) tls_client_ports_key: Option<PathBuf>,
     /// The CA of client certificates [default: tls-ca]
     #[arg(long, value_name = "FILE")]
     #[serde(deserialize_with = "path")]

@@ -80,7 +80,12 @@ pub fn verify_client(chain: &[u8], roots: RootCertStore) -> Result<(), String> {
     verified.map(drop).map_err(|error| error.to_string())
 }
 
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+/// The certificates of a PEM file.
+///
+/// # Errors
+///
+/// If there is none, or the PEM is malformed.
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
     all.ok()
         .filter(|all| !all.is_empty())

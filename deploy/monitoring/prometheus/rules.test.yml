@@ -111,6 +111,7 @@ tests:
       - { series: 'quorate_node_finding{instance="b", kind="clock-offset"}', values: 1x6 }
     alert_rule_test:
       - { alertname: QuorateSlowDisk, eval_time: 1m }
+      - { alertname: QuorateClockOffset, eval_time: 1m }
       - alertname: QuorateSlowDisk
         eval_time: 6m
         exp_alerts:
@@ -121,6 +122,34 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: b, kind: clock-offset }
             exp_annotations: { summary: "The clock of b differs from the other nodes'. Synchronise the clocks." }
+
+  - name: certificates that expire or are refused, but not one that is renewed in time
+    interval: 1m
+    input_series:
+      - { series: 'quorate_node_finding{instance="a", kind="certificate-expiry"}', values: 1x61 }
+      - { series: 'quorate_node_finding{instance="b", kind="certificate-expiry"}', values: 1x10 stale }
+      - { series: 'quorate_node_finding{instance="b", kind="certificate-refused"}', values: 1x6 }
+      - { series: 'quorate_certificate_expiry_seconds{instance="a", certificate="node"}', values: 172800x6 }
+      - { series: 'quorate_certificate_expiry_seconds{instance="a", certificate="ca"}', values: 864000x6 }
+    alert_rule_test:
+      - { alertname: QuorateCertificateExpiring, eval_time: 10m }
+      - { alertname: QuorateCertificateAboutToExpire, eval_time: 1m }
+      - { alertname: QuorateCertificateRefused, eval_time: 1m }
+      - alertname: QuorateCertificateExpiring
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: a, kind: certificate-expiry }
+            exp_annotations: { summary: A certificate of a expires within 30 days. Renew it. }
+      - alertname: QuorateCertificateAboutToExpire
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, instance: a, certificate: node }
+            exp_annotations: { summary: The node certificate of a has less than 3 days left. Renew it. }
+      - alertname: QuorateCertificateRefused
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, instance: b, kind: certificate-refused }
+            exp_annotations: { summary: b cannot use its new TLS files. Correct them before it restarts. }
 
   - name: a hash mismatch
     interval: 1m

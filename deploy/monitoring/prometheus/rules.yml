@@ -101,6 +101,28 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the other nodes'. Synchronise the clocks."
 
+      # An hour, because cert-manager and ACME clients renew 30 days ahead.
+      - alert: QuorateCertificateExpiring
+        expr: quorate_node_finding{kind="certificate-expiry"} == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "A certificate of {{ $labels.instance }} expires within 30 days. Renew it."
+
+      - alert: QuorateCertificateAboutToExpire
+        expr: quorate_certificate_expiry_seconds - time() < 3 * 86400
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 3 days left. Renew it."
+
+      - alert: QuorateCertificateRefused
+        expr: quorate_node_finding{kind="certificate-refused"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its new TLS files. Correct them before it restarts."
+
       # The nodes compare their hashes themselves, at the same log index. Scrapes rarely see the same index.
       - alert: QuorateHashMismatch
         expr: quorate_diverged == 1

@@ -29,6 +29,8 @@ DEAD_COUNTS = {"/": 2, "shop": 3}
 TROUBLED = ["paused", "stuck", "unread"]
 FINDING_ALERTS = {"QuorateQueueFull", "QuorateConsumerStuck", "QuorateQueuePaused", "QuorateNoConsumer"}
 ALERTS = {"QuorateScheduleRefused", *FINDING_ALERTS}
+# A healthy node without TLS has no such series. The Rust tests check their names.
+ABSENT = ("quorate_node_finding", "quorate_certificate_expiry_seconds")
 
 
 def test_promtool_accepts_the_configuration() -> None:
@@ -156,7 +158,7 @@ def check_rules() -> None:
             assert values(rule["query"]) or rule["type"] == "alerting", rule
             selectors = re.findall(r"\b(?:quorate[_:][\w:]+|up\b)(?:{.*?})?", rule["query"])
             assert selectors, rule
-            for selector in selectors:
+            for selector in (selector for selector in selectors if not selector.startswith(ABSENT)):
                 wait_for(f"data for {selector} of {rule['name']}", partial(values, selector), TIMEOUT_S)
 
 

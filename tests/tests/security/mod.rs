@@ -4,6 +4,7 @@ mod closing;
 mod logins;
 mod permissions;
 mod quotas;
+mod renewal;
 mod schedules;
 mod table;
 mod tls;

@@ -12,14 +12,14 @@ use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::{log, logged};
+use super::logged;
 use crate::amqp::{AmqpCluster, PATIENCE};
 
 /// What `quorate tls init` writes for the node `localhost` and the client `ann`.
-struct Files(TempDir);
+pub(super) struct Files(TempDir);
 
 impl Files {
-    fn new() -> Result<Self> {
+    pub(super) fn new() -> Result<Self> {
         let files = Self(tempfile::tempdir()?);
         program::at(
             "",
@@ -37,7 +37,7 @@ impl Files {
         Ok(files)
     }
 
-    fn path(&self, name: &str) -> String {
+    pub(super) fn path(&self, name: &str) -> String {
         self.0.path().join(name).display().to_string()
     }
 
@@ -54,7 +54,7 @@ impl Files {
         ]
     }
 
-    fn cluster(&self, count: usize) -> quorate_test_cluster::Builder {
+    pub(super) fn cluster(&self, count: usize) -> quorate_test_cluster::Builder {
         let builder = Cluster::builder(count).client(self.client());
         self.settings("http")
             .into_iter()
@@ -65,12 +65,12 @@ impl Files {
         Tls::with_ca(self.read("ca.pem")).unwrap()
     }
 
-    fn client(&self) -> Builder {
+    pub(super) fn client(&self) -> Builder {
         Client::builder().tls(self.tls())
     }
 
     /// A TLS connection to a port, with the certificate of this name.
-    async fn connect(
+    pub(super) async fn connect(
         &self,
         port: u16,
         identity: Option<&str>,
@@ -91,7 +91,7 @@ impl Files {
 }
 
 /// Sends bytes, and returns the first that come back, or how the connection ended.
-async fn answer(mut socket: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) -> String {
+pub(super) async fn answer(mut socket: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) -> String {
     let mut buffer = vec![0; 4096];
     let exchange = async {
         socket.write_all(bytes).await?;
@@ -115,17 +115,6 @@ async fn failure(client: Builder, cluster: &Cluster) -> Result<String> {
         .connect_lazy()?;
     let status = client.cluster().status_of(&cluster.endpoint(0)).await;
     Ok(status.err().context("it connected")?.to_string())
-}
-
-async fn reload(cluster: &Cluster) -> Result<()> {
-    let reloads = || log(cluster, 0).matches(" reloaded").count();
-    let (before, process) = (reloads(), cluster.process_id(0).context("it runs")?);
-    std::process::Command::new("sh")
-        .args(["-c", &format!("kill -HUP {process}")])
-        .status()?;
-    cluster
-        .wait_until("a reload", async || (reloads() > before).then_some(()))
-        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +239,7 @@ async fn a_client_certificate_logs_in_over_grpc_and_amqp() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_side_names_what_is_wrong_with_a_certificate_and_a_reload_drops_no_connection() -> Result<()> {
+async fn each_side_names_what_is_wrong_with_a_certificate() -> Result<()> {
     let files = Files::new()?;
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -261,10 +250,11 @@ async fn each_side_names_what_is_wrong_with_a_certificate_and_a_reload_drops_no_
         files.path("ca.pem"),
         [files.read("ca.pem"), ca.pem().into_bytes()].concat(),
     )?;
-    let cluster = files.cluster(1).start().await?;
+    let mut cluster = files.cluster(1).start().await?;
+    // It sends nothing after its TLS handshake.
     let open = files.connect(cluster.ports(0).client, None).await?;
-    let client = cluster.client().await?;
-    client.declare_queue("jobs").send().await?;
+    assert!(!answer(open, b"").await.contains('\0'));
+    logged(&cluster, 0, "its handshake took more than").await?;
 
     let cases = [
         ("expired", "has expired", "says that our certificate has expired"),
@@ -293,19 +283,15 @@ async fn each_side_names_what_is_wrong_with_a_certificate_and_a_reload_drops_no_
         }?;
         fs::write(files.path("localhost.pem"), certificate.pem())?;
         fs::write(files.path("localhost.key"), key.serialize_pem())?;
-        reload(&cluster).await?;
+        // A running node would keep its certificate.
+        cluster.kill(0).await?;
+        cluster.restart(0).await?;
+        logged(&cluster, 0, "other nodes will refuse").await?;
         let said = failure(files.client(), &cluster).await?;
         assert!(said.contains(client_says), "{case}: {said}");
         logged(&cluster, 0, node_says).await?;
     }
-    fs::write(files.path("localhost.key"), "no key")?;
-    reload(&cluster).await?;
-    logged(&cluster, 0, "the previous ones stay in use").await?;
-    // No new connection would pass any more.
-    client.publish("jobs", "on the connection from before").await?;
-    // It has sent nothing since its TLS handshake.
-    assert!(!answer(open, b"").await.contains('\0'));
-    logged(&cluster, 0, "its handshake took more than").await
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -79,6 +79,29 @@ pub(super) async fn protocol_listener(call: &Call) -> Answer {
     ))
 }
 
+pub(super) async fn certificate_expiration(call: &Call) -> Answer {
+    let within: u32 = call.parameter("within").parse().map_err(|_| {
+        Problem::invalid("within: expected a whole number, as in certificate-expiration/4/weeks")
+    })?;
+    let unit_hours = match call.parameter("unit").to_lowercase().as_str() {
+        "days" => 24,
+        "weeks" => 7 * 24,
+        "months" => 730,
+        "years" => 12 * 730,
+        _ => return Err(Problem::invalid("unit: expected days, weeks, months or years")),
+    };
+    let expiries = call.broker.certificate_expiries().into_iter();
+    let expired = expiries.filter(|expiry| expiry.seconds_left() < i64::from(within) * unit_hours * 3_600);
+    let expired = Vec::from_iter(expired.map(|expiry| {
+        json!({
+            "node": nodes::own_name(call),
+            "certfile": expiry.file.display().to_string(),
+            "certificate_expires_on": [expiry.at.to_string()],
+        })
+    }));
+    verdict((!expired.is_empty()).then(|| json!({ "reason": "Certificates expiring", "expired": expired })))
+}
+
 /// A linearizable read shows that this node reaches a leader with a majority.
 pub(super) async fn aliveness(call: &Call) -> Answer {
     call.broker.vhosts().await?;

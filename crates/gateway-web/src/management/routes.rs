@@ -58,6 +58,7 @@ const ROUTES: &[(&str, &[&str], Handler)] = routes! {
     GET "health/checks/node-is-quorum-critical" => health::quorum_critical,
     GET "health/checks/port-listener/:port" => health::port_listener,
     GET "health/checks/protocol-listener/:protocols" => health::protocol_listener,
+    GET "health/checks/certificate-expiration/:within/:unit" => health::certificate_expiration,
     GET "aliveness-test/:vhost" => health::aliveness,
 
     GET "vhosts" | "vhosts/:vhost" => vhosts::get,

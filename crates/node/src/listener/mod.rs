@@ -144,6 +144,9 @@ impl Listener {
             is_tls,
         });
         broker.reports().listeners.lock().extend(info);
+        if let Some((tls, _)) = &self.tls {
+            broker.reports().tls.get_or_init(|| tls.clone());
+        }
     }
 
     /// How many connections count against its limit, not counting its own that are still opening.

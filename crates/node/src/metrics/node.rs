@@ -38,6 +38,10 @@ fn node(broker: &Broker, status: &Status, families: &mut Families) {
     for finding in broker.node_findings() {
         families.count(metric::NODE_FINDING, &[("kind", finding.kind.name())], 1);
     }
+    for expiry in broker.certificate_expiries() {
+        let labels = [("certificate", expiry.certificate.name())];
+        families.number(metric::CERTIFICATE_EXPIRY, &labels, expiry.at.as_second() as f64);
+    }
     if let Some(ms) = broker.clock_offset_ms() {
         families.number(metric::CLOCK_OFFSET, &[], ms as f64 / 1e3);
     }

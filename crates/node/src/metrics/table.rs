@@ -18,6 +18,8 @@ metrics! {
         "Index of the last entry applied here.";
     BINDINGS = Gauge "quorate_bindings":
         "Bindings of all exchanges.";
+    CERTIFICATE_EXPIRY = Gauge "quorate_certificate_expiry_seconds":
+        "When the first certificate that was loaded from a file expires, since the Unix epoch.";
     CLOCK_OFFSET = Gauge "quorate_clock_offset_seconds":
         "By how much this node's wall clock is ahead of the median of the voters'. Absent while no majority answers.";
     CLUSTER_TIME = Gauge "quorate_cluster_time_seconds":

@@ -11,6 +11,8 @@ use crate::words::span;
 
 /// A disk is slow if flushes take this long, which is then also the least time of a confirm.
 const SLOW_FLUSH: Duration = Duration::from_millis(200);
+/// An expiry is announced 30 days ahead, which leaves time for a renewal by hand.
+const EXPIRY_NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 
 /// Why a node needs attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +21,10 @@ pub enum NodeFindingKind {
     SlowDisk,
     /// Its wall clock differs from the quorum's.
     ClockOffset,
+    /// A certificate in use expires soon, or has expired.
+    CertificateExpiry,
+    /// Its TLS files have changed, and cannot be used.
+    CertificateRefused,
 }
 
 /// Something that an operator should repair on a node.
@@ -37,6 +43,8 @@ impl NodeFindingKind {
         match self {
             Self::SlowDisk => "slow-disk",
             Self::ClockOffset => "clock-offset",
+            Self::CertificateExpiry => "certificate-expiry",
+            Self::CertificateRefused => "certificate-refused",
         }
     }
 
@@ -46,6 +54,10 @@ impl NodeFindingKind {
         match self {
             Self::SlowDisk => "check whether its volume is throttled or shared, or give it a faster one",
             Self::ClockOffset => "synchronise the clocks of the nodes, for example with NTP",
+            Self::CertificateExpiry => "renew the certificate; the node loads the new files by itself",
+            Self::CertificateRefused => {
+                "correct the files before the node restarts, because a start uses them"
+            }
         }
     }
 }
@@ -57,6 +69,8 @@ impl Broker {
         let found = [
             (NodeFindingKind::SlowDisk, self.slow_disk()),
             (NodeFindingKind::ClockOffset, self.wrong_clock()),
+            (NodeFindingKind::CertificateExpiry, self.expiring_certificates()),
+            (NodeFindingKind::CertificateRefused, self.refused_certificates()),
         ];
         let findings = found.into_iter().filter_map(|(kind, problem)| {
             Some(NodeFinding {
@@ -82,6 +96,29 @@ impl Broker {
         let off = Millis(ahead_ms.unsigned_abs());
         (off > CLOCK_TOLERANCE)
             .then(|| format!("has a clock that is {} {direction} the other nodes'", span(off)))
+    }
+
+    fn expiring_certificates(&self) -> Option<String> {
+        let expiries = self.certificate_expiries().into_iter();
+        let soon = expiries.filter(|expiry| expiry.seconds_left() < EXPIRY_NOTICE_SECONDS);
+        let soon = Vec::from_iter(soon.map(|expiry| {
+            let verb = if expiry.seconds_left() < 0 {
+                "expired"
+            } else {
+                "expires"
+            };
+            format!(
+                "a certificate from {} that {verb} at {}",
+                expiry.file.display(),
+                expiry.at
+            )
+        }));
+        (!soon.is_empty()).then(|| format!("uses {}", soon.join(", and ")))
+    }
+
+    fn refused_certificates(&self) -> Option<String> {
+        let refusals = self.reports().tls.get()?.refusals();
+        (!refusals.is_empty()).then(|| format!("keeps its previous certificates: {}", refusals.join("; ")))
     }
 
     /// By how much this node's wall clock is ahead of the median of the voters'. None if no majority answers.
