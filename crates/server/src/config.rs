@@ -15,7 +15,7 @@ use quorate_gateway_grpc::ClientAliases;
 use quorate_gateway_web::Sites;
 use quorate_node::Recovery;
 use quorate_node::audit::{Audit, AuditFile};
-use quorate_node::listener::PeerTransport;
+use quorate_node::listener::{PeerTransport, Proxies};
 use quorate_node::tls::{Port, Tls, TlsSettings};
 use quorate_node::types::{MachineVersion, Secret, UserName};
 use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_address, items, text};
@@ -107,6 +107,7 @@ pub(crate) struct Config {
     /// The listeners that are off until their port is set.
     pub(crate) ports: Vec<(Protocol, u16)>,
     pub(crate) web_sites: Sites,
+    pub(crate) proxies: Proxies,
     tls_settings: Option<TlsSettings>,
     /// Set by [`load_certificates`](Self::load_certificates).
     pub(crate) tls: Option<Tls>,
@@ -140,6 +141,7 @@ impl Config {
             &mut settings.web_host,
             &mut settings.web_nodes,
             &mut settings.tls_optional,
+            &mut settings.proxy_protocol_from,
         ] {
             normalize("", list, |item| Ok(item.to_lowercase()))?;
         }
@@ -290,6 +292,8 @@ impl Config {
             .or_else(|problem| refuse("web-origin", &problem))?
             .with_nodes(settings.web_nodes.iter().flatten())
             .or_else(|problem| refuse("web-nodes", &problem))?,
+            proxies: Proxies::new(settings.proxy_protocol_from.as_deref().unwrap_or_default())
+                .or_else(|problem| refuse("proxy-protocol-from", problem))?,
             tls_settings: tls_settings(&settings, peer_host)?,
             tls: None,
             reset_admin: None,
@@ -694,6 +698,7 @@ mod tests {
                 "tls-client-ports-cert = \"c\"\ntls-client-ports-key = \"k\"",
                 "tls-cert: TLS needs all",
             ),
+            ("proxy-protocol-from = \"lb\"", "proxy-protocol-from: `lb` is not"),
             ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
             ("machine-version-max = 0", "machine-version-max: must be 1 to "),

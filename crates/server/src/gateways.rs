@@ -69,7 +69,9 @@ impl Listeners {
         let limits = ConnectionLimits::claim()?;
         tracing::info!(client = limits.client, http = limits.http, "connection limits");
         let tls = config.tls.as_ref();
-        let client = Listener::new(client, limits.client).with_tls(tls, Port::Client);
+        let client = Listener::new(client, limits.client)
+            .with_tls(tls, Port::Client)
+            .with_proxies(config.proxies.clone());
         let mut others = Vec::new();
         for &(protocol, port) in &config.ports {
             let (name, kind) = protocol.describe();

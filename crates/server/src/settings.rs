@@ -126,6 +126,11 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "PORT,…")]
     #[serde(deserialize_with = "list")]
     pub(crate) tls_optional: Option<Vec<String>>,
+    /// Addresses or networks of proxies that begin each connection with a PROXY header, version 1 or 2, on all
+    /// ports but the peer port and the health port [default: none]
+    #[arg(long, value_name = "ADDR[/BITS],…")]
+    #[serde(deserialize_with = "list")]
+    pub(crate) proxy_protocol_from: Option<Vec<String>>,
 
     /// Host by which others reach this node, without a port [default: the bind address, or the
     /// host's name if that is 0.0.0.0 or ::]

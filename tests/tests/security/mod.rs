@@ -3,6 +3,7 @@
 mod closing;
 mod logins;
 mod permissions;
+mod proxy;
 mod quotas;
 mod renewal;
 mod schedules;

@@ -1,7 +1,8 @@
 //! The TCP listener for every port. It limits open connections, so that clients cannot exhaust the node's
-//! file descriptors, and returns a connection only after its TLS handshake and its first bytes.
+//! file descriptors, and returns a connection only after its PROXY header, its TLS handshake and its first bytes.
 
 mod peers;
+mod proxy;
 mod stream;
 
 use std::io;
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::peers::PeerTransport;
+pub use self::proxy::Proxies;
 use self::stream::Accepted;
 use crate::access::Origin;
 use crate::broker::Broker;
@@ -29,7 +31,7 @@ const WARN_EVERY: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 16;
 /// Pause after a failed `accept`, which may keep failing.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// Timeout for the TLS handshake and the protocol's opening bytes together.
+/// Timeout for the PROXY header, the TLS handshake and the protocol's opening bytes together.
 const OPEN_WITHIN: Duration = Duration::from_secs(10);
 /// When the node shuts down, connections have this long to release what they hold and to tell their clients.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
@@ -67,6 +69,7 @@ pub struct Listener {
     connections_max: usize,
     free: Arc<Semaphore>,
     tls: Option<(Tls, Port)>,
+    proxies: Proxies,
     opening: Opening,
     handshakes: JoinSet<(SocketAddr, Result<Option<Accepted>, String>)>,
     warnings: Warnings,
@@ -96,17 +99,19 @@ impl Listener {
             connections_max,
             free: Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS))),
             tls: None,
+            proxies: Proxies::default(),
             opening: Opening::HTTP2,
             handshakes: JoinSet::new(),
             warnings: Warnings::default(),
         }
     }
 
-    /// A listener on another port whose connections count against the same limit.
+    /// A listener on another port whose connections count against the same limit, behind the same proxies.
     #[must_use]
     pub fn sharing_limit(&self, tcp: TcpListener) -> Self {
         Self {
             free: Arc::clone(&self.free),
+            proxies: self.proxies.clone(),
             ..Self::new(tcp, self.connections_max)
         }
     }
@@ -118,6 +123,12 @@ impl Listener {
             tls: tls.map(|tls| (tls.clone(), port)),
             ..self
         }
+    }
+
+    /// Takes the address of a client that comes through one of these proxies from its PROXY header.
+    #[must_use]
+    pub fn with_proxies(self, proxies: Proxies) -> Self {
+        Self { proxies, ..self }
     }
 
     /// Sets the opening of a protocol other than HTTP/2.
@@ -229,17 +240,20 @@ impl Listener {
         })
     }
 
-    fn start_handshake(&mut self, stream: TcpStream, from: SocketAddr) {
+    fn start_handshake(&mut self, stream: TcpStream, mut from: SocketAddr) {
         let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() else {
             let max = self.connections_max;
             return self.warn(None, format!("closing new connections: {max} are open, which is the limit; raise the limit of open files (ulimit -n)"));
         };
-        let opened = open(
-            Accepted::new(stream, from, permit),
-            self.tls.clone(),
-            self.opening,
-        );
+        let mut connection = Accepted::new(stream, from, permit);
+        let (is_proxy, tls, opening) = (self.proxies.contains(from.ip()), self.tls.clone(), self.opening);
         self.handshakes.spawn(async move {
+            let opened = async {
+                if is_proxy && !proxy::read_header(&mut connection, &mut from).await? {
+                    return Ok(None);
+                }
+                open(connection, tls, opening).await
+            };
             let opened = tokio::time::timeout(OPEN_WITHIN, opened).await;
             (
                 from,
@@ -265,8 +279,14 @@ async fn open(
     if tls.is_none() && opening.is_complete.is_none() {
         return Ok(Some(connection));
     }
-    if !connection.read_ahead().await {
+    if connection.unread().is_empty() && !connection.read_ahead().await {
         return Ok(None);
+    }
+    if proxy::is_header(connection.unread()) {
+        return Err(
+            "it sent a PROXY header, and its address is not in --proxy-protocol-from for this port"
+                .to_owned(),
+        );
     }
     let is_tls = connection.unread().first() == Some(&TLS_HANDSHAKE);
     match tls {

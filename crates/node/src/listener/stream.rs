@@ -40,6 +40,11 @@ impl Accepted {
         &self.unread
     }
 
+    /// Drops the first bytes of [`unread`](Self::unread).
+    pub(super) fn skip(&mut self, count: usize) {
+        self.unread.drain(..count);
+    }
+
     /// False: the connection has ended.
     pub(super) async fn read_ahead(&mut self) -> bool {
         self.unread.reserve(512);
