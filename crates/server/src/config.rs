@@ -22,8 +22,8 @@ use quorate_values::{CLIENT_PORT, PEER_PORT, address, host, host_port, ip_addres
 use serde::Deserialize as _;
 
 use crate::exit::Fatal;
+use crate::first_user::FirstUser;
 use crate::gateways::Protocol;
-use crate::rabbitmq_defaults::RabbitmqDefaults;
 use crate::settings::{Overrides, Settings, host_name};
 use crate::telemetry::LogFormat;
 
@@ -112,7 +112,7 @@ pub(crate) struct Config {
     /// Set by [`load_certificates`](Self::load_certificates).
     pub(crate) tls: Option<Tls>,
     pub(crate) reset_admin: Option<(UserName, Secret<String>)>,
-    pub(crate) rabbitmq_defaults: Option<RabbitmqDefaults>,
+    pub(crate) first_user: Option<FirstUser>,
     pub(crate) threads: NonZeroU8,
     pub(crate) drain_timeout: Duration,
     pub(crate) ready_file: Option<PathBuf>,
@@ -260,10 +260,16 @@ impl Config {
         if node.auto_join && node.peers.is_empty() {
             return refuse("auto-join", "needs peers, at which the node finds its cluster");
         }
-        let rabbitmq_defaults = match settings.rabbitmq_defaults {
+        let first_user = match settings.rabbitmq_defaults {
             Some(true) if !node.is_standalone => return refuse("rabbitmq-defaults", "needs standalone"),
-            Some(true) => Some(RabbitmqDefaults::from_environment()?),
-            _ => None,
+            Some(true) if settings.initial_admin.is_some() => {
+                return refuse(
+                    "initial-admin",
+                    "cannot be combined with rabbitmq-defaults; set only one of them",
+                );
+            }
+            Some(true) => Some(FirstUser::of_rabbitmq()?),
+            _ => FirstUser::admin(settings.initial_admin.as_deref())?,
         };
         Ok(Self {
             warnings: sizes_without_unit(&settings),
@@ -297,7 +303,7 @@ impl Config {
             tls_settings: tls_settings(&settings, peer_host)?,
             tls: None,
             reset_admin: None,
-            rabbitmq_defaults,
+            first_user,
             threads: known(settings.threads, "threads")?,
             drain_timeout: known(settings.drain_timeout, "drain-timeout")?.0,
             ready_file: settings.ready_file.clone(),
@@ -699,6 +705,12 @@ mod tests {
                 "tls-cert: TLS needs all",
             ),
             ("proxy-protocol-from = \"lb\"", "proxy-protocol-from: `lb` is not"),
+            ("initial-admin = \"root\"", "initial-admin: needs its password"),
+            ("initial-admin = \"guest\"", "initial-admin: guest cannot"),
+            (
+                "initial-admin = \"a\"\nstandalone = true\nrabbitmq-defaults = true",
+                "initial-admin: cannot be combined",
+            ),
             ("auto-join = true", "auto-join: needs peers"),
             ("rabbitmq-defaults = true", "rabbitmq-defaults: needs standalone"),
             ("machine-version-max = 0", "machine-version-max: must be 1 to "),

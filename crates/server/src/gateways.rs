@@ -44,9 +44,14 @@ impl Protocol {
 
 /// Bound, but not served: connections wait.
 pub(crate) struct Listeners {
+    http: Listener,
+    for_clients: ClientListeners,
+}
+
+/// All but the listener of health and metrics.
+pub(crate) struct ClientListeners {
     client: Listener,
     client_aliases: ClientAliases,
-    http: Listener,
     /// Their connections count against the limit of the client listener.
     others: Vec<(Protocol, Listener)>,
     web_sites: Sites,
@@ -79,10 +84,12 @@ impl Listeners {
             others.push((protocol, client.sharing_limit(tcp).with_tls(tls, kind)));
         }
         Ok(Self {
-            client,
-            others,
-            web_sites: config.web_sites.clone(),
-            client_aliases: config.client_aliases.clone(),
+            for_clients: ClientListeners {
+                client,
+                others,
+                web_sites: config.web_sites.clone(),
+                client_aliases: config.client_aliases.clone(),
+            },
             http: Listener::new(http, limits.http).with_tls(tls, Port::Http),
         })
     }
@@ -91,10 +98,11 @@ impl Listeners {
     pub(crate) fn addresses(&self) -> (SocketAddr, SocketAddr, BTreeMap<&'static str, SocketAddr>) {
         let address = |listener: &Listener| listener.local_addr().expect("a bound listener has an address");
         (
-            address(&self.client),
+            address(&self.for_clients.client),
             address(&self.http),
             // If a protocol has two listeners, the first wins.
-            self.others
+            self.for_clients
+                .others
                 .iter()
                 .rev()
                 .map(|(protocol, listener)| (protocol.describe().0, address(listener)))
@@ -102,19 +110,38 @@ impl Listeners {
         )
     }
 
-    pub(crate) fn serve(self, broker: &Broker) -> Gateways {
-        let (stop_clients, clients_stopped) = watch::channel(false);
-        let (stop_pages, pages_stopped) = watch::channel(false);
-        let mut clients = JoinSet::new();
-        let mut pages = JoinSet::new();
-        self.client.announce(broker, "grpc");
+    /// Serves health and metrics, and returns the other listeners.
+    pub(crate) fn serve_health(self, broker: &Broker) -> (Gateways, ClientListeners) {
+        self.for_clients.client.announce(broker, "grpc");
         self.http.announce(broker, "health");
-        for (protocol, listener) in self.others {
+        let (stop_pages, pages_stopped) = watch::channel(false);
+        let http = quorate_gateway_http::serve(self.http, broker.clone(), Box::pin(told(pages_stopped)));
+        let mut pages = JoinSet::new();
+        pages.spawn(async {
+            http.await;
+            Ok(())
+        });
+        let gateways = Gateways {
+            clients: JoinSet::new(),
+            pages,
+            stop_clients: watch::Sender::new(false),
+            stop_pages,
+        };
+        (gateways, self.for_clients)
+    }
+}
+
+impl Gateways {
+    pub(crate) fn serve_clients(&mut self, listeners: ClientListeners, broker: &Broker) {
+        let (clients, clients_stopped) = (&mut self.clients, self.stop_clients.subscribe());
+        for (protocol, listener) in listeners.others {
             listener.announce(broker, protocol.describe().0);
             let (broker, stop) = (broker.clone(), Box::pin(told(clients_stopped.clone())));
             let served = match protocol {
                 Protocol::Amqp => quorate_gateway_amqp::serve(listener, broker, stop),
-                Protocol::Web => quorate_gateway_web::serve(listener, self.web_sites.clone(), broker, stop),
+                Protocol::Web => {
+                    quorate_gateway_web::serve(listener, listeners.web_sites.clone(), broker, stop)
+                }
                 Protocol::Line => quorate_gateway_line::serve(listener, broker, stop),
                 Protocol::Redis => quorate_gateway_redis::serve(listener, broker, stop),
                 Protocol::ZmqIn => quorate_gateway_zmq::serve(listener, Peers::Publishers, broker, stop),
@@ -126,27 +153,14 @@ impl Listeners {
             });
         }
         let grpc = quorate_gateway_grpc::serve(
-            self.client,
+            listeners.client,
             broker.clone(),
-            self.client_aliases,
+            listeners.client_aliases,
             told(clients_stopped),
         );
         clients.spawn(async { grpc.await.map_err(|error| format!("client listener: {error}")) });
-        let http = quorate_gateway_http::serve(self.http, broker.clone(), Box::pin(told(pages_stopped)));
-        pages.spawn(async {
-            http.await;
-            Ok(())
-        });
-        Gateways {
-            clients,
-            pages,
-            stop_clients,
-            stop_pages,
-        }
     }
-}
 
-impl Gateways {
     /// Resolves when any gateway ends.
     pub(crate) async fn failed(&mut self) -> Fatal {
         let ended = tokio::select! {

@@ -6,7 +6,7 @@
 use std::num::NonZeroU8;
 use std::process::ExitCode;
 
-use anstream::{print, println};
+use anstream::print;
 use quorate_node::Node;
 use tracing::info;
 
@@ -20,10 +20,10 @@ mod demo;
 mod descriptors;
 mod dev;
 mod exit;
+mod first_user;
 mod gateways;
 mod hyphens;
 mod log_engine;
-mod rabbitmq_defaults;
 mod ready_file;
 mod runtime;
 mod security;
@@ -114,19 +114,20 @@ async fn serve(config: Config) -> Result<(), Fatal> {
     }
     info!(%client, peer = %ready.peer, %http, others = ?ready.others, "listening");
 
-    if let Some(defaults) = &config.rabbitmq_defaults {
-        let broker = node.broker();
+    // Probes are answered while the first user waits for a leader.
+    let broker = node.broker();
+    let (mut gateways, for_clients) = listeners.serve_health(&broker);
+    let _security = security::start(&config, &node, hangups);
+    if let Some(first_user) = &config.first_user {
         tokio::select! {
-            applied = defaults.apply_once(&broker, config.data()) => applied?,
+            applied = first_user.apply_once(&broker, config.data()) => applied?,
             failure = node.failed() => return Err(exit::stopped(&failure)),
             at_once = signals.at_once() => return Err(at_once),
         }
-        println!("{}", rabbitmq_defaults::STARTED);
     }
 
     // Serve until a signal or a failure.
-    let _security = security::start(&config, &node, hangups);
-    let mut gateways = listeners.serve(&node.broker());
+    gateways.serve_clients(for_clients, &broker);
     let signal = tokio::select! {
         signal = signals.next() => signal,
         failure = node.failed() => return Err(exit::stopped(&failure)),

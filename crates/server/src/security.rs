@@ -30,8 +30,12 @@ pub(crate) fn start(config: &Config, node: &Node, hangups: Signal) -> JoinSet<()
     }
     if !config.bind.is_loopback() {
         let (broker, bind, has_tls) = (node.broker(), config.bind, config.tls.is_some());
+        let enables_auth = config
+            .first_user
+            .as_ref()
+            .is_some_and(|first| first.enables_auth_soon(config.data()));
         tasks.spawn(async move {
-            if !broker.is_auth_enabled().await {
+            if !broker.is_auth_enabled().await && !enables_auth {
                 warn!(%bind, "authentication is not enabled: every client that can reach this node has full access; see `quorate auth enable`");
             } else if !has_tls {
                 warn!(%bind, "TLS is off: passwords cross the network in plain text, and the peer port accepts anyone; see `quorate tls init`");

@@ -166,6 +166,10 @@ pub(crate) struct Settings {
     /// RABBITMQ_DEFAULT_PASS and RABBITMQ_DEFAULT_VHOST; see docs/rabbitmq.md [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) rabbitmq_defaults: Option<bool>,
+    /// At this node's first start, before it serves a client: unless logins are on, add this administrator with the
+    /// password in QUORATE_INITIAL_ADMIN_PASSWORD and turn them on. An existing user is never changed [default: none]
+    #[arg(long, value_name = "USER")]
+    pub(crate) initial_admin: Option<String>,
     /// Dial another address than a peer advertises, for address translation
     #[arg(long, value_name = "ADVERTISED=DIALLED,…")]
     #[serde(deserialize_with = "list")]

@@ -1,6 +1,7 @@
 //! TLS, logins, permissions and quotas, against real nodes.
 
 mod closing;
+mod initial_admin;
 mod logins;
 mod permissions;
 mod proxy;

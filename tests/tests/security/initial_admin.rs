@@ -1,0 +1,69 @@
+//! `--initial-admin` on a cluster.
+
+use anyhow::Result;
+use quorate_client::{Client, Reason};
+use quorate_test_cluster::Cluster;
+
+use super::{PASSWORD, login, reason};
+
+async fn start() -> Result<Cluster> {
+    let builder = Cluster::builder(3)
+        .setting("initial-admin", "root")
+        .setting("auto-join", "true");
+    let builder = (0..3).fold(builder, |builder, node| {
+        builder.env_of(node, "QUORATE_INITIAL_ADMIN_PASSWORD", format!("{PASSWORD}\n"))
+    });
+    builder.client(login("root")).start().await
+}
+
+async fn refuses_anonymous_callers(cluster: &Cluster, node: usize) -> Result<()> {
+    let anonymous = Client::builder().endpoints(cluster.endpoints()).connect_lazy()?;
+    let status = async || reason(anonymous.cluster().status_of(&cluster.endpoint(node)).await).ok();
+    assert_eq!(
+        cluster.wait_until("a refusal", status).await?,
+        Reason::LoginRefused
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_start_together_turn_logins_on_and_never_reset_the_password() -> Result<()> {
+    let mut cluster = start().await?;
+    for node in 0..3 {
+        refuses_anonymous_callers(&cluster, node).await?;
+    }
+    cluster.client().await?.set_password("root", "changed").await?;
+    cluster.set_client(Client::builder().password("root", "changed"));
+    cluster.client().await?.set_auth_enabled(false).await?;
+
+    // A later start changes nothing.
+    cluster.terminate(0).await?;
+    cluster.restart(0).await?;
+    cluster.ready().await?;
+    Client::connect(cluster.endpoints())
+        .await?
+        .declare_queue("open")
+        .send()
+        .await?;
+
+    // An empty node turns logins on again.
+    cluster.kill(1).await?;
+    cluster.wipe(1)?;
+    cluster.restart(1).await?;
+    cluster.ready().await?;
+    refuses_anonymous_callers(&cluster, 1).await?;
+    cluster.client().await?.declare_queue("closed").send().await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_a_majority_answers_probes() -> Result<()> {
+    let mut cluster = start().await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    cluster.wipe(1)?;
+    for node in [0, 1] {
+        cluster.restart(node).await?;
+        assert_eq!(cluster.http(node, "/healthz").await?.0, 200);
+    }
+    Ok(())
+}
