@@ -37,6 +37,8 @@ x-node: &node
   environment:
     # The first members, the same list on each. A node with data looks there for members that have moved.
     QUORATE_PEERS: quorate-1:7401,quorate-2:7401,quorate-3:7401
+    # A node whose volume was deleted takes its place again.
+    QUORATE_AUTO_JOIN: "true"
     # Nodes advertise their ports on the host. A client that dials a service name is redirected to service names.
     QUORATE_CLIENT_ALIAS: 127.0.0.1:7400=quorate-1:7400,127.0.0.1:7410=quorate-2:7400,127.0.0.1:7420=quorate-3:7400
     # An open dashboard switches to another of these when its node fails.

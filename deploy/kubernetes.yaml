@@ -56,7 +56,7 @@ metadata:
     app.kubernetes.io/name: quorate
 spec:
   serviceName: quorate-nodes
-  # Scaling does not change the membership: use `quorate cluster add` and `quorate cluster remove` as well.
+  # New pods join by themselves. Before you lower it, run `quorate cluster remove` for each pod that goes.
   replicas: 3
   # No pod becomes ready alone, so all must start together. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
@@ -100,6 +100,7 @@ spec:
             - --name=$(POD_NAME)
             - --advertise-host=$(POD_NAME).$(POD_DOMAIN)
             - --peers=quorate-0.$(POD_DOMAIN):7401,quorate-1.$(POD_DOMAIN):7401,quorate-2.$(POD_DOMAIN):7401
+            - --auto-join
           env:
             - name: POD_NAME
               valueFrom:
