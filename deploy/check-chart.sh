@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Lints and renders the Helm chart, and checks that the server accepts the rendered flags.
+# Lints and renders the Helm chart, checks that the server accepts the rendered flags, and then runs the rendered command
+# lines as local processes: tests/interop/project/test_chart.py. That needs root.
 #
 #   QUORATE=target/release/quorate deploy/check-chart.sh
 #
@@ -7,9 +8,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+quorate=$(command -v "${QUORATE:-quorate}")
+tests/interop/run --prepare --suite chart
 PATH=$PATH:$PWD/target/helm/bin
-command -v helm >/dev/null ||
-    micromamba create --yes --quiet --prefix "$PWD/target/helm" --channel conda-forge kubernetes-helm=4.2.0
 
 fail() {
     printf 'FAILED: %s\n' "$*" >&2
@@ -21,16 +22,37 @@ renders() { # a part of the first pod's settings, options of helm
     helm lint --strict --quiet deploy/helm "${@:2}"
     flags=$(helm template mq deploy/helm --namespace shop "${@:2}" |
         sed -nE 's/[$][(]POD_NAME[)]/mq-quorate-0/; s/^ *- "?(--[^"]*)"?$/\1/p')
-    settings=$(xargs "${QUORATE:-quorate}" serve --print-config --bind 0.0.0.0 <<<"$flags")
+    settings=$(QUORATE_BIND=0.0.0.0 xargs "$quorate" serve --print-config <<<"$flags")
     [[ $settings == *"$1"* ]] || fail "with '${*:2}' the settings lack $1: $settings"
 }
 
 renders '"mq-quorate-2.mq-quorate-nodes.shop.svc:7401"'
-renders '"mq-quorate-4.mq-quorate-nodes.shop.svc:7401"' --set replicaCount=5,antiAffinityKey=,networkPolicy.enabled=false
+renders 'auto-join = true' --set replicaCount=5,antiAffinityKey=,networkPolicy.enabled=false
 renders 'tls-key = "/tls/tls.key"' --set tls.existingSecret=certificates,persistence.storageClass=ssd,service.ports.redis=6379
 renders 'memory-max = "2GiB"' --set-json 'settings={"memory-max": 2147483648, "web-host": ["a.example", "b.example"]}'
+renders 'tls-client-ports-key = "/tls-client-ports/tls.key"' --set tls.existingSecret=certificates,tls.clientPortsSecret=public
+renders 'bind = "::"' --set ipv6=true,serviceMonitor.enabled=true,serviceMonitor.labels.release=prometheus
+renders '"fd00::/8"' --set 'proxyProtocol.from={10.0.0.0/24,fd00::/8}'
+# As after `helm upgrade --reuse-values` from a chart that lacked them.
+renders 'auto-join = true' --set admin=null,proxyProtocol=null,serviceMonitor=null,extraEnv=null
 
-for wrong in replicaCount=0 settings.amqp-port=1 service.ports.peer=7401; do
-    [[ $(helm template mq deploy/helm --set "$wrong" 2>&1 || true) == *schema* ]] || fail "$wrong is accepted"
+refuses() { # a part of the error, values
+    [[ $(helm template mq deploy/helm --set "$2" 2>&1 >/dev/null || true) == *"$1"* ]] || fail "$2 is accepted"
+}
+
+for wrong in replicaCount=0 replicas=5 settings.amqp-port=1 settings.thread=1 service.ports.peer=7401 tls.secret=a \
+    persistence.sise=1Gi image.name=a 'proxyProtocol.from={proxy.example}' 'extraEnv[0].nmae=A'; do
+    refuses schema "$wrong"
 done
+refuses tls.existingSecret tls.clientPortsSecret=public
+refuses serviceMonitor.existingSecret admin.existingSecret=admin,serviceMonitor.enabled=true
+
+# The schema lists every flag that the chart does not set itself.
+own='name|data|bind|peers|auto-join|standalone|rabbitmq-defaults|advertise-host|print-config|help|initial-admin'
+own+='|tls-(cert|key|ca)|tls-client-ports-.*|proxy-protocol-from|.*-port'
+for flag in $("$quorate" serve --help | sed -nE 's/^ {2,6}--([a-z-]+).*/\1/p' | grep -vxE "$own"); do
+    grep -q "\"$flag\"" deploy/helm/values.schema.json || fail "values.schema.json lacks the setting $flag"
+done
+
+QUORATE_BIN=$(realpath "$quorate") tests/interop/run --suite chart
 echo "the chart passed"

@@ -9,14 +9,25 @@ imagePullSecrets: []
 fullnameOverride: ""
 clusterDomain: cluster.local
 
-# The first members. A later change does not change the membership: use `quorate cluster add` and `remove` as well.
+# New pods join by themselves. An upgrade that lowers it removes the members first; then delete their volume claims.
 replicaCount: 3
+
+admin:
+  # A Secret with username and password. That administrator exists, and logins are on, before the first client is served.
+  # The password of an existing user is never changed. Keep the Secret current: lowering replicaCount logs in with it.
+  existingSecret: ""
 
 # Flags of `quorate serve`, without the dashes. The chart sets the addresses, ports, data directory and TLS files.
 settings:
   # The default is half the cores of the machine, whatever the pod requests.
   threads: 2
   log-format: json
+
+# Further variables of the nodes, as in a container's env.
+extraEnv: []
+
+# Listens on IPv6 as well as IPv4, for an IPv6 or dual-stack Kubernetes cluster.
+ipv6: false
 
 # The clients' Service. gRPC works only where the pods' names resolve, because followers redirect to the leader's pod.
 service:
@@ -30,7 +41,24 @@ service:
 
 tls:
   # A Secret with tls.crt, tls.key and ca.crt turns TLS on. All nodes use this certificate as servers and as clients.
-  # It must name the Service and each pod: NAME-0.NAME-nodes.NAMESPACE.svc, and so on.
+  # It must name the Service and each pod: NAME-0.NAME-nodes.NAMESPACE.svc, and so on. *.NAME-nodes.NAMESPACE.svc
+  # covers later pods too. Renewals are loaded without a restart.
+  existingSecret: ""
+  # All ports also accept plain text. A running cluster needs one upgrade with it to turn TLS on or off.
+  allowPlaintext: false
+  # A Secret with another tls.crt and tls.key for the client ports, such as those of a public CA.
+  clientPortsSecret: ""
+
+proxyProtocol:
+  # Addresses or networks of load balancers that send a PROXY header. No other pod may connect from them.
+  from: []
+
+# For the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+  # With logins on: a Secret with the username and password of a user with the role monitor.
   existingSecret: ""
 
 # Opens the peer port to the nodes only. Without TLS, anyone who reaches that port controls the cluster.

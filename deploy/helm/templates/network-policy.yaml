@@ -12,6 +12,11 @@ spec:
     - from:
         - podSelector:
             matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "quorate.jobSelector" . | nindent 14 }}
+      ports:
+        - port: client
     - ports:
         - port: http
         {{- range $name, $_ := .Values.service.ports }}

@@ -23,6 +23,9 @@ metadata:
   annotations: {{ toJson .Values.service.annotations }}
 spec:
   type: {{ .Values.service.type }}
+  {{- if .Values.ipv6 }}
+  ipFamilyPolicy: PreferDualStack
+  {{- end }}
   selector: {{- include "quorate.selector" . | nindent 4 }}
   ports:
     {{- range $name, $port := .Values.service.ports }}

@@ -1,3 +1,4 @@
+{{- include "quorate.checkTlsChange" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -17,14 +18,8 @@ spec:
       labels: {{- include "quorate.selector" . | nindent 8 }}
       annotations: {{ toJson .Values.podAnnotations }}
     spec:
-      # Service links become QUORATE_* variables, which the node reads as settings.
-      enableServiceLinks: false
-      automountServiceAccountToken: false
+      {{- include "quorate.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      securityContext: {{ toJson .Values.podSecurityContext }}
       {{- with .Values.antiAffinityKey }}
       affinity:
         podAntiAffinity:
@@ -35,8 +30,7 @@ spec:
       {{- end }}
       containers:
         - name: quorate
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "quorate.container" . | nindent 10 }}
           args:
             - serve
             {{- include "quorate.flags" . | nindent 12 }}
@@ -44,6 +38,17 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: { fieldPath: metadata.name }
+            {{- with (.Values.admin).existingSecret }}
+            - name: QUORATE_INITIAL_ADMIN
+              valueFrom:
+                secretKeyRef: { name: {{ quote . }}, key: username }
+            - name: QUORATE_INITIAL_ADMIN_PASSWORD
+              valueFrom:
+                secretKeyRef: { name: {{ quote . }}, key: password }
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
           # The image's ports.
           ports:
             - { name: client, containerPort: 7400 }
@@ -73,17 +78,20 @@ spec:
             timeoutSeconds: 2
             failureThreshold: 3
           resources: {{ toJson .Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/quorate }
       {{- with .Values.tls.existingSecret }}
             - { name: tls, mountPath: /tls, readOnly: true }
+            {{- if $.Values.tls.clientPortsSecret }}
+            - { name: tls-client-ports, mountPath: /tls-client-ports, readOnly: true }
+            {{- end }}
       volumes:
         - name: tls
           secret: { secretName: {{ quote . }} }
+        {{- with $.Values.tls.clientPortsSecret }}
+        - name: tls-client-ports
+          secret: { secretName: {{ quote . }} }
+        {{- end }}
       {{- end }}
   volumeClaimTemplates:
     - metadata:

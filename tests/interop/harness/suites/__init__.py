@@ -6,6 +6,7 @@ from .go import AMQP091_GO
 from .java import JAVA_FUNCTIONAL, JAVA_SERVER
 from .project import (
     CELERY_CRASHES,
+    CHART,
     CHAT,
     DASHBOARD,
     EXAMPLES,
@@ -46,4 +47,5 @@ PROJECT = (
     FLOWER,
     GRPC,
     MONITORING,
+    CHART,
 )

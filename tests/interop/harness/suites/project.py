@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from .. import fetch, prometheus, rabbitmq, tools
+from .. import fetch, helm, prometheus, rabbitmq, tools
 from ..cluster import binary
 from ..paths import INTEROP
 from ..results import Result
@@ -34,6 +34,7 @@ def _suite(
     return Suite(name, name, test_count, timeout_s=900, prepare=prepare, run=run)
 
 
+CHART = _suite("chart", 4, download=helm.program)
 CHAT = _suite("chat", 3, {"chromedriver": "chromium-driver"})
 DASHBOARD = _suite("dashboard", 28, {"chromedriver": "chromium-driver", "nginx": "nginx-light"})
 FLOWER = _suite("flower", 1)

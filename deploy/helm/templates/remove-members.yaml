@@ -1,0 +1,56 @@
+{{- $name := include "quorate.name" . }}
+{{- $hasTls := and .Values.tls.existingSecret (not .Values.tls.allowPlaintext) -}}
+# Runs before the StatefulSet changes. If it fails, the upgrade stops and no pod is deleted.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-members
+  {{- include "quorate.metadata" . | nindent 2 }}
+  annotations:
+    helm.sh/hook: pre-upgrade,pre-rollback
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 2
+  template:
+    metadata:
+      labels: {{- include "quorate.jobSelector" . | nindent 8 }}
+    spec:
+      restartPolicy: Never
+      {{- include "quorate.pod" . | nindent 6 }}
+      containers:
+        - name: remove-members
+          {{- include "quorate.container" . | nindent 10 }}
+          command: [bash, -c]
+          args:
+            - {{ .Files.Get "files/remove-members.sh" | toJson }}
+            - remove-members
+            - {{ quote $name }}
+            - {{ quote .Values.replicaCount }}
+            - {{ $name }}-{{ .Values.replicaCount }}.{{ include "quorate.domain" . }}
+          env:
+            - { name: QUORATE_ENDPOINT, value: {{ include "quorate.firstPods" . | quote }} }
+            {{- with (.Values.admin).existingSecret }}
+            - name: QUORATE_USER
+              valueFrom:
+                secretKeyRef: { name: {{ quote . }}, key: username }
+            - name: QUORATE_PASSWORD
+              valueFrom:
+                secretKeyRef: { name: {{ quote . }}, key: password }
+            {{- end }}
+            {{- if $hasTls }}
+            - { name: QUORATE_TLS_CA, value: /tls/ca.crt }
+            {{- if get (.Values.settings | default dict) "tls-require-client-cert" }}
+            - { name: QUORATE_TLS_CERT, value: /tls/tls.crt }
+            - { name: QUORATE_TLS_KEY, value: /tls/tls.key }
+            {{- end }}
+            {{- end }}
+          resources:
+            requests: { cpu: 50m, memory: 64Mi }
+            limits: { memory: 256Mi }
+      {{- if $hasTls }}
+          volumeMounts:
+            - { name: tls, mountPath: /tls, readOnly: true }
+      volumes:
+        - name: tls
+          secret: { secretName: {{ quote .Values.tls.existingSecret }} }
+      {{- end }}

@@ -1,0 +1,144 @@
+"""The Helm chart's command lines, as local processes, through the life of a release."""
+
+import json
+import shutil
+import signal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+
+import pika
+import pytest
+
+from harness.broker import PORT
+from harness.cluster import binary
+from harness.helm import NAME, Release, address
+from harness.process import HarnessError, call, wait_for
+
+ADMIN = "admin.existingSecret=admin"
+TLS = "tls.existingSecret=tls"
+LOGIN = ("--user=root", "--password=s3cret")
+
+
+@pytest.fixture
+def release(tmp_path: Path, logs: Path) -> Iterator[Release]:
+    release = Release(tmp_path, logs)
+    (release.secret("admin") / "username").write_text("root")
+    (release.secret("admin") / "password").write_text("s3cret")
+    call([binary(), "tls", "init", ",".join(map(address, range(5))), "--dir", tmp_path])
+    for key, file in {"ca.crt": "ca.pem", "tls.crt": "127.0.1.1.pem", "tls.key": "127.0.1.1.key"}.items():
+        shutil.copy(tmp_path / file, release.secret("tls") / key)
+    yield release
+    release.kill()
+
+
+def quorate(*arguments: str) -> str:
+    return call([binary(), *arguments], env={"QUORATE_ENDPOINT": ",".join(map(address, range(3)))})
+
+
+def members(*options: str) -> list[str]:
+    status = json.loads(quorate("cluster", "status", "--json", *options))
+    leader = next(node for node in status["nodes"] if node["address"] == status["leader"])
+    return sorted(member["name"] for member in leader["members"] if member["voter"])
+
+
+def pods(count: int) -> list[str]:
+    return [f"{NAME}-{pod}" for pod in range(count)]
+
+
+@contextmanager
+def publishing(queue: str, *options: str) -> Iterator[None]:
+    """Every publish meanwhile must be confirmed, and be in the queue afterwards."""
+    done = Event()
+
+    def depth() -> int:
+        return len(quorate("browse", queue, "--json", "--limit=100000", *options).splitlines())
+
+    def publish() -> int:
+        count = 0
+        while not done.wait(0.2):
+            quorate("publish", queue, "message", *options)
+            count += 1
+        return count
+
+    quorate("queue", "declare", queue, *options)
+    with ThreadPoolExecutor() as executor:
+        published = executor.submit(publish)
+        try:
+            yield
+        finally:
+            done.set()
+    assert published.result() == depth()
+
+
+def test_the_first_client_needs_a_login_and_lost_volumes_are_replaced(release: Release) -> None:
+    def first_answer(pod: int) -> str | None:
+        try:
+            pika.BlockingConnection(pika.ConnectionParameters(address(pod), PORT)).close()
+        except (
+            pika.exceptions.AMQPError,
+            pika.adapters.utils.connection_workflow.AMQPConnectorException,
+        ) as error:
+            return "refused" if "403" in repr(error) else None
+        return "accepted"
+
+    release.apply(ADMIN, "extraEnv[0].name=QUORATE_LOG,extraEnv[0].value=warn", wait=False)
+    with ThreadPoolExecutor(3) as executor:
+        answers = executor.map(lambda pod: wait_for("an answer", lambda: first_answer(pod)), range(3))
+        assert list(answers) == ["refused"] * 3
+    release.wait_until_ready()
+    assert "listening" not in release.pods[0].output()
+
+    with publishing("jobs", *LOGIN):
+        for pod in range(3):
+            quorate("cluster", "safe-to-stop", f"{NAME}-{pod}", "--wait", *LOGIN)
+            release.pods[pod].stop(signal.SIGKILL)
+            release.delete_claim(pod)
+            release.start(pod)
+            release.wait_until_ready()
+    assert members(*LOGIN) == pods(3)
+
+
+def test_scaling_restarts_no_pod_and_changes_the_members(release: Release) -> None:
+    options = (*LOGIN, f"--tls-ca={release.secret('tls')}/ca.crt")
+    release.apply(ADMIN, TLS, "replicaCount=5")
+    assert members(*options) == pods(5)
+    first = [release.pods[pod].pid for pod in range(3)]
+    quorate("cluster", "transfer-leader", f"{NAME}-4", *options)
+    with publishing("jobs", *options):
+        release.apply(ADMIN, TLS)
+        assert members(*options) == pods(3)
+        for pod in (3, 4):
+            release.delete_claim(pod)
+        release.apply(ADMIN, TLS, "replicaCount=5")
+    assert members(*options) == pods(5)
+    assert first == [release.pods[pod].pid for pod in range(3)]
+
+    # Without a valid login the job stops only an upgrade that would delete pods.
+    (release.secret("admin") / "password").write_text("stale")
+    release.apply(ADMIN, TLS, "replicaCount=5")
+    with pytest.raises(HarnessError, match="cannot lower replicaCount"):
+        release.apply(ADMIN, TLS)
+
+
+def test_a_single_node_grows_to_three(release: Release) -> None:
+    release.apply("replicaCount=1")
+    with publishing("jobs"):
+        release.apply()
+    assert members() == pods(3)
+
+
+def test_tls_is_turned_on_in_two_upgrades(release: Release) -> None:
+    release.apply()
+    with pytest.raises(HarnessError, match="two upgrades"):
+        release.apply(TLS)
+    with publishing("plain"):
+        release.apply(TLS, "tls.allowPlaintext=true")
+    with publishing("encrypted", f"--tls-ca={release.secret('tls')}/ca.crt"):
+        release.apply(TLS)
+    with pytest.raises(HarnessError, match="needs TLS"):
+        quorate("queue", "list")
+    with pytest.raises(HarnessError, match="two upgrades"):
+        release.apply()
