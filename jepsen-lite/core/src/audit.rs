@@ -94,6 +94,8 @@ pub struct Request {
     pub leased: Vec<String>,
     /// What it says of a schedule.
     pub schedule: ScheduleFields,
+    /// Of `set-wall-offset`: by how much wall time is ahead of cluster time from now on.
+    pub offset_ms: Option<i64>,
 }
 
 /// The fields of the requests for schedules.
@@ -144,6 +146,10 @@ pub struct PublishOptions {
     pub dedup_id: String,
     /// 0 to 9.
     pub priority: u8,
+    /// Its delay; 0 = none.
+    pub delay_ms: u64,
+    /// Its delivery time, in wall time; 0 = none.
+    pub deliver_at_ms: u64,
     /// Its life; 0 = as the queue says.
     pub ttl_ms: u64,
     /// Of one that an operator names: its id, if it was found.
@@ -273,6 +279,7 @@ struct Line {
     credit: u32,
     lease_ms: Option<u64>,
     leased: Vec<String>,
+    offset_ms: Option<i64>,
     #[serde(flatten)]
     schedule: ScheduleFields,
 }
@@ -314,6 +321,7 @@ impl From<Line> for Request {
             lease_ms: line.lease_ms,
             leased: line.leased,
             schedule: line.schedule,
+            offset_ms: line.offset_ms,
         }
     }
 }
@@ -325,6 +333,12 @@ impl Entry {
         self.requests
             .iter()
             .any(|request| request.kind == kind && request.is_done())
+    }
+
+    /// The wall offsets that it sets, in order.
+    pub fn wall_offsets(&self) -> impl Iterator<Item = i64> {
+        let done = self.requests.iter().filter(|request| request.is_done());
+        done.filter_map(|request| request.offset_ms)
     }
 }
 

@@ -1,7 +1,8 @@
 //! The history: every client request and its response.
 //!
 //! Times come from the harness's monotonic clock, relative to the start of the history. The broker's fences, log
-//! positions and cluster time are stored separately and never mixed with them.
+//! positions and cluster time are stored separately and never mixed with them. The broker's times are recorded as it
+//! showed them, and are cluster time [once converted](crate::wall_time).
 //!
 //! Each operation belongs to a *process*, a number unique to one participant of the run; a replacement participant
 //! gets a new number. A process may have several operations in flight. If it gives up or is killed before the

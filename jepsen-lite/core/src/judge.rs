@@ -15,6 +15,7 @@ use crate::resolve::resolve;
 use crate::run::Run;
 use crate::schedule::Fault;
 use crate::verdict::{Finding, Results, Verdict, WITNESSES_MAX, Witness};
+use crate::wall_time::in_cluster_time;
 
 /// Most operations of unknown outcome, in per cent, where the schedule does not say.
 const UNKNOWN_PERCENT_MAX: u64 = 30;
@@ -38,8 +39,9 @@ pub fn judge(run: &Run) -> Results {
         findings.extend(of_the_log(run, &History::default(), &History::default()));
         findings.extend(by_key(run));
     } else {
-        let resolved = resolve(&run.history, &run.audit, run.facts.barrier);
-        findings.extend(of_the_log(run, &run.history, &resolved.history));
+        let history = in_cluster_time(&run.history, &run.audit, &run.audit);
+        let resolved = resolve(&history, &run.audit, run.facts.barrier);
+        findings.extend(of_the_log(run, &history, &resolved.history));
         findings.extend(of_the_clients(run, &resolved.history));
         seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
     }
@@ -190,9 +192,10 @@ fn of_the_shards(run: &Run) -> Vec<Finding> {
     let mut findings = of_the_log(run, &History::default(), &History::default());
     for shard in placed::shards(history) {
         let part = placed::run_of_shard(run, shard);
-        let resolved = resolve(&part.history, &part.audit, None).history;
+        let converted = in_cluster_time(&part.history, &part.audit, &run.audit);
+        let resolved = resolve(&converted, &part.audit, None).history;
         for mut new in [
-            of_the_log(&part, &part.history, &resolved),
+            of_the_log(&part, &converted, &resolved),
             of_the_clients(&part, &resolved),
         ]
         .concat()
@@ -462,7 +465,7 @@ fn of_the_clients(run: &Run, history: &History) -> Vec<Finding> {
     let scheduled = history.deliveries.iter().filter(|one| one.occurrence.is_some());
     let scheduled = scheduled.count() as u64;
     if scheduled > 0 {
-        let repeated = check::occurrences_are_unique(history);
+        let repeated = check::occurrences_are_unique(history, &run.audit);
         findings.push(finding("I27", "one message per occurrence", scheduled, repeated));
     }
     if traits.writes {

@@ -16,6 +16,7 @@
 //! | [`body`] | self-verifying message bodies |
 //! | [`check`] | the checkers of the invariants |
 //! | [`resolve`] | resolves unknown outcomes from the audit log |
+//! | [`wall_time`] | converts the times that clients were shown to cluster time |
 //! | [`run`] | the files of a stored run |
 //! | [`edn`] | export for Jepsen's checkers |
 //! | [`model`] | a naive broker model that replays the audit log |
@@ -45,3 +46,4 @@ pub mod schedule;
 pub mod shrink;
 pub mod verdict;
 pub mod view;
+pub mod wall_time;

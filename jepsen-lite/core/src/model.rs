@@ -206,6 +206,8 @@ pub struct Origin<'a> {
 
 /// What is asked of a message of which nothing is asked.
 static NOTHING: PublishOptions = PublishOptions {
+    delay_ms: 0,
+    deliver_at_ms: 0,
     group: String::new(),
     dedup_id: String::new(),
     priority: 0,

@@ -19,7 +19,7 @@ use quorate_node::session::{Event, Leases, Subscription};
 use quorate_node::socket::{Buffered, Socket, Step};
 use quorate_node::types::{
     self, ConsumerId, ExchangeName, Leased, Millis, QueueName, SPAN_MAX, Settlement, Target, Verdict,
-    VhostName,
+    VhostName, WallOffset,
 };
 use quorate_node::{Broker, BrokerError};
 use tokio::task::JoinSet;
@@ -80,7 +80,7 @@ async fn serve_connection(socket: Socket) -> Result<()> {
             let Event::Deliver { leased, content, .. } = event else {
                 bail!("the consumer was cancelled");
             };
-            let delivery = Box::new(delivery(&leased, &content, consumer_lease));
+            let delivery = Box::new(delivery(&leased, &content, consumer_lease, broker.wall_offset()));
             socket.output.extend(wire::line(&Frame::Delivery(delivery)));
         }
     }
@@ -97,12 +97,15 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
         Call::Hello | Call::Close => {}
         Call::Publish(messages) => {
             check_open(connection)?;
-            return Ok(response(connection.publish(publish(&messages)).await?));
+            return Ok(response(connection.publish(publish(&messages)).await?, broker));
         }
         Call::Transact(messages) => {
             check_open(connection)?;
             let publishes = messages.chunks(1).map(publish).collect();
-            reply = reply_of(connection.transact(Vec::new(), publishes).await?)?;
+            reply = reply_of(
+                connection.transact(Vec::new(), publishes).await?,
+                broker.wall_offset(),
+            )?;
         }
         Call::Subscribe {
             queue,
@@ -126,11 +129,16 @@ async fn start(connection: &mut Connection, broker: &Broker, call: Call) -> Resu
             if let Some(leased) = connection.get(queue_name(&queue)).await?
                 && let Some(content) = connection.content(&leased).await
             {
-                reply.leased.push(delivery(&leased, &content, SPAN_MAX));
+                reply
+                    .leased
+                    .push(delivery(&leased, &content, SPAN_MAX, broker.wall_offset()));
             }
         }
         Call::SettleOne { token, settlement } => {
-            return Ok(response(connection.settle_one(settle(&token, settlement))));
+            return Ok(response(
+                connection.settle_one(settle(&token, settlement)),
+                broker,
+            ));
         }
         Call::Settle { token, settlement } => {
             connection.settle(&[settle(&token, settlement)]);
@@ -169,15 +177,15 @@ async fn call_node(broker: Broker, call: NodeCall) -> Result<Reply, BrokerError>
                     .leased
                     .extend(broker.content(leased).await.map(|content| history::Delivery {
                         ends_by_time: true,
-                        place: Some(place(leases.granted)),
-                        ..delivery(leased, &content, Millis(lease_ms))
+                        place: Some(place(leases.granted, broker.wall_offset())),
+                        ..delivery(leased, &content, Millis(lease_ms), broker.wall_offset())
                     }));
             }
             position
         }
         NodeCall::Settle { token, settlement } => {
             let (position, results) = broker.settle(None, vec![settle(&token, settlement)]).await?;
-            reply = reply_of(types::Reply::Settled(results))?;
+            reply = reply_of(types::Reply::Settled(results), broker.wall_offset())?;
             position
         }
         NodeCall::Transact { token, messages } => {
@@ -187,7 +195,7 @@ async fn call_node(broker: Broker, call: NodeCall) -> Result<Reply, BrokerError>
             position
         }
     };
-    reply.place = Some(place(position));
+    reply.place = Some(place(position, broker.wall_offset()));
     Ok(reply)
 }
 
@@ -199,8 +207,11 @@ fn check_open(connection: &Connection) -> Result<(), BrokerError> {
     }
 }
 
-fn response(pending: Pending) -> Response {
-    pending.map(|reply| reply_of(reply?)).boxed()
+fn response(pending: Pending, broker: &Broker) -> Response {
+    let broker = broker.clone();
+    pending
+        .map(move |reply| reply_of(reply?, broker.wall_offset()))
+        .boxed()
 }
 
 fn outcome(result: Result<Reply, BrokerError>) -> Outcome<Reply> {
@@ -211,7 +222,7 @@ fn outcome(result: Result<Reply, BrokerError>) -> Outcome<Reply> {
     }
 }
 
-fn reply_of(of_node: types::Reply) -> Result<Reply, BrokerError> {
+fn reply_of(of_node: types::Reply, offset: WallOffset) -> Result<Reply, BrokerError> {
     let mut reply = Reply::default();
     match of_node {
         types::Reply::Published(published) => reply.placed = placed(published.into()),
@@ -219,7 +230,7 @@ fn reply_of(of_node: types::Reply) -> Result<Reply, BrokerError> {
             reply.placed = published.into_iter().flat_map(|one| placed(one.into())).collect();
         }
         types::Reply::Settled(results) => {
-            reply.leased_until_ms = results[0].clone()?.leased_until.map(|until| until.0);
+            reply.leased_until_ms = results[0].clone()?.leased_until.map(|until| offset.show(until));
         }
         other => panic!("a publish or settlement has the reply {other:?}"),
     }
@@ -278,7 +289,7 @@ fn settle(token: &str, settlement: protocol::Settlement) -> Settlement {
     }
 }
 
-fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Delivery {
+fn delivery(leased: &Leased, content: &Content, lease: Millis, offset: WallOffset) -> history::Delivery {
     let unless_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
     let dead = leased.dead_letter.as_ref();
     history::Delivery {
@@ -293,8 +304,8 @@ fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Deliv
         attempt: leased.token.attempt,
         redelivered: leased.redelivered,
         lease_ms: lease.0,
-        leased_until_ms: leased.leased_until.0,
-        published_at_ms: leased.published_at.0,
+        leased_until_ms: offset.show(leased.leased_until),
+        published_at_ms: offset.show(leased.published_at),
         died_of: dead.map(|dead| dead.reason.name().to_owned()),
         died_in: dead.map(|dead| dead.origin.to_string()),
         died_after: dead.map(|dead| dead.attempts),
@@ -303,11 +314,11 @@ fn delivery(leased: &Leased, content: &Content, lease: Millis) -> history::Deliv
     }
 }
 
-fn place(position: Position) -> history::Place {
+fn place(position: Position, offset: WallOffset) -> history::Place {
     history::Place {
         index: position.index,
         term: position.term,
-        time_ms: position.at.0,
+        time_ms: offset.show(position.at),
         node: None,
     }
 }

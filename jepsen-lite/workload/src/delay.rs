@@ -2,8 +2,8 @@
 //!
 //! Most messages have a delay, some a short TTL, some both. An operator postpones, expedites and cancels delayed
 //! messages by dedup id. No message may be delivered before it is due or after it expires. Parameters are those of
-//! [`Mix`], `delay_ms` and `ttl_ms` (the maximum delay and TTL), and `operate_ms`, the interval between operator
-//! actions.
+//! [`Mix`], `delay_ms` and `ttl_ms` (the maximum delay and TTL), `operate_ms`, the interval between operator
+//! actions, and `timed_percent`, the share of the messages without a TTL that also have a delivery time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -40,6 +40,7 @@ pub struct Delay {
     workers: Queue<Native>,
     delay_ms: u64,
     ttl_ms: u64,
+    timed_percent: u32,
     between: Duration,
     /// Dedup ids of what was published lately.
     recent: Arc<Mutex<VecDeque<String>>>,
@@ -72,6 +73,7 @@ impl Delay {
         .with(&mut parameters);
         let delay_ms = parameters.number("delay_ms", 3_000);
         let ttl_ms = parameters.number("ttl_ms", 2_000);
+        let timed_percent = parameters.number("timed_percent", 0);
         let between = parameters.time("operate_ms", Duration::from_millis(150));
         parameters.finish()?;
         let workers = Mix {
@@ -83,6 +85,7 @@ impl Delay {
             workers: Queue::alone(QUEUE, workers),
             delay_ms,
             ttl_ms,
+            timed_percent,
             between,
             recent: Arc::default(),
         })
@@ -91,6 +94,7 @@ impl Delay {
     async fn publish(self, me: Participant) {
         let native: Native = me.connect();
         let (mut rng, mut pace) = (me.rng(), Pace::new(self.mix.pace()));
+        let mut shown_ms = None;
         for count in 0.. {
             pace.wait(1).await;
             if !me.is_running() {
@@ -103,8 +107,11 @@ impl Delay {
             }
             if rng.random_bool(0.2) {
                 letter = letter.ttl(Duration::from_millis(rng.random_range(1..=self.ttl_ms.max(1))));
+            } else if let Some(now_ms) = shown_ms.filter(|_| count % 100 < self.timed_percent) {
+                letter = letter.deliver_at_ms(now_ms + rng.random_range(1..=self.delay_ms.max(1)));
             }
             let answer = me.publish(&native, QUEUE, &[letter]).await;
+            shown_ms = answer.place.map(|place| place.time_ms);
             if answer.outcome.is_refused() {
                 me.rest(PAUSE).await;
             } else {

@@ -14,6 +14,7 @@ pub struct Letter {
     priority: u32,
     dedup_id: Option<String>,
     delay: Option<Duration>,
+    deliver_at_ms: Option<u64>,
     ttl: Option<Duration>,
     routing_key: Option<String>,
 }
@@ -56,6 +57,13 @@ impl Letter {
         self
     }
 
+    /// Not ready before this wall time. Only the audit log records it.
+    #[must_use]
+    pub fn deliver_at_ms(mut self, at_ms: u64) -> Self {
+        self.deliver_at_ms = Some(at_ms);
+        self
+    }
+
     /// With a life; in whole milliseconds.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -88,6 +96,9 @@ impl Letter {
         }
         if let Some(delay) = self.delay {
             message = message.delay(delay);
+        }
+        if let Some(at_ms) = self.deliver_at_ms {
+            message = message.deliver_at_ms(at_ms);
         }
         if let Some(ttl) = self.ttl {
             message = message.ttl(ttl);

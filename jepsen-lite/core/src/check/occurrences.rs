@@ -3,12 +3,20 @@
 use std::collections::BTreeSet;
 
 use super::{Finding, Violation};
+use crate::audit::Audit;
 use crate::history::{Act, Delivery, History};
 
 /// Each message of a schedule has one planned time, which is later than that of the schedule's message before it. So
-/// no two messages have the same schedule and planned time.
+/// no two messages have the same schedule and planned time, unless the log sets wall time back between them.
 #[must_use]
-pub fn occurrences_are_unique(history: &History) -> Vec<Violation> {
+pub fn occurrences_are_unique(history: &History, audit: &Audit) -> Vec<Violation> {
+    let (mut offset_ms, mut steps_back) = (0, BTreeSet::new());
+    for entry in audit.entries() {
+        for new_ms in entry.wall_offsets() {
+            steps_back.extend((new_ms < offset_ms).then_some(entry.index));
+            offset_ms = new_ms;
+        }
+    }
     let mut finding = Finding::new("an occurrence is one message");
     let received = history.deliveries.iter().filter_map(|delivery| {
         let occurrence = delivery.occurrence.as_ref()?;
@@ -19,7 +27,8 @@ pub fn occurrences_are_unique(history: &History) -> Vec<Violation> {
         let [(schedule, message, planned), (other, next, next_planned)] = pair else {
             continue;
         };
-        if schedule == other && (message == next || planned >= next_planned) {
+        let is_set_back = || steps_back.range(message.index..=next.index).next().is_some();
+        if schedule == other && (message == next || (planned >= next_planned && !is_set_back())) {
             finding.add(format!(
                 "{schedule} published {message} for {planned}, and {next} for {next_planned}"
             ));
@@ -44,6 +53,7 @@ pub(super) fn is_scheduled(history: &History, delivery: &Delivery) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::replay::testing::audit;
     use crate::check::{
         first_deliveries_are_in_order, nothing_comes_from_nowhere, nothing_is_published_twice,
     };
@@ -89,13 +99,21 @@ mod tests {
     #[test]
     fn a_planned_time_that_repeats_changes_or_goes_back_is_found() {
         rejects(
-            occurrences_are_unique,
+            |history| occurrences_are_unique(history, &audit("1 tick\n2 set-wall-offset offset_ms=9")),
             &[
                 |all| all[2].message.index = 3,
                 |all| all[0].message.index = 2,
                 |all| all[0].message.index = 3,
             ],
         );
+    }
+
+    #[test]
+    fn a_planned_time_goes_back_with_the_clock() {
+        let mut history = history();
+        history.deliveries[0].message.index = 3;
+        let log = audit("1 tick\n2 set-wall-offset offset_ms=-9");
+        assert_eq!(occurrences_are_unique(&history, &log), []);
     }
 
     #[test]

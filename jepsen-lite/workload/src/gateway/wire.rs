@@ -83,7 +83,7 @@ pub struct Reply {
     pub placed: Vec<Placed>,
     /// The leased messages.
     pub leased: Vec<Delivery>,
-    /// The new end of an extended lease, in cluster time.
+    /// The new end of an extended lease, in wall time.
     pub leased_until_ms: Option<u64>,
 }
 

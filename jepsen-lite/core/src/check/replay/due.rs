@@ -40,8 +40,8 @@ pub fn messages_have_their_time(replay: &Replay<'_>, _: &History) -> Looked {
                 }
             }
         }
-        // An entry without requests does nothing at all.
-        if due >= DUE_MAX || entry.requests.is_empty() {
+        // An entry without requests does nothing at all. A message that a new offset makes due is ready in the next entry.
+        if due >= DUE_MAX || entry.requests.is_empty() || entry.does("set-wall-offset") {
             continue;
         }
         for (set, what) in [(&mut delays, "was due"), (&mut lives, "had a life")] {

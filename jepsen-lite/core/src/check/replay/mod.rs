@@ -14,6 +14,7 @@ mod batch;
 mod counts;
 mod credit;
 mod dedup;
+mod delivery_times;
 mod due;
 mod exclusive;
 mod fencing;
@@ -38,6 +39,7 @@ pub use batch::publishes_are_whole;
 pub use counts::{counts_are_conserved, reads_show_a_state};
 pub use credit::credit_is_kept;
 pub use dedup::an_id_is_one_message;
+pub use delivery_times::delivery_times_follow_the_offset;
 pub use due::messages_have_their_time;
 pub use exclusive::leases_are_exclusive;
 pub use fencing::tokens_are_fenced;
@@ -83,7 +85,7 @@ struct Check {
     decide: fn(&Replay<'_>, &History) -> Looked,
 }
 
-const CHECKS: [Check; 16] = [
+const CHECKS: [Check; 17] = [
     Check::new("I3", "one lease at a time", leases_are_exclusive),
     Check::new("I4", "acked is final", acked_is_final),
     Check::new("I5", "attempts and deaths", attempts_are_counted),
@@ -94,6 +96,7 @@ const CHECKS: [Check; 16] = [
     Check::new("I13", "conservation", counts_are_conserved),
     Check::new("I14", "leases last", leases_last),
     Check::new("I15", "delays and lives", messages_have_their_time),
+    Check::new("I15", "delivery times", delivery_times_follow_the_offset),
     Check::new("I16", "whole publishes", publishes_are_whole),
     Check::new("I17", "length of queues", length_is_bounded),
     Check::new("I17", "credit of consumers", credit_is_kept),

@@ -12,12 +12,16 @@ use crate::model::{Replay, Step};
 const OVERDUE_MS_MAX: u64 = 10_000;
 /// The most missed times of a cron expression that are counted for one outage.
 const CRON_MISSED_MAX: u64 = 100;
+/// A cron expression keeps its next time if the clock is set back by no more than this.
+const STEP_BACK_IGNORED_MS: i64 = 60_000;
 
-/// What the log says of a schedule so far.
+/// What the log says of a schedule so far, in wall time.
 struct Schedule<'a> {
     definition: &'a ScheduleFields,
     /// None while it is paused. If its grid is unknown, this may be a lower bound.
     next_ms: Option<u64>,
+    /// The time from which `next_ms` was computed, until the leader has advanced the schedule.
+    since_ms: Option<u64>,
     /// The planned time of the latest occurrence.
     last_ms: u64,
     last_message: Option<MessageId>,
@@ -32,8 +36,9 @@ struct Schedules<'a> {
     expected: BTreeMap<MessageId, Option<MessageId>>,
     /// The schedule and planned time of each message.
     published: HashMap<MessageId, (&'a str, u64)>,
-    /// Cluster time of the latest leader's first request. Cluster time may jump there.
-    leader_since_ms: u64,
+    /// The time of the latest leader's first request, or of the latest offset. Wall time may jump there.
+    jumped_ms: u64,
+    offset_ms: i64,
 }
 
 /// Each entry that advances a schedule decides one planned time, which is due and later than the one before. It is the
@@ -67,9 +72,12 @@ pub fn occurrences_are_decided_once(replay: &Replay<'_>, history: &History) -> L
             });
         }
     }
-    let end_ms = replay.entries().last().map_or(0, |(entry, _)| entry.at_ms);
+    let end_ms = replay
+        .entries()
+        .last()
+        .map_or(0, |(entry, _)| schedules.wall_ms(entry));
     for (name, schedule) in &schedules.by_name {
-        if let Some(why) = schedule.overdue(schedules.leader_since_ms, end_ms) {
+        if let Some(why) = schedule.overdue(schedules.jumped_ms, end_ms) {
             looked.add(None, || {
                 format!("schedule {name} when the log ends at {end_ms}: {why}")
             });
@@ -97,8 +105,16 @@ impl<'a> Schedules<'a> {
     /// Follows a request, and returns what is wrong with it.
     fn request(&mut self, entry: &Entry, request: &'a Request) -> Vec<String> {
         let fields = &request.schedule;
-        if request.kind == "begin-leadership" {
-            self.leader_since_ms = entry.at_ms;
+        let step_ms = request.offset_ms.map(|offset_ms| offset_ms - self.offset_ms);
+        self.offset_ms += step_ms.unwrap_or(0);
+        let at_ms = self.wall_ms(entry);
+        if request.kind == "begin-leadership" || step_ms.is_some() {
+            self.jumped_ms = at_ms;
+        }
+        if let Some(step_ms) = step_ms {
+            for schedule in self.by_name.values_mut() {
+                schedule.follow_clock(step_ms, at_ms);
+            }
         }
         if fields.name.is_empty() {
             return Vec::new();
@@ -107,21 +123,20 @@ impl<'a> Schedules<'a> {
             if request.kind != "set-schedule" {
                 return vec!["it does not exist".to_owned()];
             }
-            self.by_name
-                .insert(&fields.name, Schedule::new(entry.at_ms, fields));
+            self.by_name.insert(&fields.name, Schedule::new(at_ms, fields));
             return Vec::new();
         };
         let mut wrong = Vec::new();
         match request.kind.as_str() {
             "delete-schedule" => {
-                wrong.extend(schedule.overdue(self.leader_since_ms, entry.at_ms));
+                wrong.extend(schedule.overdue(self.jumped_ms, at_ms));
                 self.by_name.remove(fields.name.as_str());
                 return wrong;
             }
-            "set-schedule" => schedule.define(entry.at_ms, fields),
+            "set-schedule" => schedule.define(at_ms, fields),
             "pause-schedule" if fields.paused => schedule.next_ms = None,
-            "pause-schedule" if schedule.next_ms.is_none() => schedule.start(entry.at_ms),
-            "advance-schedule" => wrong.extend(schedule.advance(entry.at_ms, fields)),
+            "pause-schedule" if schedule.next_ms.is_none() => schedule.start(at_ms),
+            "advance-schedule" => wrong.extend(schedule.advance(at_ms, fields)),
             _ => {}
         }
         let Some(planned_ms) = fields.planned_ms else {
@@ -145,6 +160,10 @@ impl<'a> Schedules<'a> {
             (result, _) => wrong.push(format!("nothing explains the result {result:?}")),
         }
         wrong
+    }
+
+    fn wall_ms(&self, entry: &Entry) -> u64 {
+        entry.at_ms.saturating_add_signed(self.offset_ms)
     }
 
     fn step(&mut self, replay: &Replay<'_>, step: &Step<'_>, looked: &mut Looked) {
@@ -172,6 +191,7 @@ impl<'a> Schedule<'a> {
         let mut schedule = Self {
             definition,
             next_ms: None,
+            since_ms: None,
             last_ms: 0,
             last_message: None,
         };
@@ -207,10 +227,25 @@ impl<'a> Schedule<'a> {
         };
         let period_ms = self.period_ms().unwrap_or(1);
         self.next_ms = Some(at_ms - (at_ms - origin_ms) % period_ms + period_ms);
+        self.since_ms = Some(at_ms);
+    }
+
+    /// An interval moves with the clock. An expression keeps its next time, unless the clock is set back far.
+    fn follow_clock(&mut self, step_ms: i64, at_ms: u64) {
+        let shifted = |time_ms: u64| time_ms.saturating_add_signed(step_ms);
+        match (self.next_ms, self.since_ms) {
+            (None, _) => {}
+            (_, Some(since_ms)) => self.start(shifted(since_ms)),
+            (Some(next_ms), _) if self.definition.every_ms > 0 => self.next_ms = Some(shifted(next_ms)),
+            (Some(next_ms), _) if step_ms < -STEP_BACK_IGNORED_MS && next_ms > at_ms => self.start(at_ms),
+            _ => return,
+        }
+        self.last_ms = shifted(self.last_ms).min(self.last_ms);
     }
 
     fn advance(&mut self, at_ms: u64, fields: &ScheduleFields) -> Option<String> {
         let (next_ms, missed, period_ms) = (fields.next_ms, fields.missed, self.period_ms());
+        self.since_ms = None;
         let Some(due_ms) = std::mem::replace(&mut self.next_ms, next_ms) else {
             return Some("it is paused".to_owned());
         };
@@ -245,10 +280,9 @@ impl<'a> Schedule<'a> {
             .map(|_| format!("{next_ms:?} does not follow {planned_ms}"))
     }
 
-    fn overdue(&self, leader_since_ms: u64, at_ms: u64) -> Option<String> {
+    fn overdue(&self, jumped_ms: u64, at_ms: u64) -> Option<String> {
         let next_ms = self.next_ms?;
-        (at_ms > next_ms.max(leader_since_ms) + OVERDUE_MS_MAX)
-            .then(|| format!("{next_ms} was never decided"))
+        (at_ms > next_ms.max(jumped_ms) + OVERDUE_MS_MAX).then(|| format!("{next_ms} was never decided"))
     }
 }
 
@@ -277,6 +311,33 @@ mod tests {
         9500 advance-schedule schedule=s planned_ms=9500 next_ms=10000 result=refused
         9600 delete-schedule schedule=s
     "#;
+
+    #[test]
+    fn a_schedule_that_does_not_follow_a_corrected_clock_is_found() {
+        let good = r#"
+            900000 set-schedule schedule=i every_ms=500 / advance-schedule schedule=i next_ms=900500
+            900000 set-schedule schedule=c cron="*/2\u0020*\u0020*\u0020*\u0020*\u0020*" / advance-schedule schedule=c next_ms=902000
+            900500 advance-schedule schedule=i planned_ms=900500 next_ms=901000 result=refused
+            900600 set-wall-offset offset_ms=10000 / advance-schedule schedule=c planned_ms=910000 missed=4 next_ms=912000 result=refused
+            901000 advance-schedule schedule=i planned_ms=911000 next_ms=911500 result=refused
+            901100 set-wall-offset offset_ms=-100000 / advance-schedule schedule=c next_ms=802000
+            901500 advance-schedule schedule=i planned_ms=801500 next_ms=802000 result=refused
+            902000 advance-schedule schedule=c planned_ms=802000 next_ms=804000 result=refused
+        "#;
+        refuses(
+            occurrences_are_decided_once,
+            good,
+            &[
+                (
+                    "planned_ms=911000 next_ms=911500",
+                    "planned_ms=901000 next_ms=901500",
+                ),
+                ("901500 advance", "901499 advance"),
+                ("schedule=c next_ms=802000", "schedule=c next_ms=912000"),
+                ("missed=4", "missed=0"),
+            ],
+        );
+    }
 
     #[test]
     fn an_occurrence_that_is_repeated_early_or_uncounted_is_found() {
