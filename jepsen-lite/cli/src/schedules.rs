@@ -136,10 +136,7 @@ mod tests {
     #[test]
     fn all_are_those_that_the_layer_can_do() {
         let count = |layer| several(&["all".to_owned()], layer).expect("they are there").len();
-        assert_eq!(
-            count(Layer::Processes),
-            scenarios::names_without_gateway().count()
-        );
+        assert_eq!(count(Layer::Processes), scenarios::names_on_processes().count());
         assert!((5..count(Layer::Processes)).contains(&count(Layer::Containers)));
         assert!(several(&["forwarding-failover".to_owned()], Layer::Processes).is_err());
         assert!(several(&["peace".to_owned()], Layer::Processes).is_err());

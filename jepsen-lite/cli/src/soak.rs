@@ -56,7 +56,7 @@ pub(crate) fn run(options: &Options) -> Result<Verdict> {
         seed: base,
         sum: Sum::default(),
     };
-    let names: Vec<&str> = scenarios::names_without_gateway().collect();
+    let names: Vec<&str> = scenarios::names_on_processes().collect();
     let first = usize::try_from(base % names.len() as u64).unwrap_or(0);
     let mut names = names.iter().cycle().skip(first).peekable();
     for turn in 0_u64.. {

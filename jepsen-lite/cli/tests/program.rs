@@ -88,6 +88,7 @@ fn good() -> Run {
             nodes: 3,
             load_ms: 100,
             heal_ms: 100,
+            backlog: None,
             workload: Workload {
                 name: "queue".to_owned(),
                 parameters: BTreeMap::new(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::control::NodeControl;
 use crate::schedule::Fault;
 
 /// The outcome of one step of a schedule.
@@ -24,6 +25,21 @@ pub struct Effect {
     pub counters: BTreeMap<String, u64>,
 }
 
+#[cfg(test)]
+impl Effect {
+    /// That of a step that was executed.
+    pub(crate) fn of(fault: Fault, nodes: &[usize], from_ms: u64, until_ms: u64) -> Self {
+        Self {
+            from_ms,
+            until_ms: Some(until_ms),
+            fault,
+            nodes: nodes.to_vec(),
+            state: Done::Yes,
+            counters: BTreeMap::new(),
+        }
+    }
+}
+
 /// Whether a step was executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -38,7 +54,7 @@ pub enum Done {
 
 /// A cluster that faults can be injected into. Nodes are numbered from 0, in start order.
 #[allow(async_fn_in_trait)] // the simulator's futures do not leave their thread
-pub trait Cluster {
+pub trait Cluster: NodeControl {
     /// How many nodes there are, running or not.
     fn node_count(&self) -> usize;
 

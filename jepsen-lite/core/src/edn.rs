@@ -318,6 +318,7 @@ mod tests {
                 nodes: 3,
                 load_ms: 1,
                 heal_ms: 1,
+                backlog: None,
                 workload: Workload {
                     name: "queue".to_owned(),
                     parameters: BTreeMap::new(),

@@ -43,6 +43,7 @@ pub fn judge(run: &Run) -> Results {
         let resolved = resolve(&history, &run.audit, run.facts.barrier);
         findings.extend(of_the_log(run, &history, &resolved.history));
         findings.extend(of_the_clients(run, &resolved.history));
+        findings.extend(of_the_clocks(run, &history));
         seen.insert("resolved".to_owned(), resolved.applied + resolved.absent);
     }
     for (name, invariant) in [("occurrences", "I27"), ("limited_grants", "I28")] {
@@ -102,7 +103,31 @@ fn of_the_layer(run: &Run) -> Vec<Finding> {
             stopped,
         ));
     }
+    let confirmed = check::publishes_are_confirmed(&run.history, &run.effects, run.schedule.nodes);
+    findings.extend(if_checked("I36", "progress under routine faults", confirmed));
+    findings.extend(if_checked("I39", "runbooks end", runbooks_end(run)));
     findings
+}
+
+fn runbooks_end(run: &Run) -> placed::Checked {
+    let runbooks = run
+        .effects
+        .iter()
+        .filter(|it| matches!(it.fault, Fault::Runbook(_)));
+    let failed = runbooks.clone().filter_map(|effect| match &effect.state {
+        Done::Unknown(why) => Some(Violation {
+            promise: "a runbook ends",
+            evidence: format!("{:?} from {} ms: {why}", effect.fault, effect.from_ms),
+        }),
+        Done::Yes | Done::Skipped(_) => None,
+    });
+    (runbooks.count() as u64, failed.collect())
+}
+
+/// What steps of the clocks did to one Raft group. `converted` is the run's history in cluster time.
+fn of_the_clocks(run: &Run, converted: &History) -> Option<Finding> {
+    let checked = check::only_shown_time_follows(&run.history, converted, &run.effects, run.schedule.nodes);
+    if_checked("I37", "corrected clocks", checked)
 }
 
 /// Whether nodes are to be back before others can have taken over. How long they are away is then a matter of when
@@ -197,6 +222,7 @@ fn of_the_shards(run: &Run) -> Vec<Finding> {
         for mut new in [
             of_the_log(&part, &converted, &resolved),
             of_the_clients(&part, &resolved),
+            Vec::from_iter(of_the_clocks(&part, &converted)),
         ]
         .concat()
         {
@@ -520,6 +546,11 @@ fn finding(invariant: &str, name: &str, checked: u64, violations: Vec<Violation>
     Finding::new(invariant, name, checked, count, witnesses.collect())
 }
 
+/// The finding of a check that applies to some schedules only.
+fn if_checked(invariant: &str, name: &str, (checked, violations): placed::Checked) -> Option<Finding> {
+    (checked > 0).then(|| finding(invariant, name, checked, violations))
+}
+
 /// How much was seen of what a run can prove something with.
 fn seen(run: &Run) -> BTreeMap<String, u64> {
     let Run { history, audit, .. } = run;
@@ -658,6 +689,7 @@ mod tests {
                 nodes: 3,
                 load_ms: 1,
                 heal_ms: 1,
+                backlog: None,
                 workload: Workload {
                     name: "chain".to_owned(),
                     parameters: BTreeMap::new(),
@@ -769,5 +801,18 @@ mod tests {
             undo_at_ms: Some(2_020),
         });
         assert_eq!(judge(&run).verdict, Verdict::Valid);
+    }
+
+    #[test]
+    fn a_runbook_that_does_not_end_is_a_violation() {
+        let mut run = run();
+        let restart = Effect::of(Fault::Runbook(crate::schedule::Runbook::Restart), &[0], 1, 2);
+        run.effects.push(Effect {
+            state: Done::Unknown("node 0 is not ready".to_owned()),
+            ..restart
+        });
+        let findings = judge(&run).findings.into_iter();
+        let violated = findings.filter(|it| it.verdict == Verdict::Violated);
+        assert_eq!(Vec::from_iter(violated.map(|it| it.invariant)), ["I39"]);
     }
 }

@@ -9,6 +9,7 @@
 //! | --- | --- |
 //! | [`schedule`] | faults with their times and targets; explicit, so that they can be stored, edited and shrunk |
 //! | [`cluster`] | the interface that a layer implements to run schedules |
+//! | [`control`] | the interface that a layer implements for runbooks |
 //! | [`history`] | client requests and responses |
 //! | [`audit`] | the entries that replicas applied |
 //! | [`view`] | queue counts, browsed messages and traces |
@@ -33,6 +34,7 @@ pub mod audit;
 pub mod body;
 pub mod check;
 pub mod cluster;
+pub mod control;
 pub mod edn;
 pub mod fuzz;
 pub mod history;

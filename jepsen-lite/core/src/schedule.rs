@@ -26,6 +26,9 @@ pub struct Schedule {
     pub heal_ms: u64,
     /// The client workload.
     pub workload: Workload,
+    /// Messages that wait through the run, in a queue of the root and as many in a placed queue.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backlog: Option<u64>,
     /// Settings of all nodes, as on the command line, without the dashes.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, String>,
@@ -133,6 +136,9 @@ pub enum Fault {
     /// This percentage of the frames between the targets and the other nodes is lost, which breaks the connection
     /// on a reliable transport. Undo: no loss.
     Lossy { percent: u8 },
+    /// Stale names: a new connection to a target's peer address reaches the next target. It needs two targets or more.
+    /// Undo: the names are right.
+    SwapAddresses,
     /// The wall clock jumps. Undo: it jumps back.
     ClockJump { ms: i64 },
     /// All clocks of the target run faster, or slower if negative, by this many parts per thousand. Undo: normal
@@ -170,12 +176,45 @@ pub enum Fault {
     /// Stopped, and started with the new build, one after the other. Undo: with the old build, unless the
     /// machine version is raised.
     Upgrade,
+    /// An operator follows a runbook on the targets. The load goes on until it ends, and later steps wait.
+    Runbook(Runbook),
     /// The workers that hold leases are killed without settling them.
     KillWorkers,
     /// The workers are paused for longer than their leases. Undo: resumed.
     PauseWorkers,
     /// Workers nack everything. Undo: normal behaviour.
     NackStorm,
+}
+
+/// A procedure of `docs/operations.md` or `docs/upgrading.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Runbook {
+    /// The targets are restarted in turn.
+    Restart,
+    /// The targets are restarted in turn, with the new build.
+    Upgrade,
+    /// The targets are restarted in turn, with the old build.
+    RollBack,
+    /// The targets are restarted in turn, each with another peer address.
+    ChangeAddress,
+    /// The targets are all stopped, and started with other peer addresses.
+    ChangeAllAddresses,
+    /// The targets lose their disks in turn, and each is added again.
+    Replace,
+    /// The same without `cluster add`. The schedule must set `auto-join`.
+    ReplaceAutoJoin,
+    /// The targets are stopped and removed in turn, and an empty node at another address is added for each.
+    ReplaceAtNewAddress,
+    /// A backup is written.
+    Backup,
+    /// The targets, which must be all nodes, are erased and restored from the backup. That undoes the history since, so
+    /// the step is taken when the run has otherwise ended.
+    Restore,
+    /// All targets but the first lose their disks, and the first becomes a new cluster. For three nodes with a placement.
+    LostMajority,
+    /// Two targets with replicas of one shard lose their disks, and the shard is recovered. For five nodes or more.
+    LostShard,
 }
 
 impl Fault {
@@ -202,6 +241,7 @@ impl Fault {
                 bytes_per_second: 10_000,
             },
             Self::Lossy { percent: 10 },
+            Self::SwapAddresses,
             Self::ClockJump { ms: 1_000 },
             Self::ClockDrift { per_mille: 100 },
             Self::ClockStrobe { ms: 200 },
@@ -218,6 +258,7 @@ impl Fault {
             Self::Transfer,
             Self::Snapshot,
             Self::Upgrade,
+            Self::Runbook(Runbook::Restart),
             Self::KillWorkers,
             Self::PauseWorkers,
             Self::NackStorm,
@@ -229,7 +270,12 @@ impl Fault {
     pub fn lasts(&self) -> bool {
         !matches!(
             self,
-            Self::Restart | Self::Reset | Self::Transfer | Self::Snapshot | Self::KillWorkers
+            Self::Restart
+                | Self::Reset
+                | Self::Transfer
+                | Self::Snapshot
+                | Self::Runbook(_)
+                | Self::KillWorkers
         )
     }
 

@@ -360,6 +360,7 @@ mod tests {
             nodes: 7,
             load_ms: 20_000,
             heal_ms: 30_000,
+            backlog: None,
             workload: Workload {
                 name: "queue".to_owned(),
                 parameters: BTreeMap::from([("lease_ms".to_owned(), 700), ("window".to_owned(), 3)]),

@@ -39,6 +39,7 @@ pub struct Network {
     links: BTreeMap<(End, End), Arc<Link>>,
     /// By who dials, and whom.
     proxies: BTreeMap<(End, usize), Proxy>,
+    ports: Vec<Ports>,
     faults: Vec<Active>,
     /// Nodes on whose ports nobody listens.
     down: BTreeSet<usize>,
@@ -63,6 +64,7 @@ struct Active {
 struct Counted {
     tally: Tally,
     broken: u64,
+    accepted: u64,
 }
 
 impl Network {
@@ -95,6 +97,7 @@ impl Network {
         Ok(Self {
             links,
             proxies,
+            ports: nodes.to_vec(),
             faults: Vec::new(),
             down: BTreeSet::new(),
         })
@@ -182,6 +185,7 @@ impl Network {
                 let lost_percent = percent.min(100);
                 (LinkBehaviour { lost_percent, ..none }, false, false)
             }
+            Fault::SwapAddresses => (none, false, false),
             _ => match rng.random_range(0..4) {
                 0 if !one_way => (none, true, false),
                 1 => (cut(none), false, true),
@@ -222,6 +226,14 @@ impl Network {
             ),
             ("pieces_lost", after.tally.pieces_lost - before.tally.pieces_lost),
             ("connections_broken", after.broken - before.broken),
+            (
+                "misdirected",
+                if *fault == Fault::SwapAddresses {
+                    after.accepted - before.accepted
+                } else {
+                    0
+                },
+            ),
         ];
         let told = counters.into_iter().filter(|(_, count)| *count > 0);
         Some(told.map(|(name, count)| (name.to_owned(), count)).collect())
@@ -267,7 +279,16 @@ impl Network {
         for ((from, to), proxy) in &self.proxies {
             let pair = (*from, End::Node(*to));
             let refuses = |active: &Active| active.refuses && active.directions.contains(&pair);
-            if self.down.contains(to) || self.faults.iter().any(refuses) {
+            let mut reached = *to;
+            if *from != End::Clients {
+                reached = self
+                    .faults
+                    .iter()
+                    .find_map(|active| active.swapped(*to))
+                    .unwrap_or(*to);
+                proxy.lead_to((Ipv4Addr::LOCALHOST, self.ports[reached].peer).into());
+            }
+            if self.down.contains(&reached) || self.faults.iter().any(refuses) {
                 // What a dead node has sent still arrives, and then its end: only new connections are refused.
                 proxy.refuse(!self.faults.iter().any(refuses));
             } else {
@@ -290,6 +311,13 @@ impl Network {
                 .proxies_of(directions)
                 .map(|proxy| proxy.connections().broken)
                 .sum(),
+            accepted: directions
+                .iter()
+                .filter_map(|&(from, to)| match to {
+                    End::Node(to) => Some(self.proxies[&(from, to)].connections().accepted),
+                    End::Clients => None,
+                })
+                .sum(),
         }
     }
 
@@ -300,6 +328,14 @@ impl Network {
             let concerned = directions.contains(&(*from, to)) || directions.contains(&(to, *from));
             concerned.then_some(proxy)
         })
+    }
+}
+
+impl Active {
+    /// The node that this fault puts at a node's peer address.
+    fn swapped(&self, node: usize) -> Option<usize> {
+        let place = self.nodes.iter().position(|target| *target == node)?;
+        (self.fault == Fault::SwapAddresses).then(|| self.nodes[(place + 1) % self.nodes.len()])
     }
 }
 
@@ -333,6 +369,7 @@ fn directions(fault: &Fault, nodes: &[usize], node_count: usize) -> Option<Vec<(
         Fault::Deaf => back,
         Fault::Mute => out,
         Fault::Shatter => ways(nodes, nodes),
+        Fault::SwapAddresses => [back.clone(), ways(nodes, nodes)].concat(),
         Fault::Ring => {
             let neighbours = |one: usize, two: usize| {
                 let place = |node| nodes.iter().position(|other| *other == node).unwrap_or_default();

@@ -27,6 +27,7 @@ pub struct Proxy {
     address: SocketAddr,
     requests: Arc<Link>,
     answers: Arc<Link>,
+    target: watch::Sender<SocketAddr>,
     gate: Arc<watch::Sender<Gate>>,
     counters: Arc<Counters>,
     _task: JoinSet<()>,
@@ -89,9 +90,10 @@ impl Proxy {
             resets: 0,
         }));
         let counters = Arc::new(Counters::default());
+        let target = watch::Sender::new(target);
         let acceptor = Acceptor {
             address,
-            target,
+            target: target.subscribe(),
             requests: Arc::clone(&requests),
             answers: Arc::clone(&answers),
             counters: Arc::clone(&counters),
@@ -103,6 +105,7 @@ impl Proxy {
             address,
             requests,
             answers,
+            target,
             gate,
             counters,
             _task: task,
@@ -126,6 +129,11 @@ impl Proxy {
     /// Hangs up, on both sides, when so many more bytes have come from clients.
     pub fn hang_up_after(&self, bytes: u64) {
         self.requests.break_after(bytes);
+    }
+
+    /// Leads new connections to this target.
+    pub fn lead_to(&self, target: SocketAddr) {
+        self.target.send_replace(target);
     }
 
     /// Breaks all connections. New ones can be made.
@@ -164,7 +172,7 @@ impl Proxy {
 #[derive(Clone)]
 struct Acceptor {
     address: SocketAddr,
-    target: SocketAddr,
+    target: watch::Receiver<SocketAddr>,
     requests: Arc<Link>,
     answers: Arc<Link>,
     counters: Arc<Counters>,
@@ -224,7 +232,8 @@ impl Acceptor {
         // A handshake goes to and fro.
         self.requests.passable().await;
         self.answers.passable().await;
-        let connected = TcpStream::connect(self.target).await;
+        let target = *self.target.borrow();
+        let connected = TcpStream::connect(target).await;
         let Ok(mut target) = connected.map(Abrupt::new) else {
             self.answers.passable().await;
             return false;

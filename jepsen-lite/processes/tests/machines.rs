@@ -305,7 +305,7 @@ async fn scenarios_take_their_course() -> Result<()> {
     let seeds = seeds.split(',').filter(|seed| !seed.is_empty());
     let seeds: Vec<u64> = seeds.map(str::parse).collect::<Result<_, _>>()?;
     let mut schedules = Vec::new();
-    for name in scenarios::names_without_gateway().filter(|name| named.is_empty() || named.contains(name)) {
+    for name in scenarios::names_on_processes().filter(|name| named.is_empty() || named.contains(name)) {
         let schedule = scenarios::by_name(name)?;
         let own = [schedule.seed];
         let seeds = if seeds.is_empty() { &own[..] } else { &seeds };

@@ -16,6 +16,7 @@ pub(crate) fn empty() -> Run {
             nodes: 3,
             load_ms: 0,
             heal_ms: 0,
+            backlog: None,
             workload: Workload {
                 name: "queue".to_owned(),
                 parameters: [].into(),

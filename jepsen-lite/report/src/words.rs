@@ -44,6 +44,10 @@ pub(crate) fn promise(invariant: &str) -> Option<&'static str> {
         "I33" => "No two partitions grant the same fence, or accept each other's tokens.",
         "I34" => "A shard keeps confirming while another, or the root, has no majority.",
         "I35" => "After the faults, definitions, replicas and leaders are where they belong.",
+        "I36" => "Publishes are confirmed while disks are slow, clocks are stepped or addresses are swapped.",
+        "I37" => "A corrected clock changes the times that are shown, and no duration.",
+        "I38" => "A stale name changes no member's address.",
+        "I39" => "Every command and every wait of a runbook ends.",
         _ => return None,
     })
 }
@@ -132,6 +136,8 @@ pub(crate) fn fault(fault: &Fault, nodes: &[usize]) -> String {
         Fault::Transfer => format!("leadership was handed to {who}"),
         Fault::Snapshot => format!("{who} wrote a snapshot and shortened {its} log"),
         Fault::Upgrade => format!("{who} {was} replaced by the other build, one after the other"),
+        Fault::SwapAddresses => format!("the peer addresses of {who} led to each other"),
+        Fault::Runbook(runbook) => format!("an operator followed the runbook {runbook:?} on {who}"),
         Fault::KillWorkers => "workers were killed with all that they had in hand".to_owned(),
         Fault::PauseWorkers => "workers stood still for longer than their leases".to_owned(),
         Fault::NackStorm => "workers refused every message".to_owned(),
@@ -174,6 +180,8 @@ pub(crate) fn kind(fault: &Fault) -> String {
         Fault::Transfer => "hand-over of leadership",
         Fault::Snapshot => "forced snapshot",
         Fault::Upgrade => "upgrade to another build",
+        Fault::SwapAddresses => "swap of addresses",
+        Fault::Runbook(_) => "runbook",
         Fault::KillWorkers => "killing of workers",
         Fault::PauseWorkers => "freezing of workers",
         Fault::NackStorm => "storm of refusals by workers",
@@ -321,10 +329,10 @@ mod tests {
 
     #[test]
     fn every_invariant_of_the_plan_has_a_sentence() {
-        for number in 1..=35 {
+        for number in 1..=39 {
             assert!(promise(&format!("I{number}")).is_some(), "I{number}");
         }
-        assert_eq!(promise("I36"), None);
+        assert_eq!(promise("I40"), None);
     }
 
     #[test]

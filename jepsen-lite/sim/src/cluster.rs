@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use jepsen_lite_core::cluster::{Cluster, Done};
+use jepsen_lite_core::control::NodeControl as _;
 use jepsen_lite_core::schedule::Fault;
 use quorate_client::Client;
 use quorate_raft::simulation::{Region, Unflushed};
@@ -22,6 +23,8 @@ use crate::net::rule::{Counters, Rule, What};
 use crate::net::{Host, Network, Plane};
 use crate::rng::Rng;
 use crate::world::{Orders, PEOPLE, Place, World};
+
+mod control;
 
 /// How long a started node may take to know a leader when everything is healed.
 const READY_LIMIT: Duration = Duration::from_secs(30);
@@ -296,6 +299,15 @@ impl SimCluster {
                 let what = What::Lossy { percent: *percent };
                 self.impose(self.directions(nodes, true, true).await, peers, what)
             }
+            Fault::SwapAddresses => {
+                let hosts = self.hosts().await;
+                let pairs = nodes.iter().zip(nodes.iter().cycle().skip(1));
+                let rules = pairs.flat_map(|(&named, &reached)| {
+                    let directions = hosts.iter().map(|&from| (from, hosts[named])).collect();
+                    self.impose(directions, peers, What::Misdirect { to: hosts[reached] })
+                });
+                rules.collect()
+            }
             _ => return None,
         })
     }
@@ -353,7 +365,7 @@ impl SimCluster {
     async fn take_in(&self, node: usize, limit: Duration) -> Result<()> {
         self.start(&[node]).await;
         self.remove(node, limit).await?;
-        let address = self.hosts().await[node].address(Plane::Peers).to_string();
+        let address = self.peer_address(node).await?;
         self.insist("add a node", limit, |cluster| {
             let address = address.clone();
             async move { Ok(cluster.add(address).await?) }
@@ -438,7 +450,7 @@ impl SimCluster {
 
     /// Removes whatever members are at the address of a place. Says whether there was one.
     async fn remove(&self, node: usize, limit: Duration) -> Result<bool> {
-        let address = self.hosts().await[node].address(Plane::Peers).to_string();
+        let address = self.peer_address(node).await?;
         self.insist("remove a node", limit, |cluster| {
             let address = address.clone();
             async move {
@@ -877,15 +889,21 @@ impl Cluster for SimCluster {
             let members = status.members.into_iter();
             members.map(|member| member.peer_address).collect()
         });
-        let hosts = self.hosts().await;
+        let all = 0..self.node_count();
+        let peers: Vec<String> = self
+            .orders
+            .order(|world| {
+                all.map(|node| world.place(node).peer_address.to_string())
+                    .collect()
+            })
+            .await;
         let running = self.running();
-        let down: Vec<usize> = (0..hosts.len())
+        let down: Vec<usize> = (0..peers.len())
             .filter(|node| !running.contains(node) && !self.removed.contains(node))
             .filter(|&node| {
-                let address = hosts[node].address(Plane::Peers).to_string();
                 addresses
                     .as_ref()
-                    .is_none_or(|members| members.contains(&address))
+                    .is_none_or(|members| members.contains(&peers[node]))
             })
             .collect();
         let damaged = self.damaged().await;
@@ -987,4 +1005,5 @@ fn tell(counted: &mut Counted, counters: Counters) {
     count(counted, "held_bytes", counters.held_bytes);
     count(counted, "delayed", counters.delayed);
     count(counted, "connections_broken", counters.broken);
+    count(counted, "misdirected", counters.misdirected);
 }

@@ -8,6 +8,7 @@
 //! [queues commands](Orders::order), which are executed between two ticks.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_node::Broker;
+use quorate_raft::Recovery;
 use quorate_raft::simulation::{Disk, Unflushed, run_disk};
 use tokio::sync::oneshot;
 
@@ -69,6 +71,10 @@ pub struct World {
 pub struct Place {
     /// On the network.
     pub host: Host,
+    /// Where it listens for its peers.
+    pub peer_address: SocketAddr,
+    /// For its next start only.
+    pub recovery: Option<Recovery>,
     /// What outlives the program.
     pub disk: Disk,
     /// So do the disks of its replicas of shards.
@@ -200,8 +206,11 @@ impl World {
         let offset = self.rng.between(0, 2 * spread).cast_signed() - spread.cast_signed();
         let mut clock = self.people_clock;
         clock.wall_offset_ms = offset;
+        let host = Host(u32::try_from(number + 1).expect("few nodes"));
         self.places.push(Place {
-            host: Host(u32::try_from(number + 1).expect("few nodes")),
+            host,
+            peer_address: host.address(Plane::Peers),
+            recovery: None,
             disk: Disk::new(),
             replicas: Replicas::default(),
             clock,
@@ -241,7 +250,7 @@ impl World {
             .places
             .iter()
             .take(self.settings.nodes)
-            .map(|place| place.host.address(Plane::Peers).to_string())
+            .map(|place| place.peer_address.to_string())
             .collect();
         let place = &mut self.places[number];
         if place.life.is_some() {
@@ -261,7 +270,8 @@ impl World {
         let latency = latency_of("");
         let config = quorate_node::Config {
             name: format!("n{}", number + 1),
-            peer_listen: place.host.address(Plane::Peers),
+            peer_listen: place.peer_address,
+            recovery: place.recovery.take(),
             client_advertise: place.host.address(Plane::Clients).to_string(),
             peers: if place.first { first } else { Vec::new() },
             audit: self.watch.audit(number),
@@ -306,6 +316,12 @@ impl World {
     /// Empties the disk of a place whose program does not run, and starts it again, as somebody does who does not know that
     /// its data is gone. From then on nobody may answer for the node that it was.
     pub fn wipe(&mut self, number: usize) {
+        self.erase(number);
+        self.start(number);
+    }
+
+    /// Empties the disks of a place whose program does not run.
+    pub fn erase(&mut self, number: usize) {
         let place = &mut self.places[number];
         if let Some(id) = place.disk.node_id() {
             // What a fault took from it had been there, and was told.
@@ -321,7 +337,13 @@ impl World {
         place.replicas.delete_all();
         // What it is now has lost nothing.
         place.damaged = false;
-        self.start(number);
+    }
+
+    /// Gives a place whose program does not run another peer port.
+    pub fn change_peer_address(&mut self, number: usize) {
+        let address = &mut self.places[number].peer_address;
+        self.network.retire(*address);
+        address.set_port(address.port() + 10);
     }
 
     /// The broker of a place, if it runs.

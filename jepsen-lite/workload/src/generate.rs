@@ -2,15 +2,16 @@
 //!
 //! The seed determines the number of nodes, their settings, the workload, and the faults with their times. The load
 //! is divided into windows of five to ten seconds. A quarter of them have no faults, because messages can be lost
-//! without faults too. The others have overlapping faults from one to three families. The result is an explicit
-//! schedule that can be saved as a file, edited and shrunk.
+//! without faults too. The others have overlapping faults from one to three families. In the
+//! simulator, a quarter of the schedules also slow all disks, step all clocks or swap all addresses. The result is an
+//! explicit schedule that can be saved as a file, edited and shrunk.
 //!
 //! A schedule is generated for a [`Layer`] and contains only faults that the layer supports. Save a failure as a
 //! schedule, not as a seed: any change to the generator changes the schedule that a seed produces.
 
 use std::collections::BTreeMap;
 
-use jepsen_lite_core::schedule::{Evidence, Fault, Schedule, Step, Target, Workload};
+use jepsen_lite_core::schedule::{Evidence, Fault, Runbook, Schedule, Step, Target, Workload};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
@@ -31,7 +32,8 @@ const CONFIRMED_MIN: u64 = 50;
 const UNKNOWN_PERCENT_MAX: u64 = 60;
 /// The share of simulated participants that use the gateway.
 const GATEWAY_PERCENT: u64 = 40;
-const YEAR_MS: i64 = 365 * 24 * 3_600 * 1_000;
+const HOUR_MS: i64 = 3_600 * 1_000;
+const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 
 /// Where a schedule is to be carried out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +77,20 @@ impl Layer {
     #[must_use]
     pub fn knows(self, fault: &Fault) -> bool {
         match self {
-            Self::Simulation => *fault != Fault::Upgrade,
-            Self::Processes => !matches!(fault, Fault::CrashAtSteps { .. }),
+            Self::Simulation => !matches!(
+                fault,
+                Fault::Upgrade
+                    | Fault::Runbook(
+                        Runbook::Upgrade | Runbook::RollBack | Runbook::Backup | Runbook::Restore
+                    )
+            ),
+            Self::Processes => !matches!(
+                fault,
+                Fault::CrashAtSteps { .. }
+                    | Fault::Runbook(
+                        Runbook::ChangeAddress | Runbook::ChangeAllAddresses | Runbook::ReplaceAtNewAddress
+                    )
+            ),
             Self::Containers => matches!(
                 fault,
                 Fault::Kill
@@ -127,6 +141,7 @@ pub fn schedule(seed: u64, layer: Layer, load_ms: u64) -> Schedule {
         nodes,
         load_ms,
         heal_ms: HEAL_MS,
+        backlog: None,
         settings: settings(&mut rng),
         steps: steps(&mut rng, layer, load_ms),
         evidence: Evidence {
@@ -213,6 +228,7 @@ pub fn with_placements(seed: u64) -> Schedule {
         nodes,
         load_ms,
         heal_ms: 2 * HEAL_MS,
+        backlog: None,
         workload: Workload {
             name: placed::NAME.to_owned(),
             parameters: parameters.map(|(name, value)| (name.to_owned(), value)).into(),
@@ -299,8 +315,37 @@ fn steps(rng: &mut StdRng, layer: Layer, load_ms: u64) -> Vec<Step> {
         }
         begin = end;
     }
+    // Other layers may run a released binary, which does not survive these.
+    if layer == Layer::Simulation && load_ms / 2 >= QUIET_MS && rng.random_bool(0.25) {
+        steps.extend(routine(rng, load_ms));
+    }
     steps.sort_by_key(|step| step.at_ms);
     steps
+}
+
+/// A fault of all nodes in the second half of the load, and a failover or new connections while it lasts.
+fn routine(rng: &mut StdRng, load_ms: u64) -> [Step; 2] {
+    let (fault, then) = match rng.random_range(0..3) {
+        0 => (
+            Fault::SlowSync {
+                ms: rng.random_range(300..=2_000),
+            },
+            Fault::Kill,
+        ),
+        1 => {
+            let ms = rng.random_range(1..=12) * HOUR_MS * if rng.random_bool(0.5) { 1 } else { -1 };
+            (Fault::ClockJump { ms }, Fault::Kill)
+        }
+        _ => (Fault::SwapAddresses, Fault::Reset),
+    };
+    let at_ms = rng.random_range(load_ms / 2..load_ms * 3 / 4);
+    let then_ms = at_ms + rng.random_range(0..load_ms / 8);
+    [(at_ms, fault, Target::All), (then_ms, then, Target::Leader)].map(|(at_ms, fault, target)| Step {
+        at_ms,
+        undo_at_ms: fault.lasts().then_some(load_ms),
+        fault,
+        target,
+    })
 }
 
 /// One to three of them.
@@ -504,6 +549,7 @@ mod tests {
             "delay",
             "throttle",
             "lossy",
+            "swap-addresses",
             "clock-jump",
             "clock-drift",
             "clock-strobe",

@@ -21,6 +21,8 @@
 //! | [`recorder`] | records the history |
 //! | [`operator`] | performs and records operator actions on queues |
 //! | [`nemesis`] | executes a schedule of faults |
+//! | [`runbook`] | the procedures of the operator's manual |
+//! | [`backlog`] | messages that wait through a run |
 //! | [`watch`] | polls node status |
 //! | [`trial`] | the phases of a run |
 //! | [`scenarios`] | the named schedules |
@@ -36,6 +38,7 @@ use anyhow::{Result, bail};
 
 pub mod access;
 pub mod amqp;
+pub mod backlog;
 pub mod bulk;
 pub mod chain;
 pub mod crew;
@@ -62,6 +65,7 @@ pub mod queue;
 pub mod rate_limits;
 pub mod recorder;
 pub mod repeat;
+pub mod runbook;
 pub mod scenarios;
 pub mod schedules;
 mod signal;

@@ -17,13 +17,15 @@ use std::time::Duration;
 
 use anyhow::Result;
 use jepsen_lite_core::cluster::{Cluster, Done, Effect};
-use jepsen_lite_core::schedule::{Fault, Schedule, Step, Target};
+use jepsen_lite_core::schedule::{Fault, Runbook, Schedule, Step, Target};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::access::Access;
 use crate::crew::Crew;
+use crate::runbook;
 
 /// How long a step waits for a leader that it needs.
 const LEADER_LIMIT: Duration = Duration::from_secs(3);
@@ -37,6 +39,8 @@ const LEADER_PAUSE: Duration = Duration::from_millis(50);
 pub struct Nemesis<'a, C> {
     cluster: &'a mut C,
     crew: Crew,
+    /// For the commands of runbooks.
+    access: Option<Access>,
     rng: StdRng,
     start: Instant,
     effects: Vec<Effect>,
@@ -70,6 +74,7 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         Self {
             cluster,
             crew,
+            access: None,
             // Other numbers than the load draws from the same seed.
             rng: StdRng::seed_from_u64(seed ^ 0x6e65_6d65_7369_7321),
             start,
@@ -79,6 +84,13 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
             last: Vec::new(),
             nacks_before: 0,
         }
+    }
+
+    /// One that can also follow runbooks.
+    #[must_use]
+    pub fn with_access(mut self, access: &Access) -> Self {
+        self.access = Some(access.clone());
+        self
     }
 
     /// Carries out a schedule up to the end of its load. Steps that last longer are left to
@@ -123,6 +135,23 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         self.crew.pause(false);
         self.crew.nack(false);
         outcome.and(self.cluster.heal().await)
+    }
+
+    /// Takes the steps that wait for the end of the run.
+    ///
+    /// # Errors
+    ///
+    /// When the harness itself failed.
+    pub async fn finish(&mut self, schedule: &Schedule) -> Result<()> {
+        for (place, step) in schedule
+            .steps
+            .iter()
+            .enumerate()
+            .filter(|(_, step)| is_restore(step))
+        {
+            self.begin(place, step).await?;
+        }
+        Ok(())
     }
 
     /// The cluster, between steps.
@@ -184,7 +213,10 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
         }
         let before = self.cluster.node_count();
         let seed = self.rng.random();
-        let (done, counters) = self.cluster.inflict(&step.fault, &nodes, seed).await?;
+        let (done, counters) = match (&step.fault, &self.access) {
+            (&Fault::Runbook(it), Some(access)) => runbook::follow(self.cluster, access, it, &nodes).await,
+            (fault, _) => self.cluster.inflict(fault, &nodes, seed).await?,
+        };
         if step.fault == Fault::Shrink && !matches!(done, Done::Skipped(_)) {
             self.absent.extend(&nodes);
         }
@@ -362,6 +394,9 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
             return (all.len() > may)
                 .then(|| format!("the data of {} nodes would be damaged, {may} may be", all.len()));
         }
+        if *fault == Fault::SwapAddresses && nodes.len() < 2 {
+            return Some("a swap needs two nodes".to_owned());
+        }
         let all_go = *fault == Fault::Shrink && members.iter().all(|node| nodes.contains(node));
         all_go.then(|| "nobody would be left".to_owned())
     }
@@ -374,7 +409,12 @@ impl<'a, C: Cluster> Nemesis<'a, C> {
 /// All beginnings and ends before the end of the load, by time.
 fn moments(schedule: &Schedule) -> Vec<(u64, Moment)> {
     let mut moments = Vec::new();
-    for (place, step) in schedule.steps.iter().enumerate() {
+    for (place, step) in schedule
+        .steps
+        .iter()
+        .enumerate()
+        .filter(|(_, step)| !is_restore(step))
+    {
         moments.push((step.at_ms, Moment::Begin(place)));
         if let Some(undo_at_ms) = step.undo_at_ms {
             moments.push((undo_at_ms.max(step.at_ms), Moment::Undo(place)));
@@ -390,6 +430,11 @@ fn moments(schedule: &Schedule) -> Vec<(u64, Moment)> {
         (at_ms, at_once, moment)
     });
     moments
+}
+
+/// A restore undoes the history since its backup, so it is left to [`Nemesis::finish`].
+pub(crate) fn is_restore(step: &Step) -> bool {
+    step.fault == Fault::Runbook(Runbook::Restore)
 }
 
 /// Lets a step that begins late end as much later.
@@ -462,13 +507,19 @@ fn undo_rank(fault: &Fault) -> u8 {
         | Fault::CutClients
         | Fault::Delay { .. }
         | Fault::Throttle { .. }
-        | Fault::Lossy { .. } => 1,
+        | Fault::Lossy { .. }
+        | Fault::SwapAddresses => 1,
         Fault::ClockJump { .. } | Fault::ClockDrift { .. } | Fault::ClockStrobe { .. } => 2,
         Fault::DiskFull | Fault::WriteError | Fault::SyncError { .. } | Fault::SlowSync { .. } => 3,
         Fault::Kill | Fault::Stop | Fault::PowerLoss | Fault::CrashAtSteps { .. } | Fault::Upgrade => 4,
         Fault::BitFlip { .. } | Fault::Truncate { .. } | Fault::Rollback | Fault::Wipe => 5,
         Fault::Grow | Fault::Shrink => 6,
-        Fault::Restart | Fault::Reset | Fault::Transfer | Fault::Snapshot | Fault::KillWorkers => 7,
+        Fault::Restart
+        | Fault::Reset
+        | Fault::Transfer
+        | Fault::Snapshot
+        | Fault::Runbook(_)
+        | Fault::KillWorkers => 7,
     }
 }
 

@@ -281,21 +281,7 @@ impl Workload for Placed {
     }
 
     fn before_queues<'a>(&'a self, caretaker: &'a Participant) -> BoxFuture<'a, Result<()>> {
-        Box::pin(async move {
-            let (cluster, give_up) = (caretaker.operator().client().cluster(), Instant::now() + LIMIT);
-            while !once_upgraded(|| cluster.create_placement(NAME, self.partitions))
-                .await?
-                .placement
-                .ready
-            {
-                ensure!(
-                    Instant::now() < give_up,
-                    "the placement is not ready after {LIMIT:?}"
-                );
-                sleep(PAUSE).await;
-            }
-            Ok(())
-        })
+        Box::pin(async move { create(caretaker.operator().client(), self.partitions).await })
     }
 
     fn posts(&self) -> Vec<Post> {
@@ -373,6 +359,23 @@ impl<L: Leased> Leased for OfConsumer<L> {
     async fn settle(&mut self, settlement: Settlement) -> Answer<Option<u64>> {
         self.0.settle(settlement).await
     }
+}
+
+/// Creates the placement, and waits until it is ready.
+pub(crate) async fn create(client: &Client, partitions: u32) -> Result<()> {
+    let (cluster, give_up) = (client.cluster(), Instant::now() + LIMIT);
+    while !once_upgraded(|| cluster.create_placement(NAME, partitions))
+        .await?
+        .placement
+        .ready
+    {
+        ensure!(
+            Instant::now() < give_up,
+            "the placement is not ready after {LIMIT:?}"
+        );
+        sleep(PAUSE).await;
+    }
+    Ok(())
 }
 
 fn settings() -> Settings {

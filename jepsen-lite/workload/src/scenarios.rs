@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use jepsen_lite_core::schedule::Schedule;
 
 use crate::gateway;
+use crate::generate::Layer;
 
 macro_rules! scenarios {
     ($($name:literal),* $(,)?) => {
@@ -72,9 +73,13 @@ pub fn names() -> impl Iterator<Item = &'static str> {
     FILES.iter().map(|(name, _)| *name)
 }
 
-/// The names of those that do not need the simulator's [gateway].
-pub fn names_without_gateway() -> impl Iterator<Item = &'static str> {
-    names().filter(|name| !by_name(name).is_ok_and(|schedule| gateway::is_used(&schedule.workload)))
+/// The names of those that need neither the simulator's [gateway] nor a fault that only it knows.
+pub fn names_on_processes() -> impl Iterator<Item = &'static str> {
+    let needs_simulator = |schedule: Schedule| {
+        gateway::is_used(&schedule.workload)
+            || schedule.steps.iter().any(|it| !Layer::Processes.knows(&it.fault))
+    };
+    names().filter(move |name| !by_name(name).is_ok_and(needs_simulator))
 }
 
 /// The schedule of this name.

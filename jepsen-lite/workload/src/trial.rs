@@ -6,8 +6,9 @@
 //!    write and a read, and every member has applied the log as of the end of the faults.
 //! 4. The load stops. Each outstanding request completes or times out. Every node must commit the commands that its
 //!    [gateway] has accepted, if the load used it.
-//! 5. The queues are drained.
+//! 5. The queues are drained, and so is the schedule's [backlog], which was published before the first fault.
 //! 6. A barrier is committed; any request applied after it is late. All members converge to the same state.
+//! 7. If the schedule restores a backup, the restored cluster must have the [backlog], and nothing published since.
 //!
 //! Every wait has a timeout. If the cluster misses one, that is a finding, and the run continues so that the rest
 //! can still be checked. If the harness itself fails, it starts no new fault, heals the cluster anyway and reports
@@ -20,16 +21,17 @@ use jepsen_lite_core::audit::Audit;
 use jepsen_lite_core::cluster::Cluster;
 use jepsen_lite_core::history::Mark;
 use jepsen_lite_core::run::{Facts, Run};
-use jepsen_lite_core::schedule::Schedule;
+use jepsen_lite_core::schedule::{Fault, Schedule};
+use jepsen_lite_core::verdict::Finding;
 use quorate_client::{Client, NodeStatus};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::access::Access;
-use crate::gateway;
 use crate::load::Load;
-use crate::nemesis::Nemesis;
+use crate::nemesis::{Nemesis, is_restore};
 use crate::recorder::Recorder;
 use crate::watch::{self, Seen, Watch};
+use crate::{backlog, gateway};
 
 /// How long undoing faults may take, beyond what the cluster has to be whole: nodes that come back read their
 /// data, and emptied ones are sent all of it.
@@ -69,8 +71,13 @@ pub async fn conduct_before<C: Cluster>(
     let workload = crate::by_name(&schedule.workload.name, &schedule.workload.parameters)?;
     let load = Load::start(workload.clone(), access, schedule.seed, recorder).await;
     let load = load.context("start the load")?;
+    if let Some(count) = schedule.backlog {
+        let published = Box::pin(backlog::publish(access, 0..count)).await;
+        published.context("publish the backlog")?;
+    }
     let watch = Watch::start(access, recorder.start());
-    let mut nemesis = Nemesis::new(cluster, load.crew().clone(), schedule.seed, recorder.start());
+    let mut nemesis =
+        Nemesis::new(cluster, load.crew().clone(), schedule.seed, recorder.start()).with_access(access);
     let mut facts = Facts::default();
 
     if let Err(error) = nemesis.carry_out(schedule).await {
@@ -85,14 +92,13 @@ pub async fn conduct_before<C: Cluster>(
             .failures
             .push(format!("heal: not done within {heal_limit:?}")),
     }
-    let effects = nemesis.effects().to_vec();
-    drop(nemesis);
 
     let end = Ending {
         client: access.client(ASK_LIMIT),
         access,
         recorder,
         limit: Duration::from_millis(schedule.heal_ms),
+        backlog: schedule.backlog,
     };
     end.carry_out(&load, &mut facts).await;
     facts.observed.extend(workload.check_end(access, end.limit).await);
@@ -101,14 +107,39 @@ pub async fn conduct_before<C: Cluster>(
     facts.leader_changes = seen.leader_changes;
     facts.snapshots_installed = seen.snapshots_installed;
     facts.observed.push(seen.finding());
+    if schedule
+        .steps
+        .iter()
+        .any(|step| step.fault == Fault::SwapAddresses)
+    {
+        facts.observed.push(watch::addresses_stay(&sights));
+    }
+    if schedule.steps.iter().any(is_restore) {
+        match Box::pin(restore(schedule, &mut nemesis, access)).await {
+            Ok(finding) => facts.observed.push(finding),
+            Err(error) => facts.failures.push(format!("restore: {error:#}")),
+        }
+    }
     Ok(Run {
         schedule: schedule.clone(),
         history: recorder.history(),
         audit: Audit::default(),
-        effects,
+        effects: nemesis.effects().to_vec(),
         facts,
         sights: watch::in_short(&sights),
     })
+}
+
+/// The backlog was acked after the backup, and must be delivered again. Messages published since must be gone.
+async fn restore<C: Cluster>(
+    schedule: &Schedule,
+    nemesis: &mut Nemesis<'_, C>,
+    access: &Access,
+) -> Result<Finding> {
+    let count = schedule.backlog.context("the schedule has no backlog")?;
+    backlog::publish(access, count..2 * count).await?;
+    nemesis.finish(schedule).await?;
+    Ok(backlog::check(access, 0..count, "backlog after a restore").await)
 }
 
 /// What comes after the faults.
@@ -117,6 +148,7 @@ struct Ending<'a> {
     access: &'a Access,
     recorder: &'a Recorder,
     limit: Duration,
+    backlog: Option<u64>,
 }
 
 impl Ending<'_> {
@@ -145,6 +177,10 @@ impl Ending<'_> {
         match load.drain(self.limit.max(DRAIN_LIMIT)).await {
             Ok(()) => self.recorder.mark(Mark::DRAINED, "", None),
             Err(error) => facts.overdue.push(format!("drain the queues: {error:#}")),
+        }
+        if let Some(count) = self.backlog {
+            let finding = Box::pin(backlog::check(self.access, 0..count, "backlog")).await;
+            facts.observed.push(finding);
         }
         match self.commit().await {
             Ok(index) => {

@@ -130,6 +130,18 @@ pub(crate) fn in_short(sights: &[StatusSample]) -> Vec<core::StatusSample> {
     short.collect()
 }
 
+/// I38: no node ever names a member with other addresses than before.
+pub(crate) fn addresses_stay(sights: &[StatusSample]) -> Finding {
+    let mut addresses: BTreeMap<u64, BTreeSet<[&String; 2]>> = BTreeMap::new();
+    for member in sights.iter().flat_map(|it| &it.status).flat_map(|it| &it.members) {
+        let known = addresses.entry(member.node_id).or_default();
+        known.insert([&member.peer_address, &member.client_address]);
+    }
+    let changed = addresses.iter().filter(|(_, all)| all.len() > 1);
+    let changed = changed.map(|(id, all)| format!("node {id} was listed at {all:?}"));
+    Finding::of_one("I38", "addresses of members", changed.collect())
+}
+
 impl Seen {
     /// Whether nodes had equal states at equal places of the log, as far as they were asked.
     #[must_use]
@@ -230,6 +242,20 @@ mod tests {
         let seen = Seen::of(&sights);
         assert_eq!((seen.leader_changes, seen.snapshots_installed), (2, 1));
         assert_eq!(seen.forks, []);
+    }
+
+    #[test]
+    fn a_member_whose_address_changes_is_found() {
+        let lists = |address: &str| {
+            let mut sight = says(1, 1, "leader", 1, 10, 0);
+            sight.status.as_mut().expect("it answered").members = vec![quorate_client::Member {
+                peer_address: address.to_owned(),
+                ..quorate_client::Member::default()
+            }];
+            sight
+        };
+        assert_eq!(addresses_stay(&[lists("a:1"), lists("a:1")]).witnesses.len(), 0);
+        assert_eq!(addresses_stay(&[lists("a:1"), lists("b:1")]).witnesses.len(), 1);
     }
 
     #[test]

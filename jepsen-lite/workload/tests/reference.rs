@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use jepsen_lite_core::cluster::{Cluster, Done};
+use jepsen_lite_core::control::NodeControl;
 use jepsen_lite_core::judge::judge;
 use jepsen_lite_core::run::Run;
 use jepsen_lite_core::schedule::{Evidence, Fault, Schedule, Step, Target, Workload};
@@ -14,6 +15,8 @@ use jepsen_lite_workload::trial::conduct;
 
 /// Processes on this machine that can be killed and paused, and no more.
 struct Processes(quorate_test_cluster::Cluster);
+
+impl NodeControl for Processes {}
 
 impl Cluster for Processes {
     fn node_count(&self) -> usize {
@@ -82,6 +85,7 @@ fn schedule(workload: &str, steps: Vec<Step>) -> Schedule {
         nodes: 3,
         load_ms: if steps.is_empty() { 5_000 } else { 8_000 },
         heal_ms: 30_000,
+        backlog: None,
         workload: Workload {
             name: workload.to_owned(),
             parameters: BTreeMap::new(),

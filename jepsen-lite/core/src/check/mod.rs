@@ -16,6 +16,7 @@ use crate::history::{Act, Delivery, History, MessageId, NEVER, Outcome, Publish,
 use crate::view::Counts;
 
 mod by_key;
+mod clocks;
 mod dead_sessions;
 mod delivery_match;
 mod due;
@@ -28,12 +29,14 @@ mod log;
 mod occurrences;
 mod once;
 pub mod placed;
+mod progress;
 mod register;
 pub mod replay;
 mod served;
 mod wgl;
 
 pub use by_key::{each_key_is_enqueued_once, keys_are_in_order, no_key_is_lost};
+pub use clocks::only_shown_time_follows;
 pub use dead_sessions::{DeadSession, nothing_goes_to_the_dead, sessions_of_the_dead};
 pub use delivery_match::what_is_delivered_is_in_the_log;
 pub use due::messages_come_in_their_time;
@@ -48,6 +51,7 @@ pub use log::{
 };
 pub use occurrences::occurrences_are_unique;
 pub use once::each_exactly_once;
+pub use progress::publishes_are_confirmed;
 pub use register::a_fence_guards_a_register;
 pub use served::{a_minority_stops_nobody, times_without_a_minority};
 pub use wgl::{Searched, a_message_is_linearizable, a_small_queue_is_linearizable};

@@ -60,20 +60,11 @@ pub fn a_minority_stops_nobody(history: &History, times: &[(Duration, Duration)]
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
     use crate::history::{MessageId, Outcome, Publish};
 
     fn down(from_ms: u64, until_ms: u64, nodes: &[usize]) -> Effect {
-        Effect {
-            from_ms,
-            until_ms: Some(until_ms),
-            fault: Fault::Kill,
-            nodes: nodes.to_vec(),
-            state: Done::Yes,
-            counters: BTreeMap::new(),
-        }
+        Effect::of(Fault::Kill, nodes, from_ms, until_ms)
     }
 
     fn publish(from_ms: u64, until_ms: u64) -> History {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use jepsen_lite_core::cluster::{Cluster, Done};
+use jepsen_lite_core::control::NodeControl;
 use jepsen_lite_core::schedule::Fault;
 
 use super::filter::{From, Rule, lossy, one_way};
@@ -17,6 +18,8 @@ const CPU_PERIOD: u64 = 100_000;
 
 /// What a fault did, counted.
 type Counters = BTreeMap<String, u64>;
+
+impl NodeControl for Containers {}
 
 impl Cluster for Containers {
     fn node_count(&self) -> usize {

@@ -17,7 +17,7 @@ const LEAVE_LIMIT: Duration = Duration::from_secs(10);
 
 impl Machines {
     /// The address that others know a node by.
-    fn peer(&self, node: usize) -> String {
+    pub(super) fn peer(&self, node: usize) -> String {
         local(self.nodes.ports(node).peer)
     }
 

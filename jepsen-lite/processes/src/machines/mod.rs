@@ -38,6 +38,7 @@ use crate::process;
 use crate::samples::{RunningNodes, Samples};
 use crate::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
+mod control;
 mod exits;
 mod faults;
 mod members;
@@ -141,7 +142,12 @@ impl Machines {
         let mut builder = disks.under(Nodes::builder(plan.nodes))?;
         builder = builder.binary(&binaries[0]).ports(ports.clone());
         builder = builder.setting("drain-timeout", "3s");
-        for (key, value) in &plan.settings {
+        // The server has no flag for this one, so leaderships return after its default time.
+        for (key, value) in plan
+            .settings
+            .iter()
+            .filter(|(key, _)| *key != "leader-return-after")
+        {
             builder = builder.setting(key, value);
         }
         let amqp_ports = (0..plan.nodes).filter(|_| plan.amqp).map(|_| free_port());

@@ -55,6 +55,10 @@ impl Network {
         let (to, plane) = Host::at(address).ok_or(io::ErrorKind::InvalidInput)?;
         let connection = {
             let mut inner = self.0.lock();
+            if inner.retired.contains(address) {
+                return Err(io::ErrorKind::ConnectionRefused.into());
+            }
+            let to = inner.resolve(from, to, plane);
             let line = Line {
                 connection: inner.connections,
                 forth: true,

@@ -47,7 +47,7 @@ impl Host {
         SocketAddr::from(([10, 0, high, low], port))
     }
 
-    /// Who has an address, and for what it is.
+    /// Who has an address, and for what it is. Every other port of a host may be its peer port.
     #[must_use]
     pub fn at(address: &str) -> Option<(Self, Plane)> {
         let address: SocketAddr = address.parse().ok()?;
@@ -56,10 +56,9 @@ impl Host {
             return None;
         };
         let host = Self(u32::from_be_bytes([0, 0, high, low]));
-        let plane = [Plane::Clients, Plane::Peers, Plane::Gateway].into_iter();
-        plane
-            .map(|plane| (host, plane))
-            .find(|(host, plane)| host.address(*plane) == address)
+        let mut planes = [Plane::Clients, Plane::Gateway].into_iter();
+        let plane = planes.find(|plane| host.address(*plane) == address);
+        Some((host, plane.unwrap_or(Plane::Peers)))
     }
 }
 
@@ -100,6 +99,8 @@ struct Inner {
     due: BTreeSet<(u64, Line)>,
     /// They are here.
     cut: BTreeSet<Line>,
+    /// The peer addresses that hosts have given up.
+    retired: BTreeSet<String>,
     /// Machines without power.
     off: BTreeSet<Host>,
     rules: BTreeMap<u64, (Rule, Counters)>,
@@ -184,6 +185,7 @@ impl Network {
             connections: 0,
             due: BTreeSet::new(),
             cut: BTreeSet::new(),
+            retired: BTreeSet::new(),
             off: BTreeSet::new(),
             rules: BTreeMap::new(),
             rules_made: 0,
@@ -271,6 +273,11 @@ impl Network {
         }
     }
 
+    /// Refuses connections to this address from now on.
+    pub fn retire(&self, address: SocketAddr) {
+        self.0.lock().retired.insert(address.to_string());
+    }
+
     /// How many connections there are.
     #[must_use]
     pub fn connections(&self) -> usize {
@@ -279,6 +286,19 @@ impl Network {
 }
 
 impl Inner {
+    /// The host that a new connection reaches.
+    fn resolve(&mut self, from: Host, named: Host, plane: Plane) -> Host {
+        for (rule, counters) in self.rules.values_mut() {
+            if let What::Misdirect { to } = rule.what
+                && rule.applies(from, named, plane)
+            {
+                counters.misdirected += 1;
+                return to;
+            }
+        }
+        named
+    }
+
     fn send(&mut self, line: Line, piece: Piece) {
         let Some(stream) = self.lines.get(&line) else {
             return;
@@ -298,7 +318,7 @@ impl Inner {
                 continue;
             }
             match rule.what {
-                What::Cut => {}
+                What::Cut | What::Misdirect { .. } => {}
                 What::Delay { us } => {
                     due += us + self.rng.below(us);
                     counters.delayed += 1;

@@ -42,6 +42,11 @@ pub enum What {
         /// 0 to 100.
         percent: u8,
     },
+    /// New connections reach another host.
+    Misdirect {
+        /// That host.
+        to: Host,
+    },
 }
 
 /// What a rule did while it lasted.
@@ -55,4 +60,6 @@ pub struct Counters {
     pub delayed: u64,
     /// Chunks that were lost, with their connection.
     pub broken: u64,
+    /// Connections that went to another host.
+    pub misdirected: u64,
 }

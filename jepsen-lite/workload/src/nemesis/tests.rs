@@ -1,5 +1,6 @@
 //! Tests the nemesis on a mock cluster that only records calls.
 
+use jepsen_lite_core::control::NodeControl;
 use jepsen_lite_core::schedule::{Evidence, Workload};
 
 use super::*;
@@ -31,6 +32,8 @@ impl Notes {
         self.lines.push(format!("{at} {what} {} {nodes:?}", fault.name()));
     }
 }
+
+impl NodeControl for Notes {}
 
 impl Cluster for Notes {
     fn node_count(&self) -> usize {
@@ -100,6 +103,7 @@ fn schedule(steps: Vec<Step>) -> Schedule {
         nodes: 5,
         load_ms: 1_000,
         heal_ms: 1_000,
+        backlog: None,
         workload: Workload {
             name: "queue".to_owned(),
             parameters: BTreeMap::new(),
