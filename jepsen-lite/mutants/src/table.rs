@@ -388,6 +388,12 @@ pub const MUTANTS: &[Mutant] = &[
         breaks: &["I35"],
         hunts: &[PLACEMENTS],
     },
+    Mutant {
+        name: "ready-ignores-shards",
+        does: "reports a new node as ready before its shards have their replicas again",
+        breaks: &["I1", "I39"],
+        hunts: &[simulation("runbook-replace-auto-join", 10, 240)],
+    },
 ];
 
 /// Of the plan's mutants, those that this broker has no place for, and why.
