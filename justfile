@@ -43,6 +43,11 @@ simulate SEEDS="0..200":
 simulate-placements SEEDS="0..200":
     cargo run --release -p jepsen-lite -- sim --placements --seeds {{SEEDS}}
 
+# The runbooks of the operator's manual under load, and slow disks, corrected clocks and swapped addresses
+runbooks *ARGS:
+    cargo test --workspace --no-run
+    .ci/runbooks {{ARGS}}
+
 # Fault tests in the simulator and on real processes, until a violation or for TIME
 soak TIME="20m":
     cargo run --release -p jepsen-lite -- soak --for {{TIME}}
