@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::audit::Audit;
+use crate::audit::{Audit, Entry};
 use crate::history::{History, Place};
 
 /// The history in the cluster time of `log`, which is the log of the root or of a shard. The records and their order are
@@ -14,7 +14,7 @@ use crate::history::{History, Place};
 #[must_use]
 pub fn in_cluster_time(history: &History, log: &Audit, root: &Audit) -> History {
     let mut history = history.clone();
-    let set = root.entries().flat_map(|entry| entry.wall_offsets());
+    let set = root.entries().flat_map(Entry::wall_offsets);
     let known = BTreeSet::from_iter(set.chain([0]));
     let offsets = || Offsets {
         known: &known,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Finding;
 use super::placed::{Checked, shards};
 use crate::cluster::{Done, Effect};
-use crate::history::{History, Outcome, Publish, QUEUE_FULL};
+use crate::history::{History, MessageId, Outcome, Publish, QUEUE_FULL};
 use crate::schedule::Fault;
 
 /// The time for an election, for clients to find the leader, and for a commit, on fast disks.
@@ -48,6 +48,7 @@ pub fn publishes_are_confirmed(history: &History, effects: &[Effect], nodes: usi
             .iter()
             .filter(|it| it.invoked >= from && it.answered <= until);
         let served = BTreeSet::from_iter(within.filter_map(|it| match &it.outcome {
+            Outcome::Done(MessageId::UNTOLD) => Some(0),
             Outcome::Done(message) => Some(message.split().0),
             Outcome::Refused(Some(reason)) if reason == QUEUE_FULL => Some(0),
             _ => None,
@@ -92,7 +93,6 @@ fn limit_ms(effects: &[&Effect], at_ms: u64, nodes: usize, has_shards: bool) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::MessageId;
 
     /// Checks publishes that are sent at these seconds and confirmed at once, beside one that is never answered.
     fn check(effects: &[Effect], seconds: &[u64]) -> (u64, usize) {
