@@ -112,16 +112,19 @@ impl Planner {
         })
     }
 
-    /// Replaces a replica on a node that leaves or has left, or adds one that is missing.
+    /// Replaces a replica on a node that leaves or has left, or adds one that is missing. If the only other node is leaving the
+    /// shard, the replica is dropped first: that move may be waiting for it, and the other node can return only afterwards.
     fn repair(&self) -> Option<Step> {
         self.changeable().find_map(|(id, shard)| {
             let spare = self
                 .spare_nodes(shard)
                 .min_by_key(|node| self.load(*node, &shard.placement));
             let mut nodes = shard.nodes.clone();
+            let returning = shard.leaving.iter().filter(|node| self.staying.contains(node));
+            let can_drop = nodes.len() > 1 && nodes.len() + returning.count() > self.staying.len();
             match (nodes.iter().position(|node| !self.staying.contains(node)), spare) {
                 (Some(place), Some(spare)) => nodes[place] = spare,
-                (Some(place), None) if nodes.len() > self.staying.len().max(1) => drop(nodes.remove(place)),
+                (Some(place), None) if can_drop => drop(nodes.remove(place)),
                 (None, Some(spare)) if nodes.len() < REPLICAS => nodes.push(spare),
                 _ => return None,
             }
@@ -243,6 +246,15 @@ mod tests {
             assert_eq!(placed.iter().filter(|nodes| nodes.contains(&node)).count(), 3);
             assert_eq!(placed.iter().filter(|nodes| nodes[0] == node).count(), 1);
         }
+    }
+
+    #[test]
+    fn a_lost_node_is_replaced_during_a_move_away_from_the_only_spare_one() {
+        let [lost, kept, new, leaving] = [9, 0, 1, 2].map(NodeId);
+        let mut shards = shards_of(&[(PlacementName::new("p").unwrap(), vec![lost, kept, new])]);
+        shards.get_mut(&ShardId(1)).unwrap().leaving.push(leaving);
+        let steps = Vec::from_iter(planner(0..3, shards).steps().map(|(_, nodes)| nodes));
+        assert_eq!(steps, [vec![kept, new], vec![kept, new, leaving]]);
     }
 
     proptest! {
