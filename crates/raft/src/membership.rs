@@ -137,8 +137,17 @@ impl Membership {
 
     /// Adds the node at an address.
     pub(crate) async fn add(&self, address: &str) -> Result<NodeId, MembershipError> {
-        let membership = self.lead()?;
         let refused = |text: String| Err(MembershipError::Refused(text));
+        self.lead()?;
+        let mut is_held = self.state.holds_additions.subscribe();
+        if self
+            .within(COMMIT_WITHIN, is_held.wait_for(|is_held| !is_held))
+            .await
+            .is_err()
+        {
+            return refused("the leader is still starting its shards; try again".to_owned());
+        }
+        let membership = self.lead()?;
         // A kept connection may lead to a node that had this name earlier.
         self.pool.disconnect(None, address);
         let (envelope, own_address) = (

@@ -96,6 +96,9 @@ impl Replicas {
             .iter()
             .filter_map(|name| Dir::parse(name))
             .collect();
+        // A stranded shard is recovered only while this node is the only member, and empty nodes may be waiting to join.
+        let may_be_stranded = !replicas.dirs.is_empty() || config.recovery.is_some();
+        replicas.broker.consensus().hold_additions(may_be_stranded);
         if let Some(restore @ Recovery::Restore(_)) = &config.recovery {
             for shard in restore.check().await? {
                 replicas
@@ -108,11 +111,16 @@ impl Replicas {
 
     pub(super) async fn run(mut self) {
         if self.dirs.is_empty() {
+            self.broker.consensus().hold_additions(false);
             self.broker.wait_for_a_placement().await;
         }
         let mut changes = self.broker.placement_changes();
         loop {
             changes.mark_unchanged();
+            let is_stranded = |dir: &Dir| self.record(dir.shard).1.is_some_and(|it| self.is_stranded(&it));
+            if self.broker.consensus().hears_leader() && !self.dirs.iter().any(is_stranded) {
+                self.broker.consensus().hold_additions(false);
+            }
             let (own, dirs) = (self.broker.node_id(), self.dirs.iter().map(|dir| dir.shard));
             let mut shards = BTreeSet::from_iter(dirs);
             self.broker.look_at_placements(|all| {

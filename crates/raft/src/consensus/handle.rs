@@ -394,6 +394,11 @@ impl Consensus {
         Box::pin(self.inner.membership.add(peer_address))
     }
 
+    /// While this is set, adding a node waits, also one that asks to join.
+    pub fn hold_additions(&self, is_held: bool) {
+        self.inner.shared.holds_additions.send_replace(is_held);
+    }
+
     /// Removes a member permanently. Leader only.
     #[inline(never)]
     pub fn remove_node(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
