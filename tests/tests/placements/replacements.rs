@@ -1,6 +1,7 @@
 //! Nodes are replaced one after another, and the operator waits only for what the manual names.
 
 use anyhow::{Result, ensure};
+use quorate_client::placement::Shard;
 use quorate_test_cluster::Cluster;
 use quorate_tests::program;
 
@@ -46,10 +47,32 @@ async fn joining_by_themselves() -> Result<Cluster> {
 #[tokio::test]
 async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
     replace_in_turn(Cluster::start(3).await?, async |cluster, node| {
+        let client = cluster.client().await?;
+        let shards = async || client.cluster().placements().await.ok();
+        let is_missed = async || {
+            shards()
+                .await
+                .filter(|all| all.shards().all(|it| it.state == "degraded"))
+        };
+        cluster
+            .wait_until("the shards to miss the node", is_missed)
+            .await?;
+        let of_empty_node = program::at(&cluster.endpoint(node), &["placement", "list", "--timeout", "2s"])?;
+        ensure!(
+            !of_empty_node.output.contains("no placements"),
+            "{of_empty_node:?}"
+        );
+
         let address = format!("127.0.0.1:{}", cluster.ports(node).peer);
-        program::run(cluster, &["cluster", "add", &address])?
-            .exits(0)
-            .map(drop)
+        program::run(cluster, &["cluster", "add", &address])?.exits(0)?;
+        let id = cluster.status(node).await?.node_id;
+        let all = client.cluster().placements().await?;
+        ensure!(
+            all.shards()
+                .all(|shard| shard.replicas.iter().any(|it| it.node_id == id)),
+            "{all:?}"
+        );
+        Ok(())
     })
     .await
 }
@@ -67,6 +90,37 @@ async fn no_placed_message_is_lost_by_waiting_until_the_next_node_is_safe_to_sto
         program::run(cluster, &wait)?.exits(0).map(drop)
     })
     .await
+}
+
+#[tokio::test]
+async fn a_forced_cluster_recovers_its_shards_before_waiting_nodes_join() -> Result<()> {
+    let mut cluster = joining_by_themselves().await?;
+    spread(&place(&cluster, "jobs", 6).await?, "jobs", MESSAGES).await?;
+    let has_all = async || {
+        let all = cluster.client().await.ok()?.cluster().placements().await.ok()?;
+        let is_even = |shard: &Shard| {
+            shard
+                .replicas
+                .iter()
+                .all(|it| it.applied_index == shard.replicas[0].applied_index)
+        };
+        let messages: u64 = all.shards().map(|shard| shard.messages).sum();
+        (all.shards().all(is_even) && messages == MESSAGES as u64).then_some(())
+    };
+    cluster
+        .wait_until("every replica to have the messages", has_all)
+        .await?;
+    cluster.kill_together(&[0, 1, 2]).await?;
+    for node in [1, 2] {
+        cluster.wipe(node)?;
+        cluster.restart(node).await?;
+    }
+    cluster.start_with(0, &["--force-new-cluster"]).await?;
+    cluster.ready().await?;
+    settled(&cluster).await?;
+    let counts = cluster.client().await?.describe_queue("jobs").await?.counts;
+    ensure!(counts.ready == MESSAGES as u64, "{counts:?}");
+    Ok(())
 }
 
 #[tokio::test]

@@ -144,7 +144,12 @@ impl Broker {
         Ok(undone)
     }
 
-    fn qualify_message(&self, partition: Partition, BrowsedMessage { view, .. }: &mut BrowsedMessage) {
+    fn qualify_message(
+        &self,
+        partition: Partition,
+        BrowsedMessage { view, details, .. }: &mut BrowsedMessage,
+    ) {
+        details.wall_offset = self.wall_offset();
         (view.id, view.position) = (
             view.id.in_shard(partition.shard),
             partition.qualify(view.position),

@@ -38,7 +38,7 @@ pub(super) struct Reports {
     /// Of this node's replicas.
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// The members that this node reports to, and since when.
-    members: Mutex<Option<(Vec<NodeId>, Instant)>>,
+    called_since: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
     changed: Notify,
 }
@@ -125,18 +125,19 @@ impl Reports {
         self.own.lock().get(&shard).is_some_and(|report| report.votes)
     }
 
-    /// Whether this node has exchanged reports with its present members for long enough to know all that run.
-    fn is_complete(&self) -> bool {
-        let members = self.members.lock();
-        members
-            .as_ref()
-            .is_some_and(|(_, since)| since.elapsed() >= VALID_FOR)
+    /// Whether this node has called another for long enough to have its report, if it runs.
+    fn has_waited_for(&self, node: NodeId) -> bool {
+        let called_since = self.called_since.lock();
+        called_since
+            .get(&node)
+            .is_some_and(|since| since.elapsed() >= VALID_FOR)
     }
 
     fn note_members(&self, members: &[NodeId]) {
-        let mut known = self.members.lock();
-        if known.as_ref().is_none_or(|(known, _)| known != members) {
-            *known = Some((members.to_vec(), Instant::now()));
+        let mut called_since = self.called_since.lock();
+        called_since.retain(|node, _| members.contains(node));
+        for node in members {
+            called_since.entry(*node).or_insert_with(Instant::now);
         }
     }
 
@@ -276,7 +277,7 @@ impl Broker {
 
     /// Whether a node reports, or may not have had the time to.
     pub(super) fn may_be_up(&self, node: NodeId) -> bool {
-        self.report_of(node).is_some() || !self.shards().reports.is_complete()
+        self.report_of(node).is_some() || !self.shards().reports.has_waited_for(node)
     }
 
     /// None if the node is down.

@@ -131,6 +131,10 @@ impl Broker {
     pub async fn placements(&self) -> Result<PlacementsView, BrokerError> {
         self.require_role(Role::Monitor)?;
         self.catch_up_if_possible().await;
+        // A node that waits to join does not know whether there are any.
+        if self.look_at_root(|state| state.index() == 0) {
+            return Err(BrokerError::NoLeader);
+        }
         Ok(self.local_placements())
     }
 
@@ -207,12 +211,14 @@ impl Broker {
             .iter()
             .zip(&record.replicas)
             .filter(|(view, it)| view.role == ReplicaRole::Down && (!it.is_leaving || leader.is_none()));
-        let down = Vec::from_iter(down.map(|(view, _)| match view.node_name.as_str() {
-            "" => view.node.0.to_string(),
-            name => name.to_owned(),
-        }));
-        let (is_any_down, down) = (!down.is_empty(), down.join(", "));
-        let start = format!("start the nodes that are down ({down})");
+        let down = Vec::from_iter(down.map(|(view, _)| view.node_name.as_str()));
+        let lacks_majority = 2 * down.len() >= replicas.len();
+        // A node that is no longer a member has no name, and cannot be started.
+        let startable = Vec::from_iter(down.iter().copied().filter(|name| !name.is_empty())).join(", ");
+        let (is_any_down, start) = (
+            !down.is_empty(),
+            format!("start the nodes that are down ({startable})"),
+        );
         let (state, problem) = match &leader {
             None if (!record.is_ready || record.is_recovering) && !is_any_down => {
                 (ShardState::Starting, None)
@@ -230,15 +236,17 @@ impl Broker {
                     Some(("has no replica on a member".to_owned(), repair)),
                 )
             }
-            None if is_any_down => {
+            None if lacks_majority => {
                 let how = if replicas.iter().any(|it| it.applied_index > 0) {
                     ""
                 } else {
                     " --empty"
                 };
-                let repair = format!(
-                    "{start}; if they are lost for good, run `quorate placement recover {shard}{how}`"
-                );
+                let recover = format!("run `quorate placement recover {shard}{how}`");
+                let repair = match startable.is_empty() {
+                    true => format!("its other nodes are no longer members; {recover}"),
+                    false => format!("{start}; if they are lost for good, {recover}"),
+                };
                 (
                     ShardState::Unavailable,
                     Some(("has no majority".to_owned(), repair)),
@@ -254,7 +262,7 @@ impl Broker {
                     Some(("has no leader".to_owned(), repair)),
                 )
             }
-            Some(_) if is_any_down => {
+            Some(_) if !startable.is_empty() => {
                 let repair = format!("{start}, or replace their replicas with `quorate cluster remove`");
                 (ShardState::Degraded, Some(("lacks a replica".to_owned(), repair)))
             }
