@@ -169,8 +169,15 @@ async fn every_metric_is_there_and_says_what_happened() {
         .map(|metric| metric.name)
         // Only a cluster with placements has those of shards.
         .filter(|name| !said.contains(name) && !name.starts_with("quorate_shard_"))
-        // The tests of wrong clocks check these, which need a finding or a survey of the peers.
-        .filter(|name| !["quorate_node_finding", "quorate_clock_offset_seconds"].contains(name))
+        // The tests of wrong clocks and of renewals check these, which need a finding, a survey of the peers or TLS.
+        .filter(|name| {
+            let conditional = [
+                "node_finding",
+                "clock_offset_seconds",
+                "certificate_expiry_seconds",
+            ];
+            !conditional.iter().any(|end| name.ends_with(end))
+        })
         .collect();
     assert!(missing.is_empty(), "{missing:?}");
     for family in broker.metrics() {
