@@ -256,7 +256,7 @@ pub const MUTANTS: &[Mutant] = &[
     Mutant {
         name: "snapshot-without-dedup",
         does: "leaves the dedup windows out of snapshots",
-        breaks: &["I22", "I7"],
+        breaks: &["I22", "I7", "I10"],
         hunts: &[PROPERTIES, simulation("snapshot-catchup", 60, 120)],
     },
     Mutant {
