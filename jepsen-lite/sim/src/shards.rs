@@ -140,6 +140,9 @@ impl ShardLog {
     }
 
     /// Checks the shard's disks. The replicas in `lost` are excused. None if the shard may have been deleted.
+    ///
+    /// Every majority of the voters must include a holder, so half of an even number is enough. A leader commits by the
+    /// last membership in its log: by two of three, while the removal of a fourth voter is not applied yet.
     pub(crate) fn check_majority<'a>(
         &self,
         disks: impl Iterator<Item = &'a Disk>,
@@ -153,7 +156,7 @@ impl ShardLog {
             .filter(|id| holders.contains(id) || lost.contains(id))
             .count();
         self.has_held_messages
-            .then(|| match 2 * count > self.voters.len() {
+            .then(|| match 2 * count >= self.voters.len() {
                 true => Ok(()),
                 false => Err(format!(
                     "entry {} is committed, and on {count} of {} disks",

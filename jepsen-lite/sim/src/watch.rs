@@ -6,7 +6,7 @@
 //! | I14 cluster time | an entry's time is never earlier than the previous entry's |
 //! | I20 membership | a removed node exits if it can learn of its removal; no leader's matched index for a wiped node exceeds the log that the node had |
 //! | I19 raft | a node's term, commit index and applied index never decrease within an incarnation; a term and a node identify one leadership; committed entries are on a majority's disks, byte for byte |
-//! | I31 moves | a shard's committed entries are on a majority's disks; a voter's disk is not deleted; a removed replica never votes again |
+//! | I31 moves | every majority of a shard's voters includes a disk with its committed entries; a voter's disk is not deleted; a removed replica never votes again |
 //!
 //! I10 and I14 are checked for the root and for each shard.
 //!
