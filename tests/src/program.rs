@@ -4,6 +4,8 @@ use std::ffi::OsStr;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context, Result, ensure};
 use quorate_test_cluster::Cluster;
@@ -55,10 +57,14 @@ pub fn of<A: AsRef<OsStr>>(program: &Path, endpoints: &str, arguments: &[A]) -> 
 ///
 /// # Errors
 ///
-/// When a thousand tries find none.
+/// When every block is in use.
 pub fn free_ports() -> Result<u16> {
+    // The blocks are handed out in turn, and lie below the ports of test clusters. So no other test takes a port of one
+    // before the program has bound it.
+    const BLOCKS: u16 = 40;
+    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| rand::random_range(0..BLOCKS).into());
     let free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    let mut blocks = (0..1_000).map(|_| rand::random_range(10_000..32_000_u16));
+    let mut blocks = (0..BLOCKS).map(|_| 1_200 + NEXT.fetch_add(1, Ordering::Relaxed) % BLOCKS * 101);
     blocks
         .find(|first| (0..=100).all(|more| free(first + more)))
         .context("no free ports")
