@@ -54,6 +54,7 @@ def test_every_operation_succeeds_within_its_schema(cluster: Cluster) -> None:
     api = Api(cluster)
     declare_everything(api)
     use_messages(api)
+    api("safe_to_stop", node=api("cluster_status")["nodes"][0]["node_id"])
     with pika.BlockingConnection(pika.ConnectionParameters(HOST, cluster.nodes[0].amqp_port)) as amqp:
         amqp.channel().basic_consume("x", lambda *_: None)
         api("list_connections", details="true")
