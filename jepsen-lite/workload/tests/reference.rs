@@ -92,7 +92,15 @@ fn schedule(workload: &str, steps: Vec<Step>) -> Schedule {
         },
         settings: BTreeMap::new(),
         steps,
-        evidence: Evidence::default(),
+        evidence: match workload {
+            // Its hasty publishers time out on purpose, so their share of unknown outcomes measures the machine's speed.
+            "dedup-retry" => Evidence {
+                confirmed: 50,
+                unknown_percent_max: 100,
+                ..Evidence::default()
+            },
+            _ => Evidence::default(),
+        },
     }
 }
 
