@@ -35,8 +35,8 @@ async fn without_a_leader_a_node_says_so_and_what_it_knows() {
     let explanation = wait_for("an answer without a leader", || async {
         match left.explain_queue(&queue("jobs")).await {
             Ok((_, explanation)) => explanation.no_leader.then_some(explanation),
-            // It has not noticed yet.
-            Err(BrokerError::NotLeader(_)) => None,
+            // It has not noticed yet. A leader's read can fail just before it sees that its lease has ended.
+            Err(BrokerError::NotLeader(_) | BrokerError::NoLeader) => None,
             Err(error) => panic!("{error}"),
         }
     })
