@@ -6,7 +6,8 @@
 //!   generates the cluster id and initializes the whole set as voters. The others take the cluster id from
 //!   the first Raft message of a node that they have seen.
 //! - If one of them belongs to a cluster, this node waits. If it is not a member of that cluster, it logs
-//!   what the operator has to do, or with `auto_join` asks the leader to add it. It does not vote meanwhile, because no node requests its vote.
+//!   what the operator has to do, or with `auto_join` asks the leader to add it. It does not vote meanwhile, because no node
+//!   requests its vote.
 //! - If the list is empty, the node waits to be added.
 //! - A standalone node may replace the first member of a cluster that has grown since. The members of that cluster call
 //!   its address once a second, so it listens for them first, and then waits to be added. If they start later,
@@ -155,10 +156,8 @@ impl Bootstrap {
         let older = answers.chain(callers).filter(|(_, hello)| hello.initialized);
         let older = Vec::from_iter(older.map(|(address, _)| address));
         if !older.is_empty() || self.is_member() {
-            let here = found
-                .get(&own)
-                .map_or(&self.identity.member.peer_address, |(address, _)| address);
-            return self.meet(&older, here).await;
+            let listed_as = found.get(&own).map(|(address, _)| address);
+            return self.meet(&older, listed_as).await;
         }
         if let Some((address, Err(_))) = &called_by {
             return format!(
@@ -220,8 +219,8 @@ impl Bootstrap {
         }
     }
 
-    /// These peers belong to a cluster already. `here` is the address at which they reach this node.
-    async fn meet(&self, addresses: &[&String], here: &str) -> String {
+    /// These peers belong to a cluster already. `listed_as` is the entry of the peer list at which this node answered.
+    async fn meet(&self, addresses: &[&String], listed_as: Option<&String>) -> String {
         let asked = addresses
             .iter()
             .map(|address| join_info(&self.pool, self.identity.envelope(0), None, address));
@@ -236,6 +235,13 @@ impl Bootstrap {
         if info.members.is_empty() || listed.is_some_and(|member| member.voter || !self.config.auto_join) {
             return "waiting for the leader to send the log".to_owned();
         }
+        // The list may spell this node's address otherwise than it advertises it. But the stale name of another member leads
+        // here too, and that member must not be replaced.
+        let this = &self.identity.member;
+        let is_predecessor =
+            |it: &&wire::PeerNode| it.name == this.name && Some(&it.peer_address) == listed_as;
+        let predecessor = info.members.iter().find(is_predecessor);
+        let here = predecessor.map_or(&this.peer_address, |member| &member.peer_address);
         let cluster = String::from_iter(info.cluster_id.iter().map(|byte| format!("{byte:02x}")));
         if self.config.auto_join {
             return match self.join(&info, here).await {
@@ -250,7 +256,7 @@ impl Bootstrap {
             "cluster {cluster} exists and this node ({own}) is not a member of it: add it with `quorate cluster add \
              {here}`"
         );
-        if let Some(old) = info.members.iter().find(|member| member.peer_address == here) {
+        if let Some(old) = info.members.iter().find(|member| member.peer_address == *here) {
             text += &format!(
                 "; it then replaces node {}, which had this address and whose data is gone",
                 old.node_id

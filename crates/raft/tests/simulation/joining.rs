@@ -60,6 +60,24 @@ fn empty_nodes_replace_their_predecessors_at_the_same_time() {
 }
 
 #[test]
+fn an_empty_node_does_not_replace_the_member_whose_stale_name_leads_to_it() {
+    simulate(async {
+        let mut cluster = Cluster::start(5).await;
+        cluster.agree(cluster.propose(declare(), &[]).await.index).await;
+        let (before, [empty, absent]) = (cluster.addresses(), [0, 1].map(|at| cluster.places[at].address));
+        cluster.auto_join = true;
+        cluster.crash(1, Unflushed::Kept).await;
+        cluster.empty(0).await;
+        cluster
+            .network
+            .set_stale_names(&[(absent, empty), (empty, absent)]);
+        cluster.start_node(0).await;
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert_eq!(cluster.addresses()[1..], before[2..]);
+    });
+}
+
+#[test]
 fn empty_nodes_found_no_second_cluster_while_a_member_runs() {
     simulate(async {
         let mut cluster = Cluster::start(5).await;
