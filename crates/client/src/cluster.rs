@@ -9,6 +9,9 @@ use crate::client::Client;
 use crate::config::bare;
 use crate::error::Result;
 
+/// How long the status of all nodes waits for a busy one. Keepalives detect a frozen one sooner.
+const SURVEY_WITHIN: Duration = Duration::from_secs(3);
+
 /// Cluster administration calls; see [`Client::cluster`].
 #[derive(Clone, Debug)]
 pub struct Cluster {
@@ -214,7 +217,7 @@ impl Cluster {
     }
 
     /// Returns each node's status, paired with the address that was queried. Queries the configured endpoints
-    /// and the members that they report.
+    /// and the members that they report. A node that answers keepalives gets 3 s, or the client's timeout if that is shorter.
     pub async fn status_all(&self) -> Vec<(String, Result<NodeStatus>)> {
         let answers = self.details_all().await.into_iter();
         answers
@@ -251,9 +254,11 @@ impl Cluster {
     }
 
     async fn ask(&self, addresses: &[String]) -> Vec<(String, Result<NodeDetails>)> {
-        let asking = addresses
-            .iter()
-            .map(|address| async move { (address.clone(), self.details_of(address).await) });
+        let (pool, limit) = (&self.client.caller.pool, self.client.timeout().min(SURVEY_WITHIN));
+        let asking = addresses.iter().map(|address| async move {
+            let answer = pool.status_within(bare(address), limit).await;
+            (address.clone(), answer.map(NodeDetails::from))
+        });
         join_all(asking).await
     }
 

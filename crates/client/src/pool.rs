@@ -133,10 +133,20 @@ impl Pool {
         self.config.endpoints.iter().chain(learned).cloned().collect()
     }
 
-    /// Requests a node's status.
-    #[inline(never)]
+    /// Requests a node's status, within the probe timeout.
     pub(crate) fn status<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<v1::StatusResponse, Error>> {
+        self.status_within(address, Duration::ZERO)
+    }
+
+    /// Like [`status`](Self::status), but waits for `limit` if that is longer.
+    #[inline(never)]
+    pub(crate) fn status_within<'a>(
+        &'a self,
+        address: &'a str,
+        limit: Duration,
+    ) -> BoxFuture<'a, Result<v1::StatusResponse, Error>> {
         Box::pin(async move {
+            let limit = limit.max(self.config.probe_timeout);
             let unreachable = |cause| Error::Unreachable {
                 who: CallTarget::Node(address.to_owned()),
                 cause,
@@ -153,12 +163,9 @@ impl Pool {
                         _ => unreachable(describe(&status)),
                     })
             };
-            let answer = match timeout(self.config.probe_timeout, ask).await {
+            let answer = match timeout(limit, ask).await {
                 Ok(answer) => answer,
-                Err(_) => Err(unreachable(format!(
-                    "no answer within {:?}",
-                    self.config.probe_timeout
-                ))),
+                Err(_) => Err(unreachable(format!("no answer within {limit:?}"))),
             };
             if answer.is_err() {
                 self.lock().connections.remove(address);

@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use quorate_client::{Error, Message, Reason};
+use quorate_client::{Client, Error, Message, Reason};
 use quorate_proto::v1;
 
 use crate::fake::{Node, Proxy, Replicated, Step, builder, client, detail, nobody, not_leader};
@@ -336,4 +336,16 @@ async fn a_snapshot_is_asked_of_one_node() {
         .await;
     assert_eq!(statuses[0].1.as_ref().unwrap().role, "follower");
     assert!(matches!(statuses[1].1, Err(Error::Unreachable { .. })));
+}
+
+#[tokio::test]
+async fn the_status_of_all_nodes_waits_for_a_busy_one_past_the_probe_timeout() {
+    let node = Node::start(&Replicated::default()).await.node;
+    node.delay_status(Duration::from_millis(100));
+    let client = Client::builder()
+        .endpoint(&node.address)
+        .probe_timeout(Duration::from_millis(10));
+    let cluster = client.connect_lazy().unwrap().cluster();
+    assert!(cluster.status_of(&node.address).await.is_err());
+    assert_eq!(cluster.status_all().await[0].1.as_ref().unwrap().role, "leader");
 }

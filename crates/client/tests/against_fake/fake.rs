@@ -101,6 +101,7 @@ struct Role {
     term: u64,
     leader: Option<String>,
     members: Vec<String>,
+    status_delay: Duration,
 }
 
 /// The broker's end of a publisher's stream.
@@ -138,6 +139,7 @@ impl Node {
                     term: 1,
                     leader: None,
                     members: Vec::new(),
+                    status_delay: Duration::ZERO,
                 }),
                 script: Mutex::default(),
                 seen: Mutex::default(),
@@ -178,6 +180,11 @@ impl Node {
     /// Sets the members that this node reports in its status.
     pub(crate) fn knows(&self, members: &[&str]) {
         self.inner.role.lock().unwrap().members = members.iter().map(|&member| member.to_owned()).collect();
+    }
+
+    /// Makes this node take this long to answer a status request.
+    pub(crate) fn delay_status(&self, delay: Duration) {
+        self.inner.role.lock().unwrap().status_delay = delay;
     }
 
     pub(crate) fn script(&self, steps: impl IntoIterator<Item = Step>) {

@@ -229,6 +229,9 @@ impl Cluster for Node {
 
     async fn status(&self, _: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
         let role = self.inner.role.lock().unwrap().clone();
+        if !role.status_delay.is_zero() {
+            tokio::time::sleep(role.status_delay).await;
+        }
         let members = role.members.into_iter().map(|client_address| v1::Member {
             client_address,
             ..Default::default()
