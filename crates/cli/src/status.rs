@@ -168,6 +168,7 @@ shards: the replicas of placements, if the node has any.
 
 /// Health first, then the nodes.
 fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool) -> String {
+    let (answers, strangers) = &without_strangers(answers);
     let problems = problems_text(answers, shards) + &placement::problems_text(shards);
     let health = match (leader(answers), problems.is_empty()) {
         (None, _) if unreachable_leader(answers).is_some() => {
@@ -185,7 +186,7 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool)
         answering(answers).count(),
         answers.len()
     );
-    let mut text = wrapped(&(summary + &problems + queues))
+    let mut text = wrapped(&(summary + &problems + strangers + queues))
         + "\n"
         + &nodes_table(answers)
         + &wrapped(&version_text(answers));
@@ -198,6 +199,19 @@ fn status_text(answers: &Answers, shards: &[Shard], queues: &str, details: bool)
         );
     }
     text
+}
+
+/// Once all members have answered, a silent endpoint says nothing about the cluster's health. Returns the other answers,
+/// and a note on each such endpoint.
+fn without_strangers(answers: &Answers) -> (Answers, String) {
+    let has_answered = |member: &Member| answering(answers).any(|(_, node)| node.node_id == member.node_id);
+    let all_answered = members(answers).next().is_some() && members(answers).all(has_answered);
+    let (strangers, others): (Answers, Answers) =
+        (answers.iter().cloned()).partition(|(_, answer)| all_answered && answer.is_err());
+    let notes = strangers.iter().map(|(address, _)| {
+        format!("\nNo member answers at {address}. If its node was removed, take it out of the endpoints.\n")
+    });
+    (others, notes.collect())
 }
 
 fn members(answers: &Answers) -> impl Iterator<Item = &Member> {
@@ -484,6 +498,18 @@ mod tests {
             "{details}"
         );
         assert!(text.contains("h:2 does not answer: connection refused"));
+    }
+
+    #[test]
+    fn the_endpoint_of_a_removed_node_does_not_count_in_the_health() {
+        let mut answers = cluster();
+        answers[0].1.as_mut().unwrap().status.members.truncate(1);
+        let text = status_text(&answers, &[], "", false);
+        assert!(
+            text.starts_with("Healthy: the leader is h:1, and 1 of 1 nodes answer.\n")
+                && text.contains("No member answers at h:2."),
+            "{text}"
+        );
     }
 
     #[test]
