@@ -36,7 +36,7 @@ pub(super) async fn ready(call: &Call) -> Answer {
 pub(super) async fn quorum_critical(call: &Call) -> Answer {
     let status = call.broker.status();
     // As in RabbitMQ, a single node passes.
-    if status.members.len() <= 1 {
+    if status.members.iter().filter(|member| member.voter).count() <= 1 {
         return verdict(None);
     }
     let groups = call.broker.critical_groups(status.node_id).await?;

@@ -59,6 +59,25 @@ async fn every_node_reports_queue_lengths_as_rabbitmq_does() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_quorum_critical_once_another_is_down_and_never_alone() -> Result<()> {
+    let answers = async |nodes: &Nodes, expected: u16| {
+        let check = async || {
+            let request = "GET /api/health/checks/node-is-quorum-critical";
+            (nodes.http(0, request, "").await.ok()?.status == expected).then_some(())
+        };
+        nodes
+            .cluster()
+            .wait_until(&format!("status {expected}"), check)
+            .await
+    };
+    answers(&Nodes::start(1).await?, 200).await?;
+    let mut nodes = Nodes::start(3).await?;
+    answers(&nodes, 200).await?;
+    nodes.amqp.nodes.kill(2).await?;
+    answers(&nodes, 503).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_alarm_fails_the_health_check() -> Result<()> {
     let nodes = Nodes::of(
         quorate_test_cluster::Cluster::builder(1).setting("disk-free-min", "1000000GiB"),
