@@ -9,7 +9,7 @@ use quorate_tests::converge::Hashes;
 use quorate_tests::harm;
 use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 
-use crate::placements::place;
+use crate::placements::{place, settled};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MINUTE: Duration = Duration::from_secs(60);
@@ -67,6 +67,25 @@ async fn a_leader_whose_clock_is_a_year_ahead_ends_nothing_early() -> Result<()>
             && metrics.contains("\nquorate_node_finding{kind=\"clock-offset\"} 1\n"),
         "{metrics}"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_shard_that_a_node_with_a_wrong_clock_founds_delivers_nothing_early() -> Result<()> {
+    let clock = WrongClock::build()?;
+    let cluster = clock.ahead(Cluster::builder(3), 2, YEAR)?.start().await?;
+    let client = cluster.client().await?;
+    // Each node founds one shard.
+    client.cluster().create_placement("jobs", 3).await?;
+    client.declare_queue("jobs").placement("jobs").send().await?;
+    let tomorrow_ms = wall_ms()? + 24 * 3_600_000;
+    for group in 0..30 {
+        let message = Message::new("").group(group.to_string());
+        client.publish("jobs", message.deliver_at_ms(tomorrow_ms)).await?;
+    }
+    settled(&cluster).await?;
+    let counts = client.describe_queue("jobs").await?.counts;
+    ensure!(counts.delayed == 30, "{counts:?}");
     Ok(())
 }
 

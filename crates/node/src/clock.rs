@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use quorate_core::command::Command;
 use quorate_core::ids::Timestamp;
 use quorate_core::{Broker as State, MachineVersion, WallOffset};
-use quorate_raft::{Clock, RunningTime};
+use quorate_raft::{Clock, Consensus, RunningTime};
 
 use crate::broker::Broker;
 use crate::shard::Shard;
@@ -53,19 +53,20 @@ impl ClusterClock {
     }
 }
 
-/// While this node leads a Raft group, replicates the offset to the wall clock on which a majority agrees.
-pub(crate) async fn follow_wall_clock(shard: Arc<Shard>) {
+/// While this node leads a Raft group, replicates the offset to the wall clock on which a majority of the root's voters
+/// agrees. A shard's own voters do not decide, because a new shard has only one.
+pub(crate) async fn follow_wall_clock(shard: Arc<Shard>, root: Consensus) {
     loop {
         tokio::time::sleep(CHECK_EVERY).await;
         let consensus = &shard.consensus;
-        let agreed = consensus.quorum_clock().filter(|quorum| quorum.is_agreed);
+        let agreed = root.quorum_clock().filter(|quorum| quorum.is_agreed);
         let (Some(now), Some(quorum)) = (shard.clock.now(), agreed) else {
             continue;
         };
         let offset = WallOffset::between(now, quorum.time.now(consensus.clock()));
         let (version, before) = consensus.with_state(|state| (state.machine_version(), state.wall_offset()));
         if version >= MachineVersion::V4
-            && differs(offset, before)
+            && offset.0.abs_diff(before.0) > OFFSET_ERROR_MAX_MS
             && shard
                 .propose_as_leader(Command::SetWallOffset(offset), PROPOSE_WITHIN)
                 .await
@@ -76,11 +77,6 @@ pub(crate) async fn follow_wall_clock(shard: Arc<Shard>) {
             );
         }
     }
-}
-
-/// Whether the difference is worth an entry.
-pub(crate) fn differs(offset: WallOffset, other: WallOffset) -> bool {
-    offset.0.abs_diff(other.0) > OFFSET_ERROR_MAX_MS
 }
 
 impl Broker {

@@ -7,8 +7,6 @@ use quorate_core::ids::Timestamp;
 use quorate_core::{Broker as State, MachineVersion, WallOffset, batch};
 use quorate_raft::{Consensus, Epoch};
 
-use crate::clock;
-
 /// Pause after a refused first entry, which usually means that the leadership is ending.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -24,12 +22,14 @@ pub(crate) async fn begin(consensus: &Consensus, epoch: Epoch) -> Option<Timesta
         version = newest;
         commands.push(Command::Upgrade { to: version });
     }
-    let offset = (version >= MachineVersion::V4).then(|| consensus.with_state(State::wall_offset));
-    let (at, wall) = consensus.sample_time(offset).await?;
-    // A new shard begins at the root's cluster time, and needs its offset before the first delivery time.
-    let measured = WallOffset::between(at, wall);
-    if index == 0 && offset.is_some_and(|offset| clock::differs(measured, offset)) {
-        commands.push(Command::SetWallOffset(measured));
+    // A new shard begins with the root's cluster time and offset. Its only voter may have a wrong clock.
+    let offset = (version >= MachineVersion::V4).then(|| match index {
+        0 => consensus.root_wall_offset(),
+        _ => consensus.with_state(State::wall_offset),
+    });
+    let at = consensus.sample_time(offset).await?;
+    if let Some(offset) = offset.filter(|offset| index == 0 && *offset != WallOffset::default()) {
+        commands.push(Command::SetWallOffset(offset));
     }
     if version < Command::BeginLeadership.machine_version() {
         return Some(at);

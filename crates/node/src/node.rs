@@ -104,7 +104,7 @@ impl Node {
         let (watched, down_after) = (broker.clone(), config.node_down_after);
         let mut tasks = vec![
             tokio::spawn(ticker::run(root.clone())),
-            tokio::spawn(clock::follow_wall_clock(root.clone())),
+            tokio::spawn(clock::follow_wall_clock(root.clone(), root.consensus.clone())),
             tokio::spawn(scheduler::run(broker.clone())),
             tokio::spawn(commands.run(broker.clone(), None)),
             tokio::spawn(socket::supervise(broker.clone())),

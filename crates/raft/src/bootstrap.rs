@@ -330,6 +330,9 @@ pub(crate) async fn hello_with(
     };
     match tokio::time::timeout(within, client.hello(request)).await {
         Err(_) => Err(format!("no answer from {address} within {within:?}")),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            Err(format!("{address} is not a peer port"))
+        }
         Ok(Err(status)) => Err(format!("{address}: {}", status.message())),
         Ok(Ok(response)) => {
             let response = response.into_inner();

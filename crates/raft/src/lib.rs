@@ -138,3 +138,6 @@ pub use state_machine::{BeforeReply, Observed, Observer, Payload};
 pub use status::{Alarm, MemberStatus, Role, Status};
 pub use time::{CLOCK_TOLERANCE, QuorumClock, RunningTime};
 pub use transport::Transport;
+
+/// The `tracing` target of the lines about failed logins and administrative changes.
+pub const AUDIT_TARGET: &str = "quorate::audit";

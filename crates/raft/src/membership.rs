@@ -135,8 +135,9 @@ impl Membership {
         }
     }
 
-    /// Adds the node at an address.
-    pub(crate) async fn add(&self, address: &str) -> Result<NodeId, MembershipError> {
+    /// Adds the node at an address. With `expected`, it must be that node: behind a stale name, another one would replace the
+    /// member there.
+    pub(crate) async fn add(&self, address: &str, expected: Option<u64>) -> Result<NodeId, MembershipError> {
         let refused = |text: String| Err(MembershipError::Refused(text));
         self.lead()?;
         let mut is_held = self.state.holds_additions.subscribe();
@@ -156,9 +157,17 @@ impl Membership {
         );
         let hello = bootstrap::hello_with(&self.pool, envelope, own_address, None, address, HELLO_WITHIN)
             .await
-            .map_err(MembershipError::Unreachable)?;
+            .map_err(|cause| {
+                MembershipError::Unreachable(format!(
+                    "the leader reaches no node's peer port at {address}; check that the node runs, and give its peer \
+                     address, not that of its clients ({cause})"
+                ))
+            })?;
         let node = hello.node.clone().unwrap_or_default();
         let id = node.node_id;
+        if expected.is_some_and(|expected| expected != id) {
+            return refused(format!("the leader reaches another node at {address}"));
+        }
 
         let known = members(&membership);
         let voters: BTreeSet<u64> = membership.voter_ids().collect();

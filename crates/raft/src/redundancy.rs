@@ -26,6 +26,8 @@ pub struct Redundancy {
     pub voters: usize,
     /// The nodes whose replica votes, has caught up and is not stopping.
     pub caught_up: BTreeSet<NodeId>,
+    /// The nodes that are left out of those because their certificate has expired: an election needs new connections.
+    pub certificate_expired: BTreeSet<NodeId>,
 }
 
 impl Redundancy {
@@ -65,6 +67,8 @@ impl Membership {
             is_voter && hello.cluster_id == latest.cluster_id && !hello.stopping
         };
         answers.retain(counts);
+        let expired = answers.extract_if(.., |answer| answer.hello.certificate_expired);
+        let certificate_expired = expired.map(|answer| answer.node).collect();
 
         let target = answers.iter().map(|answer| answer.hello.state_index).max();
         let until = Instant::now() + self.with_flushes(CATCH_UP_WITHIN);
@@ -81,6 +85,7 @@ impl Membership {
         Redundancy {
             voters: voters.len(),
             caught_up: join_all(waits).await.into_iter().flatten().collect(),
+            certificate_expired,
         }
     }
 

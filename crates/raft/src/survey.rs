@@ -84,11 +84,8 @@ impl Membership {
 
     /// The answer of the root's leader also corrects this node's estimate of the cluster time.
     pub(crate) async fn survey(&self) -> Survey {
-        let (membership, leader) = {
-            let metrics = self.raft.server_metrics();
-            let metrics = metrics.borrow_watched();
-            (metrics.membership_config.clone(), metrics.current_leader)
-        };
+        let membership = self.effective();
+        let leader = self.raft.server_metrics().borrow_watched().current_leader;
         let mut others = members(&membership);
         others.remove(&self.identity.node_id);
         let asked = others.into_iter().map(|(id, member)| async move {

@@ -27,6 +27,10 @@ pub trait Transport: fmt::Debug + Send + Sync + 'static {
     fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>>;
     /// Listens. Port 0 picks one.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Listener>>;
+    /// Whether this node's certificate has expired. Open connections then go on, and new ones are refused.
+    fn is_certificate_expired(&self) -> bool {
+        false
+    }
 }
 
 /// The result of [`Transport::listen`]. Dropping it stops listening.

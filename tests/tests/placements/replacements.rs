@@ -79,7 +79,14 @@ async fn no_placed_message_is_lost_by_waiting_for_cluster_add() -> Result<()> {
 
 #[tokio::test]
 async fn no_placed_message_is_lost_by_waiting_for_readiness() -> Result<()> {
-    replace_in_turn(joining_by_themselves().await?, is_ready).await
+    replace_in_turn(joining_by_themselves().await?, async |cluster, node| {
+        is_ready(cluster, node).await?;
+        let logs = (0..3).map(|node| std::fs::read_to_string(cluster.log_file(node)));
+        let change = format!("add the node at 127.0.0.1:{}", cluster.ports(node).peer);
+        ensure!(logs.flatten().any(|log| log.contains(&change)), "no audit line");
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]

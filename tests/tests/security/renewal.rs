@@ -5,8 +5,9 @@ use std::os::unix::fs::symlink;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use quorate_client::{Client, Tls};
+use quorate_client::{Client, CriticalGroup, Tls};
 use quorate_test_cluster::{Cluster, free_port};
+use quorate_tests::wrong_clock::{Clock, FILE_VARIABLE, WrongClock};
 use quorate_tests::{alive, harm};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
@@ -258,6 +259,37 @@ async fn an_expiry_is_announced_until_the_certificate_is_renewed() -> Result<()>
     until_finding(&cluster, "certificate-expiry", None).await?;
     assert_eq!(check("1/months").await?, "200");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_node_is_safe_to_stop_while_the_others_have_expired_certificates() -> Result<()> {
+    let ca = Ca::new("ca", 900)?;
+    let (files, _) = files_of(&ca)?;
+    let valid_for = |days: u32| {
+        let end = SystemTime::now() + DAY * days;
+        ca.issue(&files, "localhost", |it| it.not_after = end.into())
+    };
+    valid_for(5)?;
+    let library = WrongClock::build()?;
+    let clock = Clock::create(files.path("clock").as_ref())?;
+    let builder = (0..3).fold(files.cluster(3), |builder, node| {
+        let builder = builder.env_of(node, "LD_PRELOAD", library.library());
+        builder.env_of(node, FILE_VARIABLE, clock.path())
+    });
+    let cluster = builder.start().await?;
+    let (client, node) = (cluster.client().await?, cluster.status(0).await?.node_id);
+    let until = async |what: &str, is_so: fn(&[CriticalGroup]) -> bool| {
+        let check = async || is_so(&client.cluster().critical_groups(node).await.ok()?).then_some(());
+        cluster.wait_until(what, check).await
+    };
+    until("the node to be safe to stop", <[_]>::is_empty).await?;
+    clock.set_wall((DAY * 6).as_millis().try_into()?)?;
+    until("the certificates to be named", |groups| {
+        groups.iter().any(|it| it.problem.contains("expired certificate"))
+    })
+    .await?;
+    valid_for(90)?;
+    until("the renewal to count", <[_]>::is_empty).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

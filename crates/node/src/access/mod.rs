@@ -47,9 +47,7 @@ pub use self::rights::{DEFAULT_EXCHANGE, REPLY_TO};
 pub use self::topics::check_topic_permissions;
 use crate::broker::Broker;
 use crate::error::BrokerError;
-
-/// The `tracing` target of the lines about failed logins and administrative changes.
-pub const AUDIT_TARGET: &str = "quorate::audit";
+pub use quorate_raft::AUDIT_TARGET;
 
 /// Maximum bytes of a request before a login.
 pub const LOGIN_BYTES_MAX: usize = 16 * 1024;

@@ -62,11 +62,11 @@ impl Broker {
     }
 
     /// Ok once this node, since its start, has been a caught-up voter in the root and in all its shards, while no shard was
-    /// waiting for a lost replica to be replaced. A shard without a leader is not waited for, because nothing can catch up
-    /// with it. The result does not change back, so moving replicas takes no node out of service.
+    /// waiting for a lost replica to be replaced. A shard that cannot elect a leader is not waited for, because nothing can
+    /// catch up with it. The result does not change back, so moving replicas takes no node out of service.
     pub fn caught_up(&self) -> Result<(), String> {
         if !self.node.has_caught_up.load(Ordering::Relaxed) {
-            self.votes()?;
+            self.serves_as_voter()?;
             if !mutant!("ready-ignores-shards") {
                 self.replicas_caught_up()?;
             }
@@ -76,7 +76,7 @@ impl Broker {
     }
 
     /// Ok if this node can serve this handle's Raft group, and is one of its voters.
-    pub(crate) fn votes(&self) -> Result<(), String> {
+    pub(crate) fn serves_as_voter(&self) -> Result<(), String> {
         self.can_serve()?;
         let Status {
             role,
@@ -127,13 +127,16 @@ impl CriticalGroup {
             ShardId::ROOT => "the root".to_owned(),
             _ => format!("shard {shard}"),
         };
-        let problem = match group.voters {
+        let mut problem = match group.voters {
             0 => format!("no replica of {name} answers"),
             voters => format!(
                 "{name} would be left with {} of {voters} voters running and caught up",
                 group.left_without(node)
             ),
         };
+        if group.certificate_expired.iter().any(|other| *other != node) {
+            problem += ", because a voter with an expired certificate cannot reconnect";
+        }
         (!group.has_majority_without(node)).then_some(Self { shard, problem })
     }
 }

@@ -12,7 +12,7 @@ use quorate_raft::transport::{self, Connection, Tcp, Transport};
 use tokio::net::TcpListener;
 
 use super::{Listener, Warnings};
-use crate::tls::{Port, Tls};
+use crate::tls::{Certificate, Port, Tls};
 
 /// Each other node opens a few. They come out of the node's reserve of file descriptors.
 const CONNECTIONS_MAX: usize = 256;
@@ -69,6 +69,11 @@ impl Transport for PeerTransport {
                 }
             }
         })
+    }
+
+    fn is_certificate_expired(&self) -> bool {
+        let mut expiries = self.tls.iter().flat_map(Tls::expiries);
+        expiries.any(|it| it.certificate == Certificate::Node && it.seconds_left() < 0)
     }
 
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<transport::Listener>> {

@@ -9,8 +9,9 @@ use quorate_raft::MemberStatus;
 use super::planner::REPLICAS;
 use crate::broker::Broker;
 
-/// A shard that has had no leader for this long is not waited for. It covers an election, and the first reports after a start.
-const LEADERLESS_AFTER: Duration = Duration::from_secs(5);
+/// A shard without a leader is waited for this long, and only while most of its nodes run. It is twice the time of an
+/// election on the slowest disks that are supported.
+const ELECTION_WITHIN: Duration = Duration::from_secs(60);
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 impl Broker {
@@ -21,7 +22,8 @@ impl Broker {
         }
         let own = self.node_id();
         let lagging = self.find_shard(|shard, record| {
-            record.wanted().any(|replica| replica.node == own) && !self.shards().reports.votes_in(shard)
+            record.wanted().any(|replica| replica.node == own)
+                && !self.shards().reports.is_caught_up_in(shard)
         });
         lagging.map_or(Ok(()), |shard| Err(format!("has not caught up in shard {shard}")))
     }
@@ -36,7 +38,10 @@ impl Broker {
     /// A shard that lacks a replica on a member, while enough members run to give it one.
     fn shard_under_repair(&self) -> Option<ShardId> {
         let members = self.root().consensus.status().members;
-        let running = members.iter().filter(|it| self.may_be_up(it.node_id)).count();
+        let running = members
+            .iter()
+            .filter(|it| self.is_presumed_up(it.node_id))
+            .count();
         let can_repair = running >= REPLICAS.min(members.len());
         self.find_shard(|shard, record| can_repair && self.lacks_replica(shard, record, &members))
     }
@@ -63,10 +68,18 @@ impl Broker {
 
     /// The first shard that meets a condition, of those that have a leader or may soon have one.
     fn find_shard(&self, is_met: impl Fn(ShardId, &ShardRecord) -> bool) -> Option<ShardId> {
-        let is_alive = |shard| {
-            self.leader_of(shard).is_some() || self.leaderless_since(shard).elapsed() < LEADERLESS_AFTER
-        };
-        let mut shards = self.look_at_placements(Placements::clone).shards.into_iter();
-        shards.find_map(|(shard, record)| (is_met(shard, &record) && is_alive(shard)).then_some(shard))
+        let shards = self.look_at_placements(Placements::clone).shards;
+        let found = shards.iter().find(|(shard, record)| {
+            is_met(**shard, record) && (self.leader_of(**shard).is_some() || self.may_elect(**shard, record))
+        });
+        found.map(|(shard, _)| *shard)
+    }
+
+    fn may_elect(&self, shard: ShardId, record: &ShardRecord) -> bool {
+        let members = self.root().consensus.status().members;
+        let is_running = |node| members.iter().any(|it| it.node_id == node) && self.is_presumed_up(node);
+        let running = record.replicas.iter().filter(|it| is_running(it.node));
+        running.count() > record.replicas.len() / 2
+            && self.leaderless_since(shard).elapsed() < ELECTION_WITHIN
     }
 }

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt as _, StreamExt as _};
 use quorate_core::Broker as State;
 use quorate_core::command::Command;
 use quorate_core::ids::ShardId;
 use quorate_core::placement::{PlacementChange, ShardRecord};
 use quorate_mutants::mutant;
-use quorate_raft::{Failure, OpenError, Recovery, ShardDirs, StartError};
+use quorate_raft::{Consensus, Failure, OpenError, Recovery, ShardDirs, StartError};
 use tracing::Instrument as _;
 
 use super::thread::Thread;
@@ -72,6 +73,16 @@ struct Open {
     _tasks: Vec<Task>,
 }
 
+/// A replica whose consensus runs on its own thread, and whose other tasks do not run yet.
+struct Opened {
+    dir: Dir,
+    recovered_at: Option<u64>,
+    thread: Thread,
+    span: tracing::Span,
+    observers: Arc<Observers>,
+    consensus: Consensus,
+}
+
 impl Replicas {
     /// Finds the directories, and adds those of a backup that is being restored.
     pub(crate) async fn new(
@@ -101,9 +112,8 @@ impl Replicas {
         replicas.broker.consensus().hold_additions(may_be_stranded);
         if let Some(restore @ Recovery::Restore(_)) = &config.recovery {
             for shard in restore.check().await? {
-                replicas
-                    .start(Dir { shard, since: 0 }, Some(restore.clone()))
-                    .await?;
+                let opened = replicas.open(Dir { shard, since: 0 }, Some(restore.clone()), None);
+                replicas.start(opened.await?);
             }
         }
         Ok(replicas)
@@ -131,9 +141,21 @@ impl Replicas {
                         .map(|(shard, _)| *shard),
                 );
             });
+            // Opening a replica takes about twenty flushes, so all open at the same time.
+            let mut opening = FuturesUnordered::new();
             for shard in shards {
-                match self.follow(shard).await {
-                    Ok(()) => {}
+                if let Some((dir, recovered_at)) = self.follow(shard).await {
+                    let recovery = recovered_at.map(|_| Recovery::ForceNewCluster);
+                    opening.push(self.open(dir, recovery, recovered_at).map(move |it| (shard, it)));
+                }
+            }
+            while let Some((shard, opened)) = opening.next().await {
+                match opened {
+                    Ok(opened) => {
+                        self.start(opened);
+                        // It registers in the next round.
+                        changes.mark_changed();
+                    }
                     // The replica that was just stopped, or the others that a recovery drops, need a moment.
                     Err(
                         error @ (StartError::Open(OpenError::Locked { .. }) | StartError::RecoveryRefused(_)),
@@ -155,17 +177,16 @@ impl Replicas {
         }
     }
 
-    /// Brings this node's replica of a shard one step closer to what the root says.
-    async fn follow(&mut self, shard: ShardId) -> Result<(), StartError> {
+    /// Brings this node's replica of a shard one step closer to what the root says. Returns the directory to open, if any, and
+    /// the recovery to open it for.
+    async fn follow(&mut self, shard: ShardId) -> Option<(Dir, Option<u64>)> {
         let (mut index, mut record) = self.record(shard);
         // A recovery drops members, so it must never follow from an old state of the root.
         if record
             .as_ref()
             .is_some_and(|record| record.is_recovering || self.is_stranded(record))
         {
-            if self.broker.root().catch_up().await.is_err() {
-                return Ok(());
-            }
+            self.broker.root().catch_up().await.ok()?;
             (index, record) = self.record(shard);
         }
         let node = self.broker.node_id();
@@ -180,7 +201,7 @@ impl Replicas {
                 since: Some(dir.since),
             })
             .await;
-            return Ok(());
+            return None;
         }
         let assigned = record.as_ref().and_then(|record| record.on(node)).copied();
         let assigned = assigned.filter(|replica| !(mutant!("replica-deleted-early") && replica.is_leaving));
@@ -216,11 +237,7 @@ impl Replicas {
             self.delete(dir).await;
         }
         if let Some(dir) = wanted.filter(|_| !self.open.contains_key(&shard)) {
-            self.start(dir, recovery.map(|_| Recovery::ForceNewCluster))
-                .await?;
-            self.open
-                .entry(shard)
-                .and_modify(|open| open.recovered_at = recovery);
+            return Some((dir, recovery));
         }
         if let (Some(replica), Some(record), Some(assigned)) =
             (self.broker.in_replica(shard), record, assigned)
@@ -247,7 +264,7 @@ impl Replicas {
                 tracing::warn!(%shard, %error, "initialize a shard");
             }
         }
-        Ok(())
+        None
     }
 
     /// The root's index, and its record of a shard.
@@ -278,7 +295,13 @@ impl Replicas {
         }
     }
 
-    async fn start(&mut self, dir: Dir, recovery: Option<Recovery>) -> Result<(), StartError> {
+    /// `recovered_at` is set for a recovery that the root has ordered.
+    fn open(
+        &mut self,
+        dir: Dir,
+        recovery: Option<Recovery>,
+        recovered_at: Option<u64>,
+    ) -> impl Future<Output = Result<Opened, StartError>> + use<> {
         let span = tracing::info_span!("replica", shard = dir.shard.0);
         let (root, shard) = (&self.broker.root().consensus, dir.shard);
         let mut config = root.replica_config(shard, self.disk.path(&dir.name()));
@@ -289,20 +312,37 @@ impl Replicas {
         }
         self.dirs.insert(dir);
         let observers = Arc::new(Observers::new(Dispatch::new().0, self.audit.of_shard(shard)));
-        let failed =
-            |error: &dyn std::error::Error| StartError::Raft(format!("the replica's thread: {error}"));
         let thread = match self.has_resources {
-            true => Thread::start(shard).map_err(|error| failed(&error))?,
-            false => Thread::current(),
+            true => Thread::start(shard),
+            false => Ok(Thread::current()),
         };
         let started = root
             .start_replica(config, observers.clone())
             .instrument(span.clone());
-        let consensus = thread
-            .runtime
-            .spawn(started)
-            .await
-            .map_err(|error| failed(&error))??;
+        async move {
+            let thread = thread.map_err(thread_failed)?;
+            let consensus = thread.runtime.spawn(started).await.map_err(thread_failed)??;
+            Ok(Opened {
+                dir,
+                recovered_at,
+                thread,
+                span,
+                observers,
+                consensus,
+            })
+        }
+    }
+
+    fn start(&mut self, opened: Opened) {
+        let Opened {
+            dir,
+            recovered_at,
+            thread,
+            span,
+            observers,
+            consensus,
+        } = opened;
+        let (root, shard) = (&self.broker.root().consensus, dir.shard);
         let runtime = thread.runtime.clone();
         self.broker.shards().threads.lock().insert(shard, thread);
         let _entered = (span.enter(), runtime.enter());
@@ -318,7 +358,7 @@ impl Replicas {
             .insert(shard, replica.clone());
         let mut tasks = vec![
             Task::spawn(ticker::run(replica.clone())),
-            Task::spawn(clock::follow_wall_clock(replica.clone())),
+            Task::spawn(clock::follow_wall_clock(replica.clone(), root.clone())),
             Task::spawn(upgrade::run(replica.clone())),
             Task::spawn(liveness::announce(replica.clone())),
             Task::spawn(liveness::watch(replica.clone(), down_after)),
@@ -335,11 +375,10 @@ impl Replicas {
             shard,
             Open {
                 dir,
-                recovered_at: None,
+                recovered_at,
                 _tasks: tasks,
             },
         );
-        Ok(())
     }
 
     async fn stop(&mut self, shard: ShardId) {
@@ -381,6 +420,10 @@ impl Replicas {
         }
         self.dirs.remove(&dir);
     }
+}
+
+fn thread_failed(error: impl std::error::Error) -> StartError {
+    StartError::Raft(format!("the replica's thread: {error}"))
 }
 
 /// A failure of the replica stops the node, unless the shard has removed it.

@@ -38,7 +38,7 @@ pub(super) struct Reports {
     /// Of this node's replicas.
     own: Mutex<BTreeMap<ShardId, ReplicaReport>>,
     /// The members that this node reports to, and since when.
-    called_since: Mutex<BTreeMap<NodeId, Instant>>,
+    first_called_at: Mutex<BTreeMap<NodeId, Instant>>,
     /// This node's report has changed.
     changed: Notify,
 }
@@ -72,7 +72,7 @@ pub(super) struct ReplicaReport {
     quota_bytes: Vec<(QuotaOwner, u64)>,
     /// It is a voter that keeps up. Known only on its own node.
     #[serde(skip)]
-    votes: bool,
+    is_caught_up: bool,
 }
 
 pub(super) async fn run(broker: Broker) {
@@ -121,23 +121,26 @@ pub(super) async fn describe(replica: Broker) {
 
 impl Reports {
     /// Whether this node's replica of a shard is a voter that keeps up.
-    pub(super) fn votes_in(&self, shard: ShardId) -> bool {
-        self.own.lock().get(&shard).is_some_and(|report| report.votes)
+    pub(super) fn is_caught_up_in(&self, shard: ShardId) -> bool {
+        self.own
+            .lock()
+            .get(&shard)
+            .is_some_and(|report| report.is_caught_up)
     }
 
     /// Whether this node has called another for long enough to have its report, if it runs.
     fn has_waited_for(&self, node: NodeId) -> bool {
-        let called_since = self.called_since.lock();
-        called_since
+        let first_called_at = self.first_called_at.lock();
+        first_called_at
             .get(&node)
             .is_some_and(|since| since.elapsed() >= VALID_FOR)
     }
 
     fn note_members(&self, members: &[NodeId]) {
-        let mut called_since = self.called_since.lock();
-        called_since.retain(|node, _| members.contains(node));
+        let mut first_called_at = self.first_called_at.lock();
+        first_called_at.retain(|node, _| members.contains(node));
         for node in members {
-            called_since.entry(*node).or_insert_with(Instant::now);
+            first_called_at.entry(*node).or_insert_with(Instant::now);
         }
     }
 
@@ -167,7 +170,7 @@ impl Broker {
             bytes: 0,
             alarm: None,
             quota_bytes: Vec::new(),
-            votes: self.votes().is_ok(),
+            is_caught_up: self.serves_as_voter().is_ok(),
         };
         let mut owners = Vec::new();
         if is_leading {
@@ -276,7 +279,7 @@ impl Broker {
     }
 
     /// Whether a node reports, or may not have had the time to.
-    pub(super) fn may_be_up(&self, node: NodeId) -> bool {
+    pub(super) fn is_presumed_up(&self, node: NodeId) -> bool {
         self.report_of(node).is_some() || !self.shards().reports.has_waited_for(node)
     }
 

@@ -127,11 +127,10 @@ impl ReplicaRole {
 }
 
 impl Broker {
-    /// The placements as this node knows them. It needs no leader.
+    /// The placements as this node knows them. It needs no leader, but a node that has not joined yet answers `NoLeader`.
     pub async fn placements(&self) -> Result<PlacementsView, BrokerError> {
         self.require_role(Role::Monitor)?;
         self.catch_up_if_possible().await;
-        // A node that waits to join does not know whether there are any.
         if self.look_at_root(|state| state.index() == 0) {
             return Err(BrokerError::NoLeader);
         }

@@ -238,19 +238,21 @@ impl Consensus {
         Box::pin(self.inner.contents.batch(index))
     }
 
-    /// The cluster time at which a leadership begins, and the wall time then. None if no quorum responds in time.
+    /// The offset of wall time in this node's copy of the root.
+    #[must_use]
+    pub fn root_wall_offset(&self) -> WallOffset {
+        self.inner.groups.root_wall_offset()
+    }
+
+    /// The cluster time at which a leadership begins. None if no quorum responds in time.
     ///
-    /// The cluster time is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started, or
+    /// It is the lower median of a quorum's estimates, which no wall clock affects. If all of that quorum have just started, or
     /// if the state cannot record an `offset` yet, it follows from the lower median of their wall clocks.
     #[inline(never)]
-    pub fn sample_time(&self, offset: Option<WallOffset>) -> BoxFuture<'_, Option<(Timestamp, Timestamp)>> {
+    pub fn sample_time(&self, offset: Option<WallOffset>) -> BoxFuture<'_, Option<Timestamp>> {
         Box::pin(async move {
             let inner = &self.inner;
-            let membership = {
-                let metrics = inner.raft.server_metrics();
-                let metrics = metrics.borrow_watched();
-                metrics.membership_config.clone()
-            };
+            let membership = inner.membership.effective();
             let voters: Vec<u64> = membership.voter_ids().collect();
             let quorum = voters.len() / 2 + 1;
             let known = members(&membership);
@@ -292,7 +294,7 @@ impl Consensus {
             let wall = median(|sample| sample.wall_ms).unwrap_or_default();
             let cluster =
                 |offset: WallOffset| median(|sample| sample.cluster_ms).unwrap_or(offset.to_cluster(wall));
-            Some((offset.map_or(wall, cluster), wall))
+            Some(offset.map_or(wall, cluster))
         })
     }
 
@@ -391,7 +393,7 @@ impl Consensus {
     /// retry after a failure resumes the change.
     #[inline(never)]
     pub fn add_node<'a>(&'a self, peer_address: &'a str) -> BoxFuture<'a, Result<NodeId, MembershipError>> {
-        Box::pin(self.inner.membership.add(peer_address))
+        Box::pin(self.inner.membership.add(peer_address, None))
     }
 
     /// While this is set, adding a node waits, also one that asks to join.

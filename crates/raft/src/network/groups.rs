@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::RwLock;
-use quorate_core::MachineVersion;
 use quorate_core::ids::ShardId;
+use quorate_core::{MachineVersion, WallOffset};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::peer_server::Peer;
 use quorate_proto::internal::snapshot_frame::Frame;
@@ -49,6 +49,15 @@ impl Groups {
         root.map_or(MachineVersion::V1, |root| {
             root.state.broker.read().machine_version()
         })
+    }
+
+    /// The root's offset of wall time.
+    pub(crate) fn root_wall_offset(&self) -> WallOffset {
+        let root = self.of(None);
+        root.map_or_else(
+            |_| WallOffset::default(),
+            |root| root.state.broker.read().wall_offset(),
+        )
     }
 
     /// What this node's replica of a group answers to `Hello` and `JoinInfo`.

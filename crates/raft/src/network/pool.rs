@@ -64,6 +64,10 @@ impl Pool {
         }
     }
 
+    pub(crate) fn transport(&self) -> &dyn Transport {
+        &*self.shared.transport
+    }
+
     pub(crate) fn set_urgent(&self, node: u64, time: Duration) {
         self.shared
             .urgent_until

@@ -139,11 +139,11 @@ impl PeerService {
             clock: Some(self.membership.clocks()),
             stopping: self.membership.groups.is_stopping.load(Ordering::Relaxed),
             host_node,
+            certificate_expired: self.membership.pool.transport().is_certificate_expired(),
         }))
     }
 
-    /// Adds the sender, if it is the node that answers at its address. Behind a stale name, another one would replace the
-    /// member there.
+    /// Adds the sender, if it is the node that answers at its address.
     pub(super) async fn join(
         &self,
         request: wire::JoinRequest,
@@ -152,15 +152,12 @@ impl PeerService {
             request.envelope.unwrap_or_default().from_node,
             request.peer_address,
         );
-        if self.membership.ask(sender, None, &address).await.is_none() {
-            return Err(Status::unavailable(format!(
-                "the leader does not reach this node at {address}"
-            )));
-        }
-        match self.membership.add(&address).await {
-            Ok(_) => Ok(Response::new(wire::JoinResponse {})),
-            Err(error) => Err(Status::unavailable(error.to_string())),
-        }
+        let added = self.membership.add(&address, Some(sender)).await;
+        added.map_err(|error| Status::unavailable(error.to_string()))?;
+        // A refusal is not audited, because the sender repeats its request twice a second.
+        let change = format!("add the node at {address}");
+        tracing::info!(target: crate::AUDIT_TARGET, protocol = "auto-join", change, outcome = "done", "administrative change");
+        Ok(Response::new(wire::JoinResponse {}))
     }
 
     pub(super) async fn join_info(

@@ -98,7 +98,7 @@ async fn a_quorum_of_clocks_is_near_this_one() {
     let leader = cluster.leader().await;
     let wall = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
     let before = wall();
-    let (sampled, _) = cluster.places[leader].node().sample_time(None).await.unwrap();
+    let sampled = cluster.places[leader].node().sample_time(None).await.unwrap();
     assert!((before..=wall()).contains(&sampled.0));
 
     // One of three is no quorum.
